@@ -274,6 +274,19 @@ async def test_objects_and_pinned_sessions_read_only_their_own_sequence_values(
             await client.execute(own)
 
 
+async def test_query_that_ends_a_failed_block_reads_no_foreign_sequence_value(
+    pooled: Cluster, shared_primary: Server, connect: Connect
+) -> None:
+    install(shared_primary, SEQUENCES)
+    client = await connect()
+    other = await connect()
+    await other.execute("select nextval('s')")
+    with pytest.raises(psycopg.errors.DivisionByZero):
+        await client.execute("begin; select 1 / 0")
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+        await client.execute("rollback; select lastval()")
+
+
 async def test_cached_sequence_values_are_kept_while_nothing_reads_them(
     pooled: Cluster, shared_primary: Server, connect: Connect
 ) -> None:

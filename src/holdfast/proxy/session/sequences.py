@@ -16,8 +16,11 @@ from holdfast.proxy.protocol.commit_tracking import build_hidden_command
 from holdfast.proxy.protocol.prerequisites import begins_transaction, runs_no_user_code
 from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
+from holdfast.proxy.session.decisions import Reject
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.view import SessionView
+from holdfast.sql.lexer import TransactionControl
+from holdfast.sql.script import classify_controls
 
 _DISCARD_SQL: Final = b"DISCARD SEQUENCES"
 # nextval() locks its sequence until the end of the transaction, even in a savepoint that is rolled back.
@@ -36,10 +39,16 @@ _PLAIN_CALL: Final = re.compile(
 )
 _LOCKS_WITHOUT_NEXTVAL: Final = re.compile(rb"setval|pg_sequence", re.IGNORECASE)
 _FUNCTIONS: Final = {1575: b"currval()", 2559: b"lastval()"}
+_UNKNOWN_OWNER_ERROR: Final = m.error(
+    "55000",
+    "cannot use currval() or lastval() in the query that ends a failed transaction",
+    detail="With transaction pooling, the values may be those of another client.",
+    hint="Send ROLLBACK as a query of its own.",
+)
 
 
-def choose_discard(session: SessionView, request: Request) -> bytes:
-    """Return the statement for `discard_sequences` that must precede ``request``; empty if none."""
+def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
+    """Return the statement for `discard_sequences` that must precede ``request``; empty if none is needed."""
     server = session.server
     kind = request.kind
     if session.pool_handle is None or server is None or kind == m.EXECUTE:
@@ -71,11 +80,13 @@ def _has_call(sql: bytes) -> bool:
     return (b"currval" in lowered or b"lastval" in lowered) and _CALL.search(sql) is not None
 
 
-def _choose_in_transaction(session: SessionView, sql: bytes) -> bytes:
+def _choose_in_transaction(session: SessionView, sql: bytes) -> bytes | Reject:
     queue = session.response_queue
     has_failed = queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated
-    if queue.is_skipping or (has_failed and queue.head is None):
+    if queue.is_skipping:
         return b""
+    if has_failed and queue.head is None:  # nothing can be discarded before the query itself ends the failed state
+        return b"" if classify_controls(sql)[:1] == [TransactionControl.OTHER] else Reject(_UNKNOWN_OWNER_ERROR)
     texts = session.activity.list_all_texts()
     if texts is not None and all(map(runs_no_user_code, texts)):
         return _DISCARD_SQL

@@ -540,8 +540,8 @@ class Session(FastPath):
         assert server is not None
         if self.response_queue.is_settled:
             self.attempt.sent = b""
-        if (stall := self._prepare(request, server, outgoing)) is not None:
-            return stall
+        if (decision := self._prepare(request, server, outgoing)) is not None:
+            return decision
         outgoing.append(self._send_message(request, server))
         return None
 
@@ -729,12 +729,15 @@ class Session(FastPath):
             self.permit.mark_active(self.statement_started_ms)
         return None
 
-    def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Stall | None:
+    def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Decision:
         """Make sure that the statement meets no other client's sequence values, and has the shape that it had."""
-        if discard_sql := choose_discard(self, request):
+        discard = choose_discard(self, request)
+        if isinstance(discard, Reject):
+            return discard
+        if discard:
             if self.response_queue.head is not None:  # earlier messages may fail
                 return Stall()
-            outgoing.append(discard_sequences(self, discard_sql))
+            outgoing.append(discard_sequences(self, discard))
         if request.kind == m.EXECUTE or (self.pool_handle is None and not self.state.stale):
             return None
         probes = self._preflight.verify_shape(request.message, server.backend_state, request.buffer, request.end)
