@@ -2,8 +2,6 @@
 
 cdef bint _has_inner_semicolon(bytes text) except -1
 
-cdef str _find_first_word(bytes text)
-
 cpdef classify_writes(bytes text, bytes tag)
 
 cpdef bytes encode_value(bytes value)
