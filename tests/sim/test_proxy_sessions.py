@@ -1,0 +1,10 @@
+"""A short run of the generated sessions (docs/internals/generated-sessions.md)."""
+
+from __future__ import annotations
+
+from tests.support.proxy.generated.runner import COMMON_EVENTS, run_sessions
+
+
+def test_generated_sessions_keep_the_guarantees_of_the_proxy() -> None:
+    events = run_sessions(300)
+    assert [name for name in COMMON_EVENTS if not events[name]] == []
