@@ -39,6 +39,9 @@ _DEFAULTS = {
 }
 _EMIT_MESSAGE_OID = 3577
 _COLUMN = b"c\0" + struct.pack("!IHIhih", 0, 0, 25, -1, -1, 0)
+_PARSED = m.message(m.PARSE_COMPLETE)
+_BOUND = m.message(m.BIND_COMPLETE)
+_CLOSED = m.message(m.CLOSE_COMPLETE)
 _read_bind = lru_cache(maxsize=64)(m.read_bind)
 _ENDS_FAILURE = (Action.COMMIT, Action.ROLLBACK, Action.ROLLBACK_TO)
 
@@ -178,8 +181,9 @@ class Backend:
         return self.status == m.IDLE and not self._is_skipping and not self._is_in_pipeline
 
     def send_ready(self) -> None:
+        values = self.defaults | self.work.settings | self.work.local_settings
         for name in _REPORTED:
-            value = self.get_setting(name)
+            value = values[name]
             if self._reported.get(name) != value:
                 self._reported[name] = value
                 self.output += m.parameter_status(name, value)
@@ -228,7 +232,7 @@ class Backend:
             if name in self._prepared:
                 raise SqlError("42P05")
             self._prepared[name] = text
-            self.output += m.message(m.PARSE_COMPLETE)
+            self.output += _PARSED
         elif kind == m.BIND:
             bind = _read_bind(body)
             template, values = _parse(self._get_prepared(bind.statement))
@@ -236,7 +240,7 @@ class Backend:
             if bind.portal and bind.portal in self._portals:
                 raise SqlError("42P03")
             self._portals[bind.portal] = Portal(template, bind.values or values)
-            self.output += m.message(m.BIND_COMPLETE)
+            self.output += _BOUND
         elif kind == m.DESCRIBE and body.startswith(b"S"):
             text = self._get_prepared(body[1:-1])
             if _parse(text)[0].columns:
@@ -247,7 +251,7 @@ class Backend:
             self._describe(self._get_portal(body[1:-1]).template)
         elif kind == m.CLOSE:
             (self._prepared if body.startswith(b"S") else self._portals).pop(body[1:-1], None)
-            self.output += m.message(m.CLOSE_COMPLETE)
+            self.output += _CLOSED
         elif kind == m.FUNCTION_CALL and int.from_bytes(body[:4]) == _EMIT_MESSAGE_OID:
             self._check_not_failed(s.INSERT)
             lsn = self._emit_token(m.read_data_row(body[8:])[2])

@@ -93,7 +93,7 @@ class Client:
         is_locking = random.random() < 0.04
         if is_locking:
             yield workload.build_single(s.LOCK)
-        for _ in range(random.randint(1, 4)):
+        for _ in range(random.choice((1, 1, 2, 2, 4))):
             if self._is_reader and self._scenario.lsn_tokens and random.random() < 0.7:
                 yield from self._wait_for_other_client()
             batches = workload.build_transaction()

@@ -12,12 +12,13 @@ from tests.support.project_files import ROOT
 
 COMMON_EVENTS = (
     *("session pooling", "transaction pooling", "commit", "state check", "wait_for", "pool wait", "hold"),
-    *("fault crash", "fault cut", "fault terminate", "fault switchover", "fault pause", "fault hold"),
+    *("fault crash", "fault cut", "fault terminate"),
     *("routed read", "routed transaction", "read retry", "replay replayed", "admission wait"),
     *("ERROR 08007", "FATAL 08007", "ERROR 57P01", "FATAL 57P01", "ERROR 57014"),
 )
-"""Events that even a short run has several times."""
+"""Events that a few hundred sessions nearly always have."""
 RARE_EVENTS = (
+    *("fault switchover", "fault pause", "fault hold", "fault restrict"),
     *("requeue", "moved transaction", "throttle wait", "quarantine wait", "wait for a standby", "hold timeout"),
     *("resolved as committed", "resolved as aborted", "replay abandoned", "routed read repeated on the primary"),
     *("forwarded cancel", "orphaned statement", "ERROR 40P01", "ERROR 53100", "ERROR 53400", "ERROR VC001"),

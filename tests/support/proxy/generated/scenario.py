@@ -51,7 +51,7 @@ class Scenario:
         self.write_share = random.choice((0.1, 0.5, 0.9))
         self.client_fault_rate = random.choice((0, 0.03, 0.15))
         self.extra_reads: list[Template] = random.choices(
-            ([], [s.SLOW_READ] * 60, [s.DEADLOCK] * 100, [s.HUGE_READ, s.WIDE_READ] * 4), (14, 4, 1, 1)
+            ([], [s.SLOW_READ] * 60, [s.DEADLOCK] * 100, [s.HUGE_READ, s.WIDE_READ] * 4), (33, 5, 1, 1)
         )[0]
         self._is_overloaded = s.SLOW_READ in self.extra_reads
         self._is_healthy = random.random() < 0.1
@@ -77,7 +77,7 @@ class Scenario:
         await self._start_proxy()
         numbers = list(range(1, SESSIONS_PER_SEED + 1))
         while numbers:
-            count = self.random.choice((3, 6, 9, 13))
+            count = SESSIONS_PER_SEED if self._is_overloaded else self.random.choice((4, 9, 13, 13))
             await self._run_clients([Client(self, number) for number in numbers[:count]])
             del numbers[:count]
         self._count_mechanisms()
@@ -93,7 +93,7 @@ class Scenario:
             "route": "auto" if random.random() > self.write_share - 0.1 else "primary",
             "transaction_replay": ("*",) if is_replaying else (),
             "commit_tracking": is_replaying or random.random() < 0.8,
-            "max_concurrent_statements": random.choice((None, None, 2, 4)),
+            "max_concurrent_statements": random.choice((None, 10) if self._is_overloaded else (None, None, 2, 4)),
             "read_wait_timeout_ms": 2000 if self._is_healthy else random.choice((0, 20, 500)),
             "max_read_lag_ms": random.choice((100, 10_000, 10_000)),
             "standby_readmit_delay_ms": 0,
@@ -105,7 +105,7 @@ class Scenario:
         policy = self._choose_policy()
         pooling: dict[str, Any] = {
             "pool_mode": random.choice(("session", "transaction")),
-            "default_pool_size": 4 if self._is_overloaded else random.choice((1, 2, 4)),
+            "default_pool_size": 12 if self._is_overloaded else random.choice((1, 2, 4)),
         }
         hold_timeout_ms = 600_000 if self._is_healthy else random.choice((100, 3000, 3000))
         self.network.log("proxy", f"{pooling} hold_timeout_ms={hold_timeout_ms} {policy}")
@@ -129,19 +129,29 @@ class Scenario:
             )
             await self.dcs.put(KEYS.quarantined_query(query.id), record.to_json())
         self.proxy = Proxy(settings, self.dcs, _USERS)
+        if random.random() < 0.8:
+            self._make_statements_frequent()
         self.proxy.services.propagates = True
         self.proxy._start_tasks()  # `start` would also bind the ports
         await self.network.sleep(1)
 
+    def _make_statements_frequent(self) -> None:
+        """Imitate a proxy that has run for a while. A new one leaves the fast path for a check after each statement."""
+        for scope in (*EndpointKind, *(f"standby {name}" for name in self.servers.nodes)):
+            counts = self.proxy.databases.get_catalog("app", scope).counts
+            counts[:] = b"\xff" * len(counts)
+
     async def _run_clients(self, clients: list[Client]) -> None:
         self._faults.rate = 0 if self._is_healthy else self.random.choice((0.001, 0.003, 0.008))
+        if self._is_overloaded:  # statements must survive until they are throttled
+            self._faults.rate /= 3
         for client in clients:
-            self.network.schedule(self.random.randrange(40), client.connect)
+            self.network.schedule(self.random.randrange(1500 if self._is_overloaded else 40), client.connect)
         while waiting := [client.name for client in clients if not client.is_done]:
             if self.network.now_ms - self.last_response_ms > _HANG_MS:
                 raise Violation(f"no response ({', '.join(waiting)})")
             self._count_waits()
-            await self.network.sleep(40)
+            await self.network.sleep(60)
         self._faults.rate = 0
         await self._settle(self._find_leaks)
         for client in clients:

@@ -16,7 +16,7 @@ from tests.support.proxy.generated.statements import BEGIN_READ_ONLY, HIDDEN_WRI
 
 _DURATIONS_MS = {
     Wait.STATEMENT: (*[0] * 24, 1, 2, 3, 5, 10, 70),
-    Wait.SLOW_STATEMENT: (100, 400, 900, 1800),
+    Wait.SLOW_STATEMENT: (100, 200, 400),
     Wait.LOCK: (5, 20, 50, 1500),
     Wait.COMMIT: (*[0] * 12, 1, 5, 80),
     Wait.REPLICATION: (*[1] * 8, 2, 3, 5, 10, 80),
@@ -45,7 +45,9 @@ class Servers:
         self.network = network
         self.on_step = on_step
         self.ledger = Ledger()
-        self.nodes = {name: Node(name, network.random.choice((0, 3, 30, 30, 300))) for name in ("n1", "n2", "n3")}
+        self.nodes = {
+            name: Node(name, network.random.choice((0, 3, 3, 10, 10, 30, 30, 300))) for name in ("n1", "n2", "n3")
+        }
         self.primary = self.nodes["n1"]
         self.epoch = 1
         self.coverage: Counter[str] = Counter()
@@ -87,6 +89,7 @@ class Process(Backend):
         self.process_id = 100 + self.link.fileno()
         self.name = f"{node.name}/{self.process_id}"
         self.wait: Wait | None = None
+        self.is_alive = True
         self.is_sampler = False
         """True for the connections on which the proxy polls WAL positions. The trace omits them."""
         self._servers = servers
@@ -98,10 +101,6 @@ class Process(Backend):
         self._is_inspected = False
         self._has_read = False
         servers.processes[self.process_id] = self
-
-    @property
-    def is_alive(self) -> bool:
-        return self.process_id in self._servers.processes
 
     @property
     def is_running_for_client(self) -> bool:
@@ -144,6 +143,7 @@ class Process(Backend):
         self._exit()
 
     def _exit(self) -> None:
+        self.is_alive = False
         self._servers.processes.pop(self.process_id, None)
         self.link.send(b"")
 
@@ -199,6 +199,8 @@ class Process(Backend):
 
     def _begin_wait(self, wait: Wait) -> bool:
         duration_ms = self._network.random.choice(_DURATIONS_MS[wait])
+        if wait is Wait.SLOW_STATEMENT:  # they compete for one CPU
+            duration_ms *= min(5, sum(process.wait is wait for process in self._servers.processes.values()))
         if wait is Wait.REPLICATION:
             self._network.log(self.name, f"commits {self.work.writes}")
             replicate = partial(self._servers.replicate, self._servers.epoch, self.commit_position)

@@ -15,7 +15,7 @@ from tests.support.proxy.generated.ledger import Ledger, Transaction
 from tests.support.proxy.generated.statements import Action, Template
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Statement:
     template: Template
     number: int
@@ -27,7 +27,7 @@ class Statement:
         return self.template.text.replace(b"#", b"%d" % self.number)
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Response:
     """A message that the client expects unless an error precedes it."""
 
@@ -100,8 +100,8 @@ class Workload:
 
     def build_transaction(self) -> list[Batch]:
         random = self._random
-        if random.random() < 0.12:
-            return self.build_single(random.choice((s.SET, s.SET_CONFIG)))
+        if random.random() < 0.1:
+            return self.build_single(random.choice((s.SET, s.SET, s.SET_CONFIG)))
         is_writing = random.random() < self._write_share
         if random.random() < (0.3 if is_writing else 0.65):
             return [self._encode(self._build_implicit(is_writing))]
