@@ -116,6 +116,7 @@ nav:
       - internals/regions.md
       - internals/procedures.md
       - internals/simulator.md
+      - internals/generated-sessions.md
       - internals/drills.md
       - internals/benchmarks.md
       - Decision records: internals/decisions/index.md
