@@ -16,9 +16,9 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.config.traffic_classes import classify_session
 from holdfast.model.cluster_state import EpochPhase
 from holdfast.proxy.errors import build_idle_timeout_error, build_statement_timeout_error
-from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.commit_tracking import is_committing
+from holdfast.proxy.session.fatal_errors import may_commit
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.throttle.admission import RecordEvent
 from holdfast.sql.fingerprint import fingerprint
@@ -108,11 +108,8 @@ def _terminate_on_timeout(session: Session, limit: str, *, is_idle: bool) -> boo
     session.fall_back()
     if is_committing(session):
         return False
-    may_commit = (
-        session.server is not None
-        and session.server.target.is_primary
-        and classify_connection_loss(session.response_queue).is_outcome_unknown
-    )
-    report = build_idle_timeout_error(limit) if is_idle else build_statement_timeout_error(limit, may_commit=may_commit)
-    session.terminate(None if session.replies.inside_frame else report)
+    if is_idle:
+        session.terminate(build_idle_timeout_error(limit))
+    else:
+        session.terminate(build_statement_timeout_error(limit, may_commit=may_commit(session)))
     return True

@@ -1,4 +1,4 @@
-"""The errors that end a session when its server connection ends (docs/client/errors.md)."""
+"""The errors that end a session (docs/client/errors.md)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,13 @@ from typing import Final
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.errors import build_loss_error, build_pinned_session_error, make_fatal
-from holdfast.proxy.protocol.connection_loss import is_session_error
+from holdfast.proxy.protocol.connection_loss import (
+    ADMIN_SHUTDOWN,
+    CANNOT_CONNECT_NOW,
+    OUTCOME_UNKNOWN,
+    classify_connection_loss,
+    is_session_error,
+)
 from holdfast.proxy.protocol.resend_rules import Fact
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.restart import Interruption
@@ -43,3 +49,29 @@ def find_fatal_error(session: SessionView, interruption: Interruption, *, is_hid
     if pins or (interruption.has_lost_work and not (is_hidden or is_survivable)):
         return make_fatal(build_loss_error(loss, interruption.reason, interruption.outcome), server_error)
     return None
+
+
+def may_commit(session: SessionView) -> bool:
+    """Return whether unanswered work may commit, or may have committed, even if the session ends now."""
+    if session.attempt.is_read_only:
+        return True
+    if session.server is None or not session.server.target.is_primary:
+        return False
+    return classify_connection_loss(session.response_queue).is_outcome_unknown
+
+
+def qualify_termination(
+    session: SessionView, report: m.ErrorReport, interruption: Interruption | None
+) -> m.ErrorReport:
+    """Replace an SQLSTATE after which clients retry, unless the session's work has certainly not committed.
+
+    ``interruption`` is the loss whose outcome is still being determined, if any.
+    """
+    if report.sqlstate not in (ADMIN_SHUTDOWN, CANNOT_CONNECT_NOW):
+        return report
+    is_in_doubt = interruption is not None and interruption.loss.is_outcome_unknown
+    if not (is_in_doubt or may_commit(session)):
+        return report
+    detail = "The last statement may have been committed, or may still be running."
+    hint = f"{report.hint or ''} Before you retry, check that the statement has ended and was not applied."
+    return m.fatal(OUTCOME_UNKNOWN, report.text, detail=detail, hint=hint.lstrip())

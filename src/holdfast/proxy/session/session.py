@@ -79,7 +79,7 @@ from holdfast.proxy.session.commit_tracking import CommitTracking, apply_synthes
 from holdfast.proxy.session.confirmation import Confirmation
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, Wait, WaitResult
 from holdfast.proxy.session.fast_path import FastPath
-from holdfast.proxy.session.fatal_errors import find_fatal_error, is_meant_for_session
+from holdfast.proxy.session.fatal_errors import find_fatal_error, is_meant_for_session, qualify_termination
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.listen import RESTORED_NOTICE
 from holdfast.proxy.session.placement import Placement
@@ -306,11 +306,14 @@ class Session(FastPath):
         self._detach(DetachReason.SESSION_ENDED)
 
     def terminate(self, report: m.ErrorReport | None) -> None:
-        """Close both connections, sending ``report`` to the client first."""
+        """Close both connections, sending ``report`` to the client first, as 08007 if its work may commit."""
+        self.fall_back()
+        is_truncated = self.replies.inside_frame and not self.attempt.withheld
         if report is not None:
+            report = qualify_termination(self, report, self._interruption)
             self.timer.fail(report.sqlstate)
         self.on_client_lost()
-        self.client.close(report)
+        self.client.close(None if is_truncated else report)  # the client would read it as the rest of a row
 
     def take_held_input(self) -> bytes | None:
         """Return the input that no server has received, and end the session; return None if it is not idle.

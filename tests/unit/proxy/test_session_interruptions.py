@@ -1,0 +1,42 @@
+"""What a client learns when the proxy ends its session, rejects a batch, or is interrupted in its own queries."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.pgwire import messages as m
+from tests.support.proxy.replay_harness import ReplayHarness
+from tests.unit.proxy.test_transaction_replay import INSERT, extended, sqlstates
+
+SHUTDOWN = m.fatal("57P01", "the proxy is shutting down")
+
+
+@pytest.mark.parametrize(
+    ("requests", "is_server_lost", "sqlstate"),
+    [
+        ([INSERT], False, "08007"),
+        ([extended(INSERT)], False, "08007"),
+        (["begin", INSERT], False, "57P01"),
+        (["begin", INSERT], True, "57P01"),
+        (["begin", INSERT, "commit"], False, "08007"),
+        (["begin", INSERT, "commit"], True, "08007"),
+        (["select 1 from writing_view"], True, "08007"),
+    ],
+)
+async def test_shutdown_states_the_outcome(requests: list[bytes | str], is_server_lost: bool, sqlstate: str) -> None:
+    async with ReplayHarness() as harness:
+        await harness.run(*requests[:-1])
+        harness.start(requests[-1])
+        if is_server_lost:
+            await harness.crash()
+        harness.session.terminate(SHUTDOWN)
+        assert sqlstates(bytes(harness.sink.written)) == [sqlstate]
+
+
+async def test_error_does_not_become_the_rest_of_a_row() -> None:
+    async with ReplayHarness() as harness:
+        harness.start("select big", percent=99)
+        received_bytes = len(harness.sink.written)
+        harness.session.terminate(SHUTDOWN)
+        assert len(harness.sink.written) == received_bytes
+        assert harness.sink.is_closing()
