@@ -6,7 +6,8 @@ import pytest
 
 from holdfast.pgwire import messages as m
 from tests.support.proxy.replay_harness import ReplayHarness
-from tests.unit.proxy.test_transaction_replay import INSERT, extended, sqlstates
+from tests.unit.proxy.test_commit_tracking import executed
+from tests.unit.proxy.test_transaction_replay import INSERT, both_pool_modes, extended, sqlstates
 
 SHUTDOWN = m.fatal("57P01", "the proxy is shutting down")
 
@@ -40,3 +41,19 @@ async def test_error_does_not_become_the_rest_of_a_row() -> None:
         harness.session.terminate(SHUTDOWN)
         assert len(harness.sink.written) == received_bytes
         assert harness.sink.is_closing()
+
+
+@both_pool_modes
+@pytest.mark.parametrize("setup", ["select 1", "listen jobs"])
+async def test_bind_after_a_rejected_parse_does_not_run_the_previous_statement(pooling: str, setup: str) -> None:
+    async with ReplayHarness(pooling) as harness:
+        await harness.run(setup, extended("delete from t"))
+        harness.close_admission()
+        await harness.run(extended(INSERT))
+        harness.cancel()
+        await harness.settle()
+        harness.open_admission()
+        assert sqlstates(bytes(harness.sink.written)) == ["57014"]
+        assert not harness.session.is_closed
+        assert (await harness.run(executed(b"") + m.SYNC_MESSAGE))[0] == m.ERROR
+        assert b"INSERT 0 1" in await harness.run(extended(INSERT))

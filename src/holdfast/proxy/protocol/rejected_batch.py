@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.requests import Portals, RequestTracker
 from holdfast.sql.lexer import TransactionControl, is_chained
@@ -22,8 +21,6 @@ class RejectedBatch:
         self.report = report
         self.status = m.IDLE if status == m.IDLE else m.IN_FAILED_TRANSACTION
         self.is_status_known = True
-        self.replaces_unnamed = False
-        """True if the batch prepares the unnamed statement for a later one, which must not run the previous text."""
         self._requests = RequestTracker()
         self._requests.texts = dict(texts)
         self._requests.portals = dict(portals)
@@ -33,10 +30,6 @@ class RejectedBatch:
         kind = request.kind
         sql = self._requests.get_sql(kind, request.buffer, request.start, request.end)
         self._requests.track(kind, request.buffer, request.start, request.end)
-        if kind == m.PARSE and request.message[HEADER_BYTES] == 0:
-            self.replaces_unnamed = True
-        elif kind == m.EXECUTE:
-            self.replaces_unnamed = False
         facts = analyze(sql or b"")
         for statement, control in zip(facts.statements, facts.controls, strict=True):
             if control is TransactionControl.UNKNOWN:

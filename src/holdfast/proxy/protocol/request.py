@@ -39,10 +39,13 @@ class Request:
         return self._sql
 
     @property
+    def parses_unnamed(self) -> bool:
+        return self.kind == m.PARSE and self.message.startswith(b"\0", HEADER_BYTES)
+
+    @property
     def uses_fresh_unnamed(self) -> bool:
         """True for a Query, and for a Parse of the unnamed statement that a Bind follows at once."""
-        is_unnamed_parse = self.kind == m.PARSE and self.message.startswith(b"\0", HEADER_BYTES)
-        return self.kind == m.QUERY or (is_unnamed_parse and self.buffer.startswith(b"B", self.end))
+        return self.kind == m.QUERY or (self.parses_unnamed and self.buffer.startswith(b"B", self.end))
 
     @property
     def with_following(self) -> bytes:

@@ -76,6 +76,12 @@ class Preflight:
             if not response_queue.in_batch and all(response.is_hidden for response in response_queue.pending()):
                 self._session.replies.reset(response_queue.status)
 
+    def close_forgotten(self, bind: bytes) -> bytes:
+        """Return a Close if ``bind``, whose text is unknown, could reach a statement that a rejected Parse replaced."""
+        if _parse_statement_name(bind) != b"" or b"" in self._session.state.prepared:
+            return b""
+        return register_injected(self._session.response_queue, [_build_close(b"")])
+
     def record_shape(self, response: PendingResponse, buffer: bytes, end: int) -> bytes:
         """Return a Describe to send after a forwarded Parse; nothing if the client's next message is one."""
         name = response.name

@@ -741,6 +741,8 @@ class Session(FastPath):
             if self.response_queue.head is not None:  # earlier messages may fail
                 return Stall()
             outgoing.append(discard_sequences(self, discard))
+        if self.pool_handle is None and request.kind == m.BIND and request.sql is None:
+            outgoing.append(self._preflight.close_forgotten(request.message))
         if request.kind == m.EXECUTE or (self.pool_handle is None and not self.state.stale):
             return None
         probes = self._preflight.verify_shape(request.message, server.backend_state, request.buffer, request.end)
@@ -892,6 +894,8 @@ class Session(FastPath):
             self.release_pooled_server()
         elif queue.status == m.IN_TRANSACTION or is_awaited_error or self.server is None:
             self._abort_transaction(m.IN_FAILED_TRANSACTION)  # it must not commit without the statement
+        if response is None:
+            self._forget_replaced_statement(request)
         self._deliver(report.encode() if response is None else response)
         if request.kind in SELF_CONTAINED_MESSAGES:
             self._end_rejected_batch(batch)
@@ -909,25 +913,30 @@ class Session(FastPath):
     def _discard(self, batch: RejectedBatch, request: Request) -> None:
         if request.kind != m.SYNC:
             batch.add(request)
+            self._forget_replaced_statement(request)
         elif self._can_follow(batch):
             self._end_rejected_batch(batch)
         else:
             self.terminate(make_fatal(batch.report))
 
+    def _forget_replaced_statement(self, request: Request) -> None:
+        """Drop the unnamed statement, as a failed Parse does. A later Bind must not run the previous text."""
+        if request.parses_unnamed:
+            self.requests.texts.pop(b"", None)
+            self.state.remove_prepared(b"")
+            self._reconcile_names()
+
     def _can_follow(self, batch: RejectedBatch) -> bool:
         """Return whether the session can be put into the state in which the client expects it after the error."""
-        must_detach = batch.status != self.response_queue.status or batch.replaces_unnamed
+        must_detach = batch.status != self.response_queue.status
         if must_detach and self.server is not None and (self.state.pins or self._may_have_unverified_state()):
             return False
         return batch.is_status_known
 
     def _end_rejected_batch(self, batch: RejectedBatch) -> None:
         self._rejected_batch = None
-        if batch.status != self.response_queue.status or batch.replaces_unnamed:
+        if batch.status != self.response_queue.status:
             self._abort_transaction(batch.status)
-        if batch.replaces_unnamed:
-            self.state.remove_prepared(b"")
-            self._reconcile_names()
         self._reset_placement()
         self._deliver(m.ready_for_query(batch.status))
 
