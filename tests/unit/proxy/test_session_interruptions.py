@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import executed
-from tests.unit.proxy.test_transaction_replay import INSERT, both_pool_modes, extended, sqlstates
+from tests.unit.proxy.test_transaction_replay import COMMITTED, INSERT, both_pool_modes, extended, sqlstates
 
 SHUTDOWN = m.fatal("57P01", "the proxy is shutting down")
 
@@ -57,3 +58,13 @@ async def test_bind_after_a_rejected_parse_does_not_run_the_previous_statement(p
         assert not harness.session.is_closed
         assert (await harness.run(executed(b"") + m.SYNC_MESSAGE))[0] == m.ERROR
         assert b"INSERT 0 1" in await harness.run(extended(INSERT))
+
+
+async def test_session_ends_after_a_resolved_commit_that_may_have_changed_its_state() -> None:
+    async with ReplayHarness() as harness:
+        harness.outcome = TransactionOutcome.COMMITTED
+        await harness.run("begin", INSERT, "do $$ begin perform f(); end $$")
+        harness.start("commit")
+        output = await harness.fail_over()
+        assert output.startswith(COMMITTED)
+        assert sqlstates(output) == ["57P01"]

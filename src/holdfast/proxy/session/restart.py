@@ -147,6 +147,8 @@ class Interruption:
     """True if the client has received part of a message, so that no error can follow."""
     is_abort_final: bool
     """False if the transaction can take effect without a commit record in the WAL."""
+    may_have_state: bool
+    """True if the transaction may have changed session state that only the server could have reported."""
     lost_at_s: float
     """Unix time."""
     cause: Cause = Cause.SERVER_LOST
@@ -273,6 +275,7 @@ def describe_loss(
         was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,
         is_truncated=session.replies.inside_frame and not session.attempt.withheld,
         is_abort_final=is_abort_final,
+        may_have_state=bool(session.activity.summarize().rate(session.catalog.hazards)),
         lost_at_s=time.time(),
     )
     if interruption.is_truncated:

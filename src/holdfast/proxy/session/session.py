@@ -97,6 +97,7 @@ from holdfast.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.sql.exclusive_database_access import find_exclusive_database
 from holdfast.sql.lexer import TransactionControl
 from holdfast.sql.script import classify_controls
+from holdfast.sql.session_effects import PinReason
 
 log = structlog.get_logger(__name__)
 
@@ -1387,6 +1388,8 @@ class Session(FastPath):
             if success_response is not None:
                 apply_synthesized(self, interruption.pending)
             self.state.on_ready(m.IDLE, failed=False)
+            if interruption.may_have_state:
+                self.state.pins |= {PinReason.UNVERIFIED}
         else:
             self.endpoint.record_server_loss(
                 self.client.build_identity(self.login),
