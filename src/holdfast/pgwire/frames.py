@@ -52,6 +52,11 @@ class FrameDecoder:
     def buffered_bytes(self) -> int:
         return len(self._buffer)
 
+    @property
+    def next_kind(self) -> int | None:
+        """The type of the message with which the buffered data begins, if any."""
+        return self._buffer[0] if self._buffer and not self._remaining_bytes else None
+
     def feed(self, data: bytes) -> tuple[bytes, list[Frame]]:
         """Add data, and return a buffer and its frames. Raises `ProtocolViolationError` for an invalid length."""
         if self._buffer:

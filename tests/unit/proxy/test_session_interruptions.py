@@ -6,6 +6,7 @@ import pytest
 
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
+from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import executed
 from tests.unit.proxy.test_transaction_replay import COMMITTED, INSERT, both_pool_modes, extended, sqlstates
@@ -68,3 +69,27 @@ async def test_session_ends_after_a_resolved_commit_that_may_have_changed_its_st
         output = await harness.fail_over()
         assert output.startswith(COMMITTED)
         assert sqlstates(output) == ["57P01"]
+
+
+async def test_cancel_reaches_a_statement_that_waits_for_a_state_check() -> None:
+    def check() -> InspectionSteps:
+        yield m.SYNC_MESSAGE, lambda row: None
+
+    async with ReplayHarness() as harness:
+        backend = harness.backends[0]
+        harness.session._state_check.inspection = Inspection(check(), backend.connection.write)
+        harness.start(INSERT)
+        harness.cancel()
+        await harness.settle()
+        assert sqlstates(bytes(harness.sink.written)) == ["57014"]
+        assert m.query(INSERT) not in backend.sink.written
+
+
+async def test_cancel_reaches_a_statement_that_waits_for_a_description() -> None:
+    async with ReplayHarness() as harness:
+        harness.start("prepare p as select 1", percent=100)
+        harness.start(INSERT)
+        harness.cancel()
+        await harness.settle()
+        assert sqlstates(bytes(harness.sink.written)) == ["57014"]
+        assert b"INSERT 0 1" in await harness.run(INSERT)

@@ -346,6 +346,9 @@ class Session(FastPath):
             return None
         if self.replay is not None and self.replay.interrupt():
             return self.server
+        if self._is_behind_own_query():
+            self.rejection = _CANCEL_ERROR
+            return None
         if self.response_queue.head is not None:  # a statement queued behind it keeps waiting
             if self.record is not None:
                 self.record.discard(IneligibleReason.CANCELED)
@@ -354,6 +357,12 @@ class Session(FastPath):
             self._cancel_wait()
             self._resume_after_wait(Reject(_CANCEL_ERROR))
         return None
+
+    def _is_behind_own_query(self) -> bool:
+        """Return whether the client's only unanswered statement waits for a query between transactions."""
+        is_checking = self._state_check.inspection is not None and not self._state_check.deferred_response
+        is_describing = self._preflight.stall is not None and not self._preflight.stall.message
+        return (is_checking or is_describing) and self.client_parser.next_kind in WORK_STARTING_MESSAGES
 
     def reroute(self) -> None:
         """Apply a routing change: drop a server that must not be used, and hold or release statements and responses."""
