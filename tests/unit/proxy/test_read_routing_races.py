@@ -8,6 +8,7 @@ from holdfast.config.policy import ReadRoute
 from holdfast.model.quarantine import QuarantineState
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.shared_statements import PREPARED_MAX
+from holdfast.proxy.protocol.stateful_objects import Hazards, HazardsBuilder, StateChangeRisk
 from tests.support.proxy.standby_reads import RoutedHarness, harness
 
 __all__ = ["harness"]
@@ -294,3 +295,23 @@ async def test_read_that_changes_a_parameter_on_a_standby_runs_on_primary(harnes
     assert b"changed" not in harness.sink.written
     assert harness.session.reported_parameters["x"] == "y"
     assert not harness.standby.connection.is_open
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_unverified_state_of_a_parked_connection_is_not_dropped(harness: RoutedHarness, is_lost: bool) -> None:
+    assert await harness.ask(READ) is harness.standby
+    harness.primary.connection.mark_state_unverified()
+    if is_lost:
+        harness.primary.connection.abort("terminated")
+    assert await harness.ask(READ) is (None if is_lost else harness.primary)
+    assert (b"57P01" in harness.sink.written) == is_lost
+
+
+async def test_standby_connection_with_unverified_state_is_not_shared(
+    harness: RoutedHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert await harness.ask(m.query("select 1 from changed")) is harness.standby
+    catalog = harness.endpoint.databases.get_catalog("app", "standby n2")
+    monkeypatch.setattr(HazardsBuilder, "build", lambda self: Hazards({b"changed": StateChangeRisk.LIKELY}))
+    catalog._install()
+    assert harness.standby.sink.is_closing()

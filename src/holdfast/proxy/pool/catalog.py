@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Generator, Iterable
 from typing import Final, NamedTuple
+from weakref import WeakSet
 
 import structlog
 
@@ -56,6 +57,7 @@ class CatalogCache(CatalogCheckSchedule):
         super().__init__(ProxyTimeouts().catalog_check_interval_ms / 1000)
         self._database = database
         self._connections = connections
+        self._standby_connections: WeakSet[ServerConnection] = WeakSet()
         self._builder = HazardsBuilder()
         self._versions: dict[bytes, _Version] = {}
         self._read_s: dict[bytes, float] = {}  # when each version was requested
@@ -187,6 +189,13 @@ class CatalogCache(CatalogCheckSchedule):
             self._missed |= self._unswept
             self._unswept = set(self._versions)
 
+    def record_standby_use(self, server: ServerConnection) -> None:
+        """Record that a standby's shared connection is about to run a statement that no check may follow."""
+        server.backend_state.unchecked_s = time.monotonic()
+        if server.catalog is not self:
+            server.catalog = self
+            self._standby_connections.add(server)
+
     def inherit(self, other: CatalogCache) -> None:
         """Start from the cache of the same database in another cluster, which has the same definitions.
 
@@ -232,7 +241,8 @@ class CatalogCache(CatalogCheckSchedule):
 
     def _find_unchecked(self) -> list[ServerConnection]:
         """Return the connections that have run a transaction that no catalog check has followed."""
-        return [s for s in self._connections if s.backend_state.unchecked_s > self._checked_s and s.catalog is self]
+        connections = (*self._connections, *self._standby_connections)
+        return [s for s in connections if s.backend_state.unchecked_s > self._checked_s and s.catalog is self]
 
     def _schedule_last_check(self) -> None:
         """Schedule a check that covers the last transactions before the database becomes idle."""

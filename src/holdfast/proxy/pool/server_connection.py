@@ -203,6 +203,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
     def mark_state_unverified(self) -> None:
         """Request verification of the session's state, and prevent reuse of the connection by another client."""
         self.has_unverified_state, self.opened_s = True, -math.inf
+        if self._session is None and self.parked_statements is not None:
+            return  # the state is that of its own session, which verifies it with its next statement
         if self._session is None or self._session is self.idle_handler:
             self.close()
         else:

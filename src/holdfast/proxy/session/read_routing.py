@@ -335,6 +335,7 @@ class ReadRouter:
         is_usable = server.is_open and endpoint.get_drop_reason(server) is None and not endpoint.must_hold(server)
         may_leave_state = bool(work.text) and work.catalog.hazards.is_named_in(work.text)
         if is_usable and not may_leave_state and self._align_parameters(work):
+            work.catalog.record_standby_use(server)
             return work
         work.give_back()
         self._replicas.counters.retried_on_primary += 1

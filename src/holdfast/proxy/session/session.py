@@ -440,6 +440,9 @@ class Session(FastPath):
     def _try_route(self, data: bytes) -> bool:
         router = self.read_router
         assert router is not None
+        if self._parked is not None and self._parked.has_unverified_state:  # a standby would lack that state
+            router.record_write()
+            return False
         result = router.route(data)
         if result is None:
             if router.transaction.is_open:
@@ -690,6 +693,10 @@ class Session(FastPath):
         stale = self.state.stale
         substituted = self.state.substituted
         server = None if parked is None else await self.endpoint.resume(parked, self)
+        if server is None and parked is not None and parked.has_unverified_state:
+            loss = classify_connection_loss(self.response_queue)
+            reason = "the connection to the primary was closed while the session was not using it"
+            raise ServerRefusedError(build_pinned_session_error(loss, reason, [PinReason.UNVERIFIED]))
         if server is not None:  # unlike a new connection, it still has their placeholders
             self.state.stale |= stale
             self.state.substituted |= substituted
