@@ -7,6 +7,7 @@ import pytest
 from holdfast.model.outcome import TransactionOutcome
 from holdfast.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
+from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import executed
 from tests.unit.proxy.test_transaction_replay import COMMITTED, INSERT, both_pool_modes, extended, sqlstates
@@ -64,7 +65,8 @@ async def test_bind_after_a_rejected_parse_does_not_run_the_previous_statement(p
 async def test_session_ends_after_a_resolved_commit_that_may_have_changed_its_state() -> None:
     async with ReplayHarness() as harness:
         harness.outcome = TransactionOutcome.COMMITTED
-        await harness.run("begin", INSERT, "do $$ begin perform f(); end $$")
+        harness.session.catalog.hazards = Hazards({b"dynamic_view": StateChangeRisk.POSSIBLE})
+        await harness.run("begin", INSERT, "select 1 from dynamic_view")
         harness.start("commit")
         output = await harness.fail_over()
         assert output.startswith(COMMITTED)
