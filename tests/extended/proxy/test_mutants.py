@@ -29,8 +29,8 @@ _INTERRUPTED_COMMITS = "tests/integration/postgres/test_interrupted_commits.py::
 
 FOUND_BY_GENERATOR = {
     "lost-work-is-survivable": Mutant(
-        "proxy/session/session.py",
-        "is_survivable = has_survivable_errors(self)",
+        "proxy/session/fatal_errors.py",
+        "is_survivable = has_survivable_errors(session)",
         "is_survivable = True",
         "error is not fatal",
     ),
@@ -45,12 +45,6 @@ FOUND_BY_GENERATOR = {
         "control is TransactionControl.BEGIN",
         "False",
         "wrong transaction status|not atomic|committed without a request",
-    ),
-    "only-standard-syntax": Mutant(
-        "sql/script.py",
-        "in list_syntaxes(self.sql)",
-        "in [STANDARD]",
-        "false outcome|committed twice",
     ),
     "retried-read-may-write": Mutant(
         "proxy/protocol/resend_rules.py",
@@ -97,6 +91,12 @@ FOUND_BY_GENERATOR = {
 }
 
 FOUND_BY_TEST = {
+    "only-standard-syntax": Mutant(
+        "sql/script.py",
+        "in list_syntaxes(self.sql)",
+        "in [STANDARD]",
+        "tests/integration/proxy/test_sql_syntax.py::test_commit_inside_a_lost_query_is_neither_denied_nor_repeated",
+    ),
     "comment-hides-setting": Mutant(
         "sql/commit_settings.py",
         'parts.append(b" ")',
