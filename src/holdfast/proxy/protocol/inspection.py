@@ -60,7 +60,7 @@ RowSteps = Generator[InspectionRequest, m.ErrorReport | None, list[InspectionRow
 def build_statement(sql: str, *values: bytes) -> bytes:
     """Return the messages that run a statement, with parameters in text format and results in binary format."""
     parameters = len(values).to_bytes(2, "big") + b"".join(map(encode_value, values))
-    parse = m.message(m.PARSE, _NAME + sql.encode() + b"\0\0\0")
+    parse = m.message(m.PARSE, _NAME + sql.encode("latin-1") + b"\0\0\0")
     bind = m.message(m.BIND, b"\0" + _NAME + b"\0\0" + parameters + b"\0\1\0\1")
     return _CLOSE + parse + bind + _EXECUTE
 

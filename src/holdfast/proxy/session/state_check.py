@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Final
 
@@ -19,7 +19,12 @@ from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.inspection import (
     SET_CONFIG_OID,
     Inspection,
+    InspectionRequest,
+    InspectionRow,
     InspectionSteps,
+    build_statement,
+    build_transaction,
+    fetch_rows,
     fetch_state,
 )
 from holdfast.proxy.protocol.response_queue import PendingResponse
@@ -141,24 +146,26 @@ class StateCheck:
         is_shared = session.pool_handle is not None and not self._verified_pins
         if risk or must_query or (server.has_unverified_state and not is_shared):
             names = [name.decode() for name in usage.settings | catalog.hazards.settings]
-            rows = yield from fetch_state(("application_name", *names, *state.settings))
+            names += ("application_name", *state.settings)
+            rows = yield from fetch_state(names)
             if isinstance(rows, m.ErrorReport):
                 state.pins |= {PinReason.UNVERIFIED}
                 session.activity.needs_review = True
                 return
-            previous = state.settings_key, state.pins
+            own_settings = dict(state.settings)
+            own_pins = state.pins
             state.reconcile(rows, session.login)
             changed = (name + b"=" + value for kind, name, value in rows if kind in (b"set", b"privileged"))
             session.requests.commit_flags |= scan_settings(b";".join(changed))
             self._detect_unverified_commit(server, was_hidden)
             if risk is StateChangeRisk.OPAQUE:
                 state.pins |= {PinReason.UNNAMED_SETTING}
-            if (
-                server.has_unverified_state
-                and is_shared
-                and (state.settings_key != previous[0] or state.pins - previous[1])
-            ):
-                terminate(_UNVERIFIED_STATE_ERROR)
+            if server.has_unverified_state and is_shared:
+                is_own = state.pins <= own_pins and state.settings.keys() <= own_settings.keys()
+                if is_own and state.settings != own_settings:
+                    is_own = yield from _is_reproduced(rows, names, own_settings.values())
+                if not is_own:
+                    terminate(_UNVERIFIED_STATE_ERROR)
             self._verified_pins, server.has_unverified_state = state.pins, False
         session.activity.clear()
 
@@ -219,6 +226,19 @@ class StateCheck:
 
     def on_server_lost(self, server: ServerConnection) -> None:
         self._pin_unverified(server, StateChangeRisk.LIKELY if self.inspection is None else StateChangeRisk.POSSIBLE)
+
+
+def _is_reproduced(
+    rows: list[InspectionRow], names: list[str], statements: Iterable[str]
+) -> Generator[InspectionRequest, m.ErrorReport | None, bool]:
+    """Return whether the session's own SET ``statements`` leave the state in ``rows`` unchanged.
+
+    Their texts cannot tell, because the server reports a value in another form than the one in which it was set.
+    """
+    result = yield from fetch_rows(build_transaction(*map(build_statement, statements)))
+    if not isinstance(result, m.ErrorReport):
+        result = yield from fetch_state(names)
+    return result == rows
 
 
 def _creates_empty_table(sql: bytes) -> bool:
