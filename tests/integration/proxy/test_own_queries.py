@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
 import pytest
 
+from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
 from holdfast.proxy.pool import catalog as catalog_module
 from holdfast.proxy.protocol import catalog_queries, inspection
 from tests.integration.proxy.test_session_state import (
@@ -61,6 +63,41 @@ async def test_connections_are_shared_despite_revoked_privileges(
             stack.callback(shared_primary.query, f"grant {privilege} to public", "app")
         await assert_state_follows_its_client(pooled, connect)
         assert get_catalog(pooled).has_hazards == (not catalogs)
+
+
+async def test_agent_confirms_the_timeline_if_wal_functions_are_revoked(
+    pooled: Cluster, shared_primary: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    epochs = [7, 1]
+
+    async def report_progress(*arguments: object) -> SimpleNamespace:
+        return SimpleNamespace(epoch=epochs.pop(0))
+
+    monkeypatch.setattr(CommitVerifier, "_fetch", report_progress)
+    privilege = "execute on function pg_is_in_recovery, pg_current_wal_lsn, pg_walfile_name"
+    shared_primary.query(f"revoke {privilege} from public", "app")
+    try:
+        assert await fetch(await connect(), "select 1") == 1
+    finally:
+        shared_primary.query(f"grant {privilege} to public", "app")
+    assert not epochs
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+async def test_late_discovery_ends_only_a_session_whose_settings_differ(
+    pooled: Cluster, shared_primary: Server, connect: Connect, is_overwritten: bool
+) -> None:
+    install(shared_primary, define(f"set work_mem = '{9 if is_overwritten else 7}MB'"))
+    client = await connect()
+    await client.execute("set work_mem to 7168")
+    await client.execute("begin; select f()")
+    assert pooled.proxy is not None
+    (session,) = pooled.proxy._sessions.values()
+    assert session.server is not None
+    session.server.mark_state_unverified()
+    with suppress(psycopg.errors.AdminShutdown):
+        await client.execute("commit")
+    assert session.is_closed is is_overwritten
 
 
 async def test_connections_are_shared_despite_unusual_settings(

@@ -127,6 +127,11 @@ class CommitVerifier:
         self._pending.append(_Verification(server, requirement, time.monotonic() + timeout_ms / 1000, on_result))
         return True
 
+    async def confirm_epoch(self, target: ServerTarget) -> bool:
+        """Return whether the agent reports that its server is writing WAL on the timeline of the target's epoch."""
+        progress = await self._fetch(target, [])
+        return progress is not None and progress.epoch == target.epoch
+
     async def close(self) -> None:
         """Abandon pending verifications and close the connection to the agent."""
         await cancel_and_wait(self._task)

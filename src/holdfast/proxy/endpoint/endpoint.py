@@ -539,7 +539,7 @@ class Endpoint:
                     if not server.is_walsender:  # it never becomes idle, so WAIT_CLOSE would not return
                         self.databases.connections.add(server)
                         server.catalog = self.databases.get_catalog(server.database, self.kind)
-                    await check_connection(server, timeout_ms)
+                    await check_connection(server, timeout_ms, self.commit_verifier.confirm_epoch)
                 await self._replay_session_state(server, requester)
         except ServerUnavailableError as unavailable:
             self.report_outcome(target, unavailable.outcome)
@@ -582,7 +582,7 @@ class Endpoint:
                 if may_try:
                     with self._login_timeouts.attempt(target, self._last_login_parameters) as timeout_ms:
                         server = await self._log_in(target, self._last_login_parameters, timeout_ms)
-                        (await check_connection(server, timeout_ms)).close()
+                        (await check_connection(server, timeout_ms, self.commit_verifier.confirm_epoch)).close()
         except (ServerUnavailableError, ServerRefusedError) as error:
             log.debug("server.probe_failed", port=self.kind, node=target.node, reason=str(error))
 

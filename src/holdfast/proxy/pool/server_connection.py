@@ -41,9 +41,10 @@ from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.progress import WaitCondition, timeout_unless
 
 _COMMIT_SETTINGS: Final = ("client_min_messages", "log_min_messages", "lc_messages", "synchronous_commit")
+_SHOW_SETTINGS_SQL: Final = "".join(f"show {name}; " for name in _COMMIT_SETTINGS)
 ROLE_CHECK_SQL: Final = (
     "begin isolation level read committed; set local statement_timeout = 0; set local jit = off; "
-    f"{''.join(f'show {name}; ' for name in _COMMIT_SETTINGS)}show server_version_num; "
+    f"{_SHOW_SETTINGS_SQL}show server_version_num; "
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
     "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, "
@@ -53,6 +54,10 @@ ROLE_CHECK_SQL: Final = (
 
 DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
 
+EpochCheck = Callable[[ServerTarget], Awaitable[bool]]
+"""Function that asks the agent of a target whether its server is the primary of the target's epoch."""
+
+_INSUFFICIENT_PRIVILEGE: Final = "42501"
 _QUERY_CANCELED: Final = "57014"
 _TOO_MANY_CONNECTIONS: Final = "53300"
 TRANSIENT_SQLSTATES: Final = frozenset(("57P01", "57P02", "57P03", _TOO_MANY_CONNECTIONS))
@@ -345,18 +350,20 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         except AuthenticationError as failed:
             raise ServerRefusedError(m.fatal("28000", "could not verify the server's SCRAM signature")) from failed
 
-    async def check(self) -> None:
+    async def check(self, ask_agent: EpochCheck | None = None) -> None:
         """Verify the server's role and timeline. Raises `ServerNotReadyError` or `ServerUnavailableError`."""
         if self.is_walsender:
             await self._check_walsender()
             return
         rows, report = await self._execute(m.query(ROLE_CHECK_SQL))
+        if report is not None and report.sqlstate == _INSUFFICIENT_PRIVILEGE and ask_agent is not None:
+            await self._check_without_functions(ask_agent)
+            return
         if report is not None or len(rows) != len(_COMMIT_SETTINGS) + 2:
             raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
         *values, version = (row[0] or b"" for row in rows[:-1])
         in_recovery, wal_file, position, token_support = rows[-1]
-        settings = zip(map(str.encode, _COMMIT_SETTINGS), values, strict=True)
-        self.commit_flags = scan_settings(b";".join(map(b"=".join, settings)))
+        self._record_commit_settings(values)
         if in_recovery == b"t":
             if self.target.is_primary:
                 raise ServerNotReadyError(f"{self.target.node} is still a standby")
@@ -367,6 +374,23 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         elif position is not None:
             self.checked_lsn, self.checked_s = Lsn.parse(position.decode()), time.monotonic()
             self.backend_state.token_argument_count = count_token_arguments(version) if token_support == b"t" else 0
+
+    async def _check_without_functions(self, ask_agent: EpochCheck) -> None:
+        """Check a connection whose role may not call the WAL functions. Its commits are not tracked."""
+        if self.target.is_primary and not await ask_agent(self.target):
+            raise ServerNotReadyError(
+                f"role {self.user} may not execute pg_is_in_recovery(), pg_current_wal_lsn() or pg_walfile_name(), "
+                f"and the agent of {self.target.node} did not confirm epoch {self.target.epoch}"
+            )
+        # A backend that answers afterwards belongs to the server that the agent has examined.
+        *rows, (is_standby,) = await self.query(f"rollback; {_SHOW_SETTINGS_SQL}show in_hot_standby")
+        if (is_standby == b"on") == self.target.is_primary:
+            raise ServerNotReadyError(f"{self.target.node} does not have the role that the cluster state gives it")
+        self._record_commit_settings([row[0] or b"" for row in rows])
+
+    def _record_commit_settings(self, values: Sequence[bytes]) -> None:
+        settings = zip(map(str.encode, _COMMIT_SETTINGS), values, strict=True)
+        self.commit_flags = scan_settings(b";".join(map(b"=".join, settings)))
 
     async def _check_walsender(self) -> None:
         """Verify that the server is the primary of the target's epoch. A physical walsender runs no SQL."""
@@ -496,10 +520,12 @@ async def log_in(
     return connection
 
 
-async def check_connection(connection: ServerConnection, connect_timeout_ms: int) -> ServerConnection:
+async def check_connection(
+    connection: ServerConnection, connect_timeout_ms: int, ask_agent: EpochCheck | None = None
+) -> ServerConnection:
     """Run the role check with a timeout. Drop the connection and raise `ServerUnavailableError` if it fails."""
     async with _drop_on_failure(connection, connect_timeout_ms):
-        await connection.check()
+        await connection.check(ask_agent)
     return connection
 
 
