@@ -1,4 +1,4 @@
-"""What a client learns when the proxy ends its session, rejects a batch, or is interrupted in its own queries."""
+"""The responses when the proxy ends its session, rejects a batch, or is interrupted in its own queries."""
 
 from __future__ import annotations
 

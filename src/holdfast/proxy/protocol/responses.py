@@ -203,15 +203,7 @@ class ResponseTracker:
                 out += buffer[begin:start] + self._handle_error(head, buffer[start:end])
                 begin = end
             if step is ResponseStep.READY:
-                self.has_failed = failed = queue.batch_failed
-                queue.on_ready(buffer[start + 5])
-                self._state.on_ready(queue.status, failed)
-                if head is not None and head.is_simple:
-                    self._state.remove_prepared(b"")  # a simple query drops the unnamed statement
-                self._requests.on_ready(self._state, failed, queue.is_between_statements)
-                self.became_idle = queue.is_idle
-                if self.became_idle:
-                    self._requests.clear_portals()
+                self._on_ready(head, buffer[start + 5])
                 if head is not None and head.is_hidden:
                     out += buffer[begin:start]
                     begin = end
@@ -226,6 +218,18 @@ class ResponseTracker:
                         out += buffer[begin:start]
                         begin = end
         return out + buffer[begin:end] if out else buffer[begin:end]
+
+    def _on_ready(self, head: PendingResponse | None, status: int) -> None:
+        queue = self.queue
+        self.has_failed = failed = queue.batch_failed
+        queue.on_ready(status)
+        self._state.on_ready(queue.status, failed)
+        if head is not None and head.is_simple:
+            self._state.remove_prepared(b"")  # a simple query drops the unnamed statement
+        self._requests.on_ready(self._state, failed, queue.is_between_statements)
+        self.became_idle = queue.is_idle
+        if self.became_idle:
+            self._requests.clear_portals()
 
     def record_tag(self, tag: bytes) -> None:
         """Update `has_written` from a command tag, which includes the final zero byte."""
