@@ -86,7 +86,8 @@ class SubscriptionService:
         subscriptions = await self._control.read()
         enabled = [subscription for subscription in subscriptions if subscription.is_enabled]
         self._is_idle = not enabled
-        if enabled and instance.runtime.synchronous_names != BARRIER:
+        is_receiving = any(subscription.is_receiving for subscription in enabled)
+        if is_receiving and instance.runtime.synchronous_names != BARRIER:
             self._needs_trigger.set()
         if enabled and any(subscription.commit_level == DEFAULT_COMMIT_LEVEL for subscription in subscriptions):
             await self._replace_default()

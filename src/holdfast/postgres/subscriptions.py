@@ -15,7 +15,8 @@ DEFAULT_COMMIT_LEVEL: Final = "off"
 
 # An origin that was loaded from a checkpoint has no local LSN. It precedes the barrier, where the quorum LSN is 0.
 _SUBSCRIPTIONS_QUERY: Final = """
-SELECT s.oid, subenabled, subsynccommit, greatest(local_lsn - '0/0', 1)::bigint
+SELECT s.oid, subenabled, subsynccommit, greatest(local_lsn - '0/0', 1)::bigint,
+       s.oid IN (SELECT subid FROM pg_stat_subscription WHERE received_lsn IS NOT NULL)
   FROM pg_subscription s LEFT JOIN pg_show_replication_origin_status() ON external_id = 'pg_' || s.oid
 """
 # ALTER SUBSCRIPTION would need a session in each database, and some may accept none. A subscription that is being
@@ -47,6 +48,7 @@ class Subscription:
     is_enabled: bool
     commit_level: str
     commit_lsn: int
+    is_receiving: bool
 
 
 def is_synchronous(commit_level: str) -> bool:
