@@ -22,11 +22,11 @@ ADDED_MS_MIN: Final = 1000.0
 """Time that the recent calls must have lost in total, so that jitter in trivial statements is not reported."""
 
 _PROXY_STATEMENT: Final = re.compile(
-    r"select (case when |where pg_catalog\.concat\(|\(\$\d+ \|\| pg_catalog\.left\()?pg_catalog\.(set_config|"
+    r"select (case when |\(\$\d+ operator\(pg_catalog\.\|\|\) pg_catalog\.left\()?pg_catalog\."
     r"pg_(current_wal_insert_lsn|current_xact_id_if_assigned|last_wal_replay_lsn|is_in_recovery|walfile_name|"
-    r"logical_emit_message|cancel_backend))\(|"
-    r"with (temporary as \(select oid from pg_class|builtin as \( select oid, prosrc|listed as \(select pg_catalog\.)|"
-    r"select \$\d+::pg_catalog\.bytea, ",
+    r"logical_emit_message|cancel_backend)\(|"
+    r"with (objects \(oid, name\) as not materialized|builtin as \( select oid, prosrc)|"
+    r"select pg_catalog\.convert_to\(kind, encoding\)",
     re.IGNORECASE,
 )
 
