@@ -253,6 +253,8 @@ async def test_failover_under_load_loses_no_acknowledged_write(pair: Pair) -> No
                 after_failover += pair.proxy.routing.epoch == 2
             except psycopg.errors.TransactionResolutionUnknown:
                 outcome[number] = "unknown"
+            except psycopg.errors.AdminShutdown:  # the backend has noticed the crash before it read the statement
+                outcome[number] = "not committed"
             if len(outcome) > 200:
                 goal.set()
 
@@ -266,7 +268,7 @@ async def test_failover_under_load_loses_no_acknowledged_write(pair: Pair) -> No
     assert len(rows) == len(set(rows))
     acknowledged = {number for number, result in outcome.items() if result == "acknowledged"}
     assert acknowledged <= set(rows)
-    assert set(rows) <= set(outcome)
+    assert set(rows) <= {number for number, result in outcome.items() if result != "not committed"}
     assert len(outcome) - len(acknowledged) <= 8
     for connection in connections:
         await connection.close()
