@@ -117,6 +117,8 @@ class StateCheck:
     def _stays_pinned(self) -> bool:
         """Return whether the session keeps its backend in any case, so that further state need not be found at once."""
         activity = self._session.activity
+        if self._session.pool_handle is not None:
+            return False  # the connection would return to the pool with statements that no check has followed
         if PinReason.TEMPORARY not in self._verified_pins or activity.usage is not None:
             return False
         return all(_STATE_RELEASING_KEYWORDS.isdisjoint(split_words(text)) for text in activity.texts)
