@@ -99,6 +99,9 @@ REHEARSAL_PLANNING_TIMEOUT_MS = 60_000
 STATEMENTS_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
+FINAL_ERROR_DELAY_S = 1.0
+"""Time for which the proxy waits for the next statement of a lost transaction, to answer it with the fatal error."""
+
 MIGRATION_CONNECT_TIMEOUT_S = 35
 """Time for one connection attempt of a migration, which a proxy may hold during a failover."""
 MIGRATION_RECONNECT_TIMEOUT_S = 120

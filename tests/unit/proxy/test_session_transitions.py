@@ -326,3 +326,22 @@ async def test_skipped_parse_does_not_replace_the_text_of_a_statement() -> None:
         harness.observe()
         harness.answer(100)
         assert harness.session.requests.texts == {b"": b"select 1/0"}
+
+
+async def test_loss_between_statements_is_the_fatal_answer_to_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast.proxy.session.fatal_errors.has_survivable_errors", lambda session: False)
+    async with open_harness("session") as harness:
+        harness.send(m.query("begin"), 0)
+        harness.observe()
+        harness.answer(100)
+        harness.lose()
+        assert harness.sink.written.endswith(m.ready_for_query(m.IN_TRANSACTION))
+        harness.send(m.query("commit"), 0)
+        assert b"the transaction was not committed" in harness.sink.written
+        assert harness.sink.calls[-1] == "close"
+
+
+async def test_unterminated_parse_does_not_continue_in_the_next_message() -> None:
+    async with open_harness("session") as harness:
+        harness.send(m.message(m.PARSE, b"no end") + executed(b""), 0)
+        assert b"C08P01\0" in harness.sink.written

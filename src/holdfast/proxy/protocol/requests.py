@@ -52,9 +52,10 @@ class RequestTracker:
         if kind == m.DESCRIBE:
             return PendingResponse(ResponseState.DESCRIBE, body=buffer[body : body + 1])
         if kind == m.PARSE:
-            (name, sql), _ = m.read_strings(buffer, 2, body)
+            parse = buffer[start:end]  # an unterminated string must not continue in the next message
+            (name, sql), _ = m.read_strings(parse, 2, 5)
             self.texts[name] = sql
-            return PendingResponse(ResponseState.PARSE, sql, name, buffer[start:end])
+            return PendingResponse(ResponseState.PARSE, sql, name, parse)
         if kind == m.CLOSE:
             (name,), _ = m.read_strings(buffer, 1, body + 1)
             if buffer[body] != _STATEMENT:

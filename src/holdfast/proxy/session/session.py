@@ -24,6 +24,7 @@ import structlog
 
 from holdfast.admission.deadlines import SessionWait
 from holdfast.config.policy import ReadRoute
+from holdfast.config.timeouts import FINAL_ERROR_DELAY_S
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.model.outcome import TransactionOutcome
@@ -113,7 +114,7 @@ class Session(FastPath):
     __slots__ = (
         *("_admission_control", "_commit_tracking", "_interruption", "_placement", "_preflight", "_rejected_batch"),
         *("_stale_results", "_state_check", "_unreported_loss", "_wait_started_s", "_wait_task"),
-        *("_confirmation", "cancel_key", "cancellation", "is_closed", "process_id", "replay"),
+        *("_confirmation", "_final_error", "cancel_key", "cancellation", "is_closed", "process_id", "replay"),
     )
 
     read_router: ReadRouter | None
@@ -139,6 +140,7 @@ class Session(FastPath):
         self._interruption: Interruption | None = None  # set while the wait task establishes facts about it
         self._rejected_batch: RejectedBatch | None = None  # set while client messages are discarded up to Sync
         self._unreported_loss: str | None = None  # why an idle transaction was lost, until the client has been told
+        self._final_error: m.ErrorReport | None = None  # the fatal answer to the client's next message
 
     # State, as the stages and the rest of the proxy see it
 
@@ -528,6 +530,8 @@ class Session(FastPath):
         if kind == m.TERMINATE:
             self._flush(outgoing)
             self.terminate(None)
+        elif self._final_error is not None:
+            self._send_final_error()
         elif self._rejected_batch is not None:
             self._discard(self._rejected_batch, request)
         elif kind == m.SYNC and queue.is_between_statements:
@@ -1421,10 +1425,27 @@ class Session(FastPath):
             self.on_client_lost()
             self.client.abort()
         elif (error := find_fatal_error(self, interruption, is_hidden=success_response is not None)) is not None:
-            self.terminate(error)
+            self._end_after_loss(interruption, error)
         elif success_response is None and interruption.has_lost_work:
             self._survive_loss(interruption)
         self._resume()
+
+    def _end_after_loss(self, interruption: Interruption, error: m.ErrorReport) -> None:
+        """End the session. Between two statements of a transaction, first give the client time to send the next.
+
+        libpq treats an error that it reads together with the previous response as a notice. The client's COMMIT would
+        then fail without an SQLSTATE, as if its outcome were unknown.
+        """
+        if not interruption.was_idle_in_transaction:
+            self.terminate(error)
+            return
+        self._unreported_loss = interruption.reason
+        self._final_error = error
+        asyncio.get_running_loop().call_later(FINAL_ERROR_DELAY_S, self._send_final_error)
+
+    def _send_final_error(self) -> None:
+        if not self.is_closed:
+            self.terminate(self._final_error)
 
     def _survive_loss(self, interruption: Interruption) -> None:
         """Answer the lost batches with errors, and leave the session as PostgreSQL would after those."""
