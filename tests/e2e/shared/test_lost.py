@@ -76,8 +76,9 @@ async def test_transaction_lost_on_two_nodes_is_salvaged_once(policy_cluster: Lo
     await wait_until_healthy(policy_cluster)
     assert await count(policy_cluster.write_dsn) == 0
     reports, unreachable = await read_lost_reports(policy_cluster)
-    current = [a for a in reports if a.epoch == after.epoch]
+    current = [a for a in reports if a.epoch >= after.epoch]  # the epoch in which a node has rejoined
     assert unreachable == []
+    assert current, (reports, await policy_cluster.events())
     assert {a.member.node: len(a.client_transactions) for a in current} == {ahead: 1, old: 2}
     assert [a.member.node for a in drop_duplicate_reports(current)] == [old]
     assert {a.member.node: a.duplicate_count for a in remove_duplicates(current)} == {ahead: 1, old: 0}

@@ -149,7 +149,7 @@ FOUND_BY_TEST = {
 
 
 def copy_with_fault(mutant: Mutant, root: Path) -> None:
-    for directory in ("src", "tests/support"):
+    for directory in ("src", "tests/support", "tools"):
         shutil.copytree(ROOT / directory, root / directory, ignore=shutil.ignore_patterns("*.so"))
     (root / "tests/__init__.py").touch()
     path = root / "src/holdfast" / mutant.module

@@ -186,7 +186,7 @@ async def test_long_read_is_retried_on_primary_after_standby_exclusion(pair: Pai
         await pair.cluster.dcs.put(DcsKeys("main").policy, policy.to_json())
         await wait_until_active(pair.n1, LONG)
         await connection.cancel_safe()
-        with pytest.raises(psycopg.errors.TransactionResolutionUnknown):  # the first attempt may have written
+        with pytest.raises(psycopg.errors.QueryCanceled):  # the attempt on the standby cannot have written
             await running
 
 

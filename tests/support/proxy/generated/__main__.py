@@ -16,6 +16,8 @@ from collections import Counter
 from importlib.machinery import FileFinder, SourceFileLoader
 from pathlib import Path
 
+from tools.launcher import build_cache
+
 _SOURCES = str(Path(__file__).resolve().parents[4] / "src")
 _COMMAND = f"python -m {__package__}"
 _TRACE_LINES = 150
@@ -37,6 +39,7 @@ def _prepare_process() -> None:
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
     assert "holdfast" not in sys.modules
+    build_cache.uninstall()
     sys.path.insert(0, _SOURCES)
     sys.path_hooks.insert(0, _find_sources)
     sys.path_importer_cache.clear()
