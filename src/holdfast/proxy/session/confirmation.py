@@ -27,7 +27,7 @@ VerificationCallback = Callable[[ServerConnection, int, bool], None]
 class Confirmation:
     """The data that a session withholds from its client, before the trackers have seen it."""
 
-    __slots__ = ("_session", "_state_check", "_withheld_s", "is_verifying", "withheld")
+    __slots__ = ("_may_commit", "_session", "_state_check", "_withheld_s", "is_verifying", "withheld")
 
     def __init__(self, session: SessionView, state_check: StateCheck) -> None:
         self._session = session
@@ -38,6 +38,7 @@ class Confirmation:
         """Discard the data, whose connection has been detached."""
         self.withheld = b""
         self.is_verifying = False
+        self._may_commit = False  # kept until the batch ends, because finding out takes a pass over the whole queue
         self._withheld_s = 0.0  # monotonic time at which it arrived
 
     def try_withhold(
@@ -73,7 +74,9 @@ class Confirmation:
         requirement = self.choose_requirement()
         if requirement is None or not session.replies.reports_success(data):
             return False
-        if not classify_connection_loss(session.response_queue).is_outcome_unknown:
+        if not self._may_commit:
+            self._may_commit = classify_connection_loss(session.response_queue).is_outcome_unknown
+        if not self._may_commit:
             return False
         timeout_ms = session.endpoint.settings.timeouts.hold_timeout_ms
         on_result = partial(on_verified, server, len(data))
@@ -90,6 +93,8 @@ class Confirmation:
             epoch = session.server.target.epoch
             replies.has_written |= tracker.record_token_row(epoch, replies.token_row, session.sent_s)
         replies.token_row = None
+        if replies.completed_count:
+            self._may_commit = False
         if replies.has_written and replies.completed_count and replies.queue.status == m.IDLE:
             replies.has_written = False
             if not replies.has_failed:
@@ -103,9 +108,9 @@ def _is_read_only_batch(session: SessionView) -> bool:
     if session.fast_batch.data:
         return is_read_only(session.fast_batch.text)
     pending = (response for response in session.response_queue.pending() if not response.is_hidden)
-    texts = [
+    texts = (
         response.sql
         for response in pending
         if response.sql is not None or response.state in (ResponseState.EXECUTE, ResponseState.CALL)
-    ]
+    )
     return not session.response_queue.has_executed and all(is_read_only(text or b"") for text in texts)
