@@ -41,6 +41,7 @@ nav:
       - admin/switchover.md
       - admin/membership.md
       - admin/migrations.md
+      - admin/migration-frameworks.md
       - admin/major-upgrade.md
       - admin/regions.md
       - admin/cdc.md
