@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,7 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
-from holdfast.migrate.types import Method, MigrationLimits, MigrationPlan, MigrationResult, MigrationState
+from holdfast.migrate.types import MigrationLimits, MigrationResult, MigrationState, MigrationStep
 from holdfast.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -45,6 +45,9 @@ _restore_point_option = click.option(
     "--restore-point/--no-restore-point",
     default=True,
     help="Create a restore point before the contract phase, if the cluster has a backup.  [default: create it]",
+)
+_single_transaction_option = click.option(
+    "--single-transaction", is_flag=True, help="Run the file as one transaction, like the option of psql."
 )
 _DEFAULTS = MigrationLimits()
 _LIMITS = {
@@ -89,6 +92,13 @@ def build_dsn(cluster: ClusterClient, dbname: str) -> str:
     return complete_dsn(dbname, cluster.topology.proxies, getattr(cluster, "write_dsn", ""))
 
 
+def _find_bin_dir(cluster: ClusterClient) -> Path | None:
+    """Return the programs of a local cluster."""
+    from holdfast.sandbox.cluster import LocalCluster
+
+    return Path(cluster.file.postgresql.path) if isinstance(cluster, LocalCluster) else None
+
+
 @migrate.command()
 @file_argument
 @click.option("--rehearse", is_flag=True, help="Also run the file on a backup that is restored on this host.")
@@ -100,13 +110,13 @@ def build_dsn(cluster: ClusterClient, dbname: str) -> str:
     help="Directory in which the backup is restored.  [default: $TMPDIR]",
 )
 @click.option("--strict", is_flag=True, help="Also fail for findings that run does not handle, and costlier plans.")
-@click.option("--contract", is_flag=True, help="Show the plan of `run --contract`.")
+@_single_transaction_option
 @dbname_option
 @cluster_options
 @json_option
 def check(
     file: Path, rehearse: bool, source: str | None, key_file: Path | None, work_dir: Path | None, strict: bool,
-    contract: bool, dbname: str, as_json: bool,
+    single_transaction: bool, dbname: str, as_json: bool,
 ) -> None:  # fmt: skip
     """Lint the SQL in FILE, and show its plan. Nothing is changed.
 
@@ -123,9 +133,13 @@ def check(
     rehearser = Rehearser(source, key_file, work_dir, as_json=as_json) if rehearse else None
 
     async def execute(cluster: ClusterClient) -> CheckReport:
-        target = MigrationTarget(cluster, build_dsn(cluster, dbname), _DEFAULTS, StepPrinter(err=True))
+        target = MigrationTarget(
+            cluster, build_dsn(cluster, dbname), _DEFAULTS, StepPrinter(err=True), bin_dir=_find_bin_dir(cluster)
+        )
         run_rehearsal = None if rehearser is None else partial(rehearser.run, cluster)
-        return await check_migration(target, file.name, script, contract=contract, rehearse=run_rehearsal)
+        return await check_migration(
+            target, file.name, script, single_transaction=single_transaction, rehearse=run_rehearsal
+        )
 
     report = run_with_cluster(execute)
     failures = list_failures(report, strict=strict)
@@ -147,41 +161,38 @@ def check(
 
 @migrate.command()
 @file_argument
-@click.option("--contract", is_flag=True, help="Also run the contract phase, and keep the order of the statements.")
+@click.option("--contract", is_flag=True, help="Also run what follows the comment `-- holdfast: contract`.")
+@click.option("--direct", is_flag=True, help="Run the file as written without a rehearsal, and accept long locks.")
+@_single_transaction_option
 @click.option("--name", help="Name under which the migration is recorded.  [default: the file's name]")
-@click.option("--again", is_flag=True, help="Run SQL that has been applied before.")
+@click.option("--again", is_flag=True, help="Run SQL that has, or may have, been applied before.")
 @_restore_point_option
 @_common_options
-def run(file: Path, contract: bool, name: str | None, again: bool, restore_point: bool, **options: Any) -> None:
-    """Apply the SQL in FILE, or on the standard input for -, without blocking clients.
+def run(file: Path, name: str | None, **options: Any) -> None:
+    """Apply the SQL in FILE, or on the standard input for -, with the result that psql would give.
 
-    Statements that cannot be undone wait for `holdfast migrate contract`. After an interruption, run the command again
-    to continue. A file that has been applied is not applied again.
+    Each transaction stays atomic and in order. A file that would block clients for long is refused before anything
+    changes. After an interruption, run the command again to continue. A file is applied only once.
     """
     script = read_script(file)
-    name, path = name or file.name, None if str(file) == "-" else str(file)
-    _execute(
-        lambda m: m.run(name, script, contract=contract, again=again, restore_point=restore_point, path=path), **options
-    )
+    path = None if str(file) == "-" else str(file.absolute())
+    flags = {flag: options.pop(flag) for flag in ("contract", "direct", "single_transaction", "again", "restore_point")}
+    _execute(lambda migration: migration.run(name or file.name, script, path=path, **flags), **options)
 
 
 @migrate.command()
 @_restore_point_option
 @_common_options
 def contract(restore_point: bool, **options: Any) -> None:
-    """Run the statements that cannot be undone, and end the migration. It succeeds if there are none."""
-    _execute(lambda migration: migration.contract(restore_point=restore_point), **options)
+    """Run what follows `-- holdfast: contract` in the unfinished file. It succeeds if there is none."""
+    _execute(lambda migration: migration.contract(read_script, restore_point=restore_point), **options)
 
 
 @migrate.command()
-@click.option("--finished", metavar="NAME", help="Undo the latest migration, which had nothing to contract.")
-@click.option("--keep-changes", is_flag=True, help="Give up the remaining steps, and keep the completed ones.")
 @_common_options
-def abort(finished: str | None, keep_changes: bool, **options: Any) -> None:
-    """Undo the unfinished migration of a database."""
-    if finished and keep_changes:
-        raise click.UsageError("--finished and --keep-changes are mutually exclusive.")
-    _execute(lambda migration: migration.abort(finished=finished, keep_changes=keep_changes), is_undo=True, **options)
+def abort(**options: Any) -> None:
+    """Give up the rest of the unfinished file, and remove what was prepared for it. Committed transactions remain."""
+    _execute(lambda migration: migration.abort(), is_abort=True, **options)
 
 
 @migrate.command()
@@ -204,7 +215,7 @@ def status(dbname: str | None, as_json: bool) -> None:
         procedures = [procedure for procedure in procedures if procedure.name == database]
         finished = [migration for migration in finished if migration.database == database]
     if as_json:
-        records = [{**asdict(migration), "undo": bool(migration.undo)} for migration in finished]
+        records = [asdict(migration) for migration in finished]
         print_json({"procedures": [asdict(procedure) for procedure in procedures], "finished": records})
         return
     for migration in finished[-10:]:
@@ -218,15 +229,16 @@ def _execute(
     dbname: str,
     dry_run: bool,
     as_json: bool,
-    is_undo: bool = False,
+    is_abort: bool = False,
     **limits: Any,
 ) -> None:
     from holdfast.migrate.operations import MigrationTarget, open_migration
-    from holdfast.migrate.rules import describe_operation
 
     async def execute(cluster: ClusterClient) -> MigrationResult:
         progress = StepPrinter(err=as_json)
-        target = MigrationTarget(cluster, build_dsn(cluster, dbname), MigrationLimits(**limits), progress, dry_run)
+        target = MigrationTarget(
+            cluster, build_dsn(cluster, dbname), MigrationLimits(**limits), progress, dry_run, _find_bin_dir(cluster)
+        )
         async with open_migration(target) as migration:
             return await action(migration)
 
@@ -235,49 +247,27 @@ def _execute(
     except KeyboardInterrupt as interrupt:
         interrupt.add_note("run the same command again to continue")
         raise
-    plan, option = result.plan, f"--dbname {shlex.quote(result.database)}"
     if as_json:
         print_json({"ok": True, "dry_run": dry_run, **asdict(result)})
-    elif plan is None:
-        echo(f"database {result.database} has nothing to contract")
+    elif not result.name:
+        echo(f"database {result.database} has no unfinished migration")
     elif result.state is MigrationState.NOTHING_TO_DO:
-        echo(f"{plan.name} has no statements")
-    elif result.state is MigrationState.PLANNED and is_undo:
-        echo("\n".join(f"undo {describe_operation(operation)}" for operation in plan.operations) or "nothing to undo")
+        echo(f"{result.name} has no statements")
+    elif is_abort:
+        echo(f"the rest of {result.name} {'would be' if dry_run else 'is'} given up; its committed transactions remain")
     elif result.state is MigrationState.PLANNED:
-        print_migration_plan(plan, result.done)
+        print_migration_plan(result.steps)
     elif result.state is MigrationState.AWAITING_CONTRACT:
-        print_migration_plan(plan, result.done, only_contract=True)
-        hint = (
-            f"Run `holdfast migrate contract {option}` to complete it, or `holdfast migrate abort {option}` to undo it"
-        )
-        echo(expand_commands(f"{plan.name} waits for contract. {hint}"))
+        command = f"holdfast migrate contract --dbname {shlex.quote(result.database)}"
+        echo(expand_commands(f"{result.name} waits for contract. Run `{command}` to complete it"))
     else:
-        echo(f"{plan.name} is {result.state.replace('_', ' ')}")
+        echo(f"{result.name} is {result.state.replace('_', ' ')}")
 
 
-def print_migration_plan(plan: MigrationPlan, done: Collection[str] = (), *, only_contract: bool = False) -> None:
-    """Print the steps with their notes, and the point of no return."""
-    from holdfast.migrate.rules import describe_operation
-
-    def print_steps(is_deferred: bool) -> None:
-        for operation in plan.operations:
-            if operation.is_deferred == is_deferred:
-                echo(f"{operation.key}. {describe_operation(operation)}{' (done)' * (operation.key in done)}")
-                reason = [f"cannot be undone: {operation.irreversible}"] if operation.irreversible else []
-                for note in (*reason, *operation.notes):
-                    echo(f"   {note}")
-
-    if not only_contract:
-        print_steps(False)
-    if plan.needs_contract:
-        echo("contract (the point of no return):")
-        for table in dict.fromkeys(
-            o.table for o in plan.operations if o.method is Method.REWRITE and not o.is_deferred
-        ):
-            echo(f"   drop the former version of {table}")
-        print_steps(True)
-    else:
-        echo("nothing to contract")
-    for note in () if only_contract else plan.notes:
-        echo(f"note: {note}")
+def print_migration_plan(steps: Iterable[MigrationStep]) -> None:
+    """Print each transaction with its method."""
+    for step in steps:
+        phase = ", in the contract phase" if step.is_contract else ""
+        echo(f"line {step.line}: {step.description} [{step.method}{phase}]")
+        if step.warning:
+            echo(f"   {step.warning}")

@@ -108,7 +108,9 @@ MIGRATION_RECONNECT_TIMEOUT_S = 120
 MIGRATION_MAX_RETRY_DELAY_S = 1.0
 """Longest pause between a migration's attempts to get a lock."""
 MIGRATION_MAX_COMMIT_S = 0.5
-"""Duration of a test commit above which a migration takes no exclusive lock."""
+"""Duration of a test commit above which a migration reports that it waits for the standbys."""
+MIGRATION_REHEARSAL_TIMEOUT_MS = 20_000
+"""Time after which a query or a DO block is skipped in the rehearsal on a copy of the schema."""
 MIGRATION_SAMPLE_INTERVAL_S = 0.5
 """Interval at which batched work reads the replica lag and the clients' latency."""
 MIGRATION_REPORT_INTERVAL_S = 5.0

@@ -1,206 +1,161 @@
-"""The execution and the undo of operations. All functions are idempotent, and need no DCS."""
+"""The execution of one transaction of a file, exactly once."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import re
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import psycopg
 
-from holdfast.migrate import online
-from holdfast.migrate.backfill import drop_key_trigger, run_backfill
-from holdfast.migrate.context import MigrationContext
-from holdfast.migrate.planner import plan_migration
+from holdfast.api.client import ClusterClient
+from holdfast.migrate.backfill import run_backfill
+from holdfast.migrate.forms import PlannedTransaction
+from holdfast.migrate.journal import Journal, Position
+from holdfast.migrate.pacing import Pacer
+from holdfast.migrate.preparation import prepare
 from holdfast.migrate.rewrite.steps import Rewrite
-from holdfast.migrate.session import is_transient
-from holdfast.migrate.statements import Sql, abbreviate
-from holdfast.migrate.types import SCHEMA, Method, MigrationError, MigrationPlan, Operation, StatementError
-from holdfast.migrate.undo import derive_undo, list_created, list_names, read_facts
-from holdfast.postgres.session import format_error
+from holdfast.migrate.rewrite.swap import lock_for_swap, swap_table
+from holdfast.migrate.session import OWN_BEGIN, MigrationSession, Row
+from holdfast.migrate.statements import Statement, Transaction
+from holdfast.migrate.types import Method, compute_checksum
 
-PLAN_KEY: Final = "plan"
-_CREATED_KEY: Final = "created"
-_SELF_CLEANING: Final = {
-    Method.INDEX: online.add_index,
-    Method.VALIDATE: online.add_constraint,
-    Method.NOT_NULL: online.set_not_null,
-}
-"""The methods that are undone at once if they fail, because their remains would reject the clients' writes."""
-
-
-@contextmanager
-def translate_errors(action: str) -> Iterator[None]:
-    """Raise an error of the server as `StatementError`."""
-    try:
-        yield
-    except psycopg.Error as error:
-        detail = f" ({error.diag.message_detail})" if error.diag.message_detail else ""
-        raise StatementError(f"could not {action}: {format_error(error)}{detail}") from error
+_NEEDS_AUTOCOMMIT: Final = (psycopg.errors.ActiveSqlTransaction, psycopg.errors.InvalidTransactionTermination)
+_SETTINGS: Final = """
+SELECT name, setting, current_user FROM pg_catalog.pg_settings
+WHERE source OPERATOR(pg_catalog.=) 'session' AND name OPERATOR(pg_catalog.<>) 'lock_timeout'
+"""
+_SETS_PLACEHOLDER: Final = re.compile(r"set_config|\bset\s+\w+\.\w+", re.IGNORECASE)
+"""Custom settings are not in pg_settings."""
+_TEMPORARY: Final = """
+SELECT EXISTS (SELECT FROM pg_catalog.pg_depend WHERE refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()
+               AND refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass)
+"""
 
 
-def parse_plan(value: Any) -> MigrationPlan:
-    return MigrationPlan.from_json(json.dumps(value).encode())
+def extend_checksum(checksum: str, transaction: Transaction) -> str:
+    """Return the checksum of the transactions of ``checksum`` followed by another."""
+    return compute_checksum(checksum + transaction.text)[:16]
 
 
-async def store_plan(context: MigrationContext, plan: MigrationPlan, values: dict[str, Any] | None = None) -> None:
-    """Create the progress table with the plan and ``values``, for all roles under which the file runs."""
-    session, roles = context.session, set[str]()
-    for settings in {(), *(operation.settings for operation in plan.operations)}:
-        await session.use_settings(settings)
-        roles.update(role for (role,) in await session.read("SELECT quote_ident(current_user)"))
-    await session.use_settings(())
-
-    async def store() -> None:
-        await context.progress.create()
-        for role in roles:
-            await session.execute(f"GRANT USAGE ON SCHEMA {SCHEMA} TO {role}")
-            await session.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {SCHEMA} TO {role}")
-        for key, value in {**(values or {}), PLAN_KEY: json.loads(plan.to_json())}.items():
-            await context.progress.put(key, value)
-
-    await session.transaction(store, exclusive=False)
+async def run_in_place(
+    session: MigrationSession, plan: PlannedTransaction, statement: Statement, rewrites: Sequence[Rewrite]
+) -> None:
+    """Run a statement, or what takes its place in the online form."""
+    for text in plan.replacements.get(statement, [statement.text]):
+        await session.run_statement(statement, text)
+    for rewrite in rewrites:
+        if rewrite.shadow.swap_at is statement:
+            await swap_table(session, rewrite)
 
 
-async def run_operation(context: MigrationContext, operation: Operation) -> None:
-    """Execute what remains of an operation, and mark its key. Raises `MigrationError`."""
-    session, action = context.session, f"run line {operation.line} ({abbreviate(operation.statements[0])})"
-    with translate_errors(action):
-        await session.use_settings(operation.settings)
-        if operation.method is Method.TRANSACTION:
-            await context.progress.once(operation.key, lambda: _run_transaction(context, operation))
-            if any(map(_is_setting, operation.statements)):
-                await session.close()  # ends the settings, which may have been local to the file's transaction
+async def validate(session: MigrationSession, validations: Iterable[str]) -> None:
+    """Mark foreign keys as valid again. They have been enforced at all times, and this blocks no client."""
+    for statement in validations:
+        session.report(statement)
+        await session.run_ddl(statement)
+
+
+class Executor:
+    """The runner of the transaction at the journal's position. Raises `psycopg.Error` and `MigrationError`."""
+
+    def __init__(self, cluster: ClusterClient, session: MigrationSession, journal: Journal) -> None:
+        self._cluster = cluster
+        self._session = session
+        self._journal = journal
+        self._pacer = Pacer(cluster, session)
+
+    async def run(self, plan: PlannedTransaction) -> None:
+        transaction = plan.transaction
+        current = self._journal.position
+        checksum = extend_checksum(current.checksum, transaction)
+        started = replace(current, started=checksum, validations=())
+        end = replace(
+            current, done=current.done + 1, checksum=checksum, started="", batch=None, validations=plan.validations
+        )
+        if plan.method is Method.BATCHES:
+            await run_backfill(self._session, self._journal, self._pacer, transaction.statements[0], started)
+            await self._journal.record(end)
             return
-        if await context.progress.read(operation.key):
+        if transaction.may_commit_itself:  # a failed attempt in a transaction would consume values of sequences
+            await self._run_alone(transaction.statements[0], started, end)
             return
-        if operation.method in _SELF_CLEANING:
-            try:
-                await _SELF_CLEANING[operation.method](context, operation)
-            except psycopg.Error:
-                await undo_operation(context, operation)
-                raise
-        elif operation.method is Method.BATCHES:
-            await run_backfill(context, operation)
-        elif operation.method is Method.REWRITE:
-            await Rewrite(context, operation).run()
-            if operation.is_deferred:
-                await Rewrite(context, operation).contract()
-        elif operation.table and Sql.parse(operation.statements[0]).has("detach partition"):
-            await _detach_partition(context, operation)
-        else:
-            await _run_standalone(context, operation)
-        await session.transaction(lambda: context.progress.put(operation.key, True), exclusive=False)
-
-
-def _is_setting(statement: str) -> bool:
-    return statement.lower().startswith(("set ", "reset ", "select set_config"))
-
-
-async def _run_transaction(context: MigrationContext, operation: Operation) -> None:
-    session = context.session
-    names = set() if operation.is_deferred else await list_names(session, operation.statements)
-    before = await read_facts(session, names) if names else []
-    for statement in operation.statements:
         try:
-            await session.execute(statement)
-            if _is_setting(statement):  # such as RESET ALL
-                await session.execute(f"SET LOCAL lock_timeout = {session.limits.lock_timeout_ms}")
+            await self._run_transaction(plan, end)
+        except _NEEDS_AUTOCOMMIT:
+            if transaction.is_block or plan.is_online:
+                raise
+            await self._run_alone(transaction.statements[0], started, end)
+        await validate(self._session, plan.validations)
+
+    async def _run_alone(self, statement: Statement, started: Position, end: Position) -> None:
+        """Run a statement that commits by itself. It waits for its locks, because it cannot be rolled back."""
+        is_repeated = self._journal.position.started == started.started
+        settings = await self._session.fetch(_SETTINGS)
+        await self._journal.record(started)
+        try:
+            await self._session.execute(statement.text)
         except psycopg.Error as error:
-            if len(operation.statements) == 1 or is_transient(error):
+            is_dropped = statement.kind == "DropStmt" and isinstance(error, psycopg.errors.UndefinedObject)
+            if not (is_repeated and is_dropped):
+                error.add_note(f"line {statement.line}")
                 raise
-            with translate_errors(f"run the transaction on line {operation.line} ({abbreviate(statement)})"):
-                raise
-    after = await read_facts(session, names) if names else []
-    if any(map(_is_setting, operation.statements)):  # a role that the transaction has set cannot store the progress
-        await session.execute("SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE")
-    if names:
-        created = await context.progress.get(_CREATED_KEY) or []
-        await context.progress.put(f"{operation.key}.undo", derive_undo(before, after, created))
-        await context.progress.put(_CREATED_KEY, created + list_created(before, after))
+        has_changed = end.has_changed_settings or await self._has_changed_settings(statement, settings)
+        ((has_temporary,),) = await self._session.fetch(_TEMPORARY)
+        await self._journal.record(replace(end, has_changed_settings=has_changed, has_temporary_objects=has_temporary))
 
+    async def _has_changed_settings(self, statement: Statement, before: list[Row]) -> bool:
+        return bool(_SETS_PLACEHOLDER.search(statement.text)) or before != await self._session.fetch(_SETTINGS)
 
-async def _run_standalone(context: MigrationContext, operation: Operation) -> None:
-    session, sql = context.session, Sql.parse(operation.statements[0])
-    text = str(sql)
-    if sql.starts("drop index"):
-        name = sql.skip("drop index concurrently", "if exists")
-        text = f"DROP INDEX CONCURRENTLY IF EXISTS {name}"
+    async def _run_transaction(self, plan: PlannedTransaction, end: Position) -> None:
+        session = self._session
+        transaction = plan.transaction
+        rewrites = await prepare(session, plan, self._pacer) if plan.is_online else []
+        locks = await self._list_locks(plan)
+        # Registration takes a snapshot, so it must follow the file's SET TRANSACTION and LOCK.
+        leading = next((n for n, s in enumerate(transaction.statements) if s.takes_snapshot or rewrites), None)
+        is_registered = leading is not None and transaction.end == "COMMIT"
 
-        async def read_definition() -> list[str]:
-            lookup = "to_regclass(%s)" if sql.has("if exists") else "%s::regclass"
-            query = f"SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indexrelid = {lookup} AND indisvalid"
-            rows = await session.fetch(query, [str(name[: name.find("restrict")])])
-            # The drop may fail, and leave the index valid or invalid.
-            return [definition.replace(" INDEX ", " INDEX CONCURRENTLY IF NOT EXISTS ", 1) for (definition,) in rows]
+        async def work() -> None:
+            for statement in transaction.statements[:leading]:
+                await session.run_statement(statement)
+            if leading is None:
+                return
+            if is_registered:
+                await self._journal.register(end)
+            async with lock_for_swap(self._cluster, session, rewrites):
+                await session.execute(locks)
+                position = await self._run_statements(plan, transaction.statements[leading:], rewrites, end)
+                if is_registered:
+                    await self._journal.amend(position)
+                await session.end(transaction.end)
 
-        await context.progress.once(f"{operation.key}.undo", read_definition, exclusive=False)
+        await session.transaction(work, begin=OWN_BEGIN if rewrites else transaction.begin, end=transaction.end)
+        if is_registered:
+            self._journal.confirm()
+        else:
+            await self._journal.record(end)
 
-    async def run() -> None:
-        await session.read("SELECT")  # detects a failover
-        await session.execute(text)
+    async def _list_locks(self, plan: PlannedTransaction) -> str:
+        locks = [f"SET LOCAL lock_timeout = {self._session.limits.lock_timeout_ms}"]
+        for table, mode in plan.locks:
+            may_lock = f"SELECT WHERE has_table_privilege({table.oid_sql}, 'UPDATE, DELETE, TRUNCATE')"
+            if await self._session.read_catalog(may_lock):
+                locks.append(f"LOCK ONLY {table.sql} IN {mode} MODE")
+        return "; ".join(locks)
 
-    await session.retry(run)
-
-
-async def _detach_partition(context: MigrationContext, operation: Operation) -> None:
-    """Run or complete DETACH PARTITION CONCURRENTLY, which commits twice and cannot be repeated."""
-    session, sql = context.session, Sql.parse(operation.statements[0])
-    query = "SELECT inhdetachpending FROM pg_inherits WHERE inhrelid = %s::regclass AND inhparent = %s::regclass"
-    parameters = [str(sql[sql.find("detach partition") + 2 : -1]), operation.table]
-
-    async def detach() -> None:
-        if (state := await session.read(query, parameters)) or not was_attached:
-            await session.execute(f"{sql[:-1]} FINALIZE" if state == [(True,)] else str(sql))
-
-    key = f"{operation.key}.plan"
-    was_attached = await context.progress.once(key, lambda: session.fetch(query, parameters), exclusive=False)
-    await session.retry(detach)
-
-
-async def undo_operation(context: MigrationContext, operation: Operation) -> None:
-    """Undo a complete or partial operation, and forget its progress. Raises `MigrationError`.
-
-    The recorded statements are planned like a file, so that they too run online.
-    """
-    session, progress, keys = context.session, context.progress, [operation.key]
-    with translate_errors(f"undo line {operation.line}"):
-        await session.use_settings(operation.settings)
-        if operation.method is Method.REWRITE:
-            await Rewrite(context, operation).undo()
-        elif operation.method is Method.BATCHES:
-            await drop_key_trigger(context, operation)
-        elif statements := await progress.read(f"{operation.key}.undo"):
-            if (stored := await progress.read(f"{operation.key}.undo_plan")) is None:
-                script = ";\n".join((*operation.settings, "BEGIN", *statements, "COMMIT"))
-                plan = await plan_migration(context, "undo", script, contract=True, key_prefix=f"u{operation.key}x")
-                stored = json.loads(plan.to_json())
-                await session.transaction(lambda: progress.put(f"{operation.key}.undo_plan", stored), exclusive=False)
-            for step in parse_plan(stored).operations:
-                await run_operation(context, replace(step, is_deferred=True, line=operation.line))
-                keys.append(step.key)
-        await session.transaction(lambda: progress.delete_below(*keys), exclusive=False)
-
-
-async def check_undo(context: MigrationContext, operations: Sequence[Operation]) -> None:
-    """Raise `MigrationRefusedError` if a rewrite cannot be undone, before anything is."""
-    for operation in operations:
-        if operation.method is Method.REWRITE:
-            await context.session.use_settings(operation.settings)
-            try:
-                await Rewrite(context, operation).check_undo()
-            except MigrationError as error:
-                # A later step may have renamed the table or a column. The undo checks again after that of the step.
-                if operation is operations[-1] or not isinstance(error.__cause__, psycopg.ProgrammingError):
-                    raise
-
-
-async def contract_rewrites(context: MigrationContext, plan: MigrationPlan) -> None:
-    """Drop the former tables of the completed rewrites."""
-    with translate_errors("end the rewrites"):
-        for operation in plan.operations:
-            if operation.method is Method.REWRITE and await context.progress.read(operation.key):
-                await context.session.use_settings(operation.settings)
-                await Rewrite(context, operation).contract()
+    async def _run_statements(
+        self, plan: PlannedTransaction, statements: Sequence[Statement], rewrites: Sequence[Rewrite], end: Position
+    ) -> Position:
+        """Run the statements, and return ``end`` with the session state that a new session would lack."""
+        session = self._session
+        has_changed = end.has_changed_settings
+        for statement in statements:
+            before = await session.fetch(_SETTINGS) if statement.is_procedural else []
+            await run_in_place(session, plan, statement, rewrites)
+            if statement.is_procedural:
+                has_changed |= await self._has_changed_settings(statement, before)
+        # Deferred triggers could catch a lock timeout.
+        ((has_temporary,),) = await session.fetch(f"{_TEMPORARY}; SET LOCAL lock_timeout = 0")
+        return replace(end, has_changed_settings=has_changed, has_temporary_objects=has_temporary)

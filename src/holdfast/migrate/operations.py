@@ -2,45 +2,51 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import json
 import shlex
 import time
-from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import Any, Final
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from pathlib import Path
+from typing import Final
+
+import psycopg
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import require_operator_right
 from holdfast.backup.operations import create_restore_point
-from holdfast.migrate import execution
-from holdfast.migrate.context import MigrationContext
-from holdfast.migrate.planner import compute_checksum, plan_migration
-from holdfast.migrate.rules import describe_operation
-from holdfast.migrate.session import MigrationSession
-from holdfast.migrate.statements import Sql
+from holdfast.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_RECONNECT_TIMEOUT_S
+from holdfast.migrate.execution import Executor, extend_checksum, validate
+from holdfast.migrate.forms import PlannedTransaction
+from holdfast.migrate.journal import Journal, Position
+from holdfast.migrate.planner import plan_as_written, plan_transactions
+from holdfast.migrate.preparation import remove_preparations
+from holdfast.migrate.scratch import ScratchServer, open_scratch_server
+from holdfast.migrate.session import MigrationSession, describe_error, is_connection_lost
+from holdfast.migrate.statements import BATCH, CONTRACT, Transaction, list_settings, read_transactions
 from holdfast.migrate.types import (
     FinishedMigration,
-    LockWaitError,
-    Method,
     MigrationError,
     MigrationLimits,
-    MigrationPlan,
     MigrationRefusedError,
     MigrationResult,
     MigrationState,
-    Operation,
-    PrimaryChangedError,
-    StatementError,
+    MigrationStep,
+    WaitError,
+    compute_checksum,
 )
 from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
+from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.postgres.session import format_error
 from holdfast.procedure.runner import Procedure, open_procedure
-from holdfast.procedure.types import ProcedureKind, ProcedureRecord, ProcedureStep, Progress
+from holdfast.procedure.types import ProcedureKind, ProcedureRecord, Progress
 
-_MAX_UNDO_BYTES: Final = 256 * 1024
-_CONTRACT_KEY: Final = "contract"
+_LOGIN: Final = "SELECT datname, oid, current_user FROM pg_database WHERE datname = current_database()"
+_REPEATABLE_KINDS: Final = ("VacuumStmt", "ClusterStmt", "DropStmt", "AlterSystemStmt")
+_MAX_LOSSES: Final = 5
+"""Lost connections without progress after which the command stops. The statement itself may crash the server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +58,10 @@ class MigrationTarget:
     limits: MigrationLimits
     progress: Progress
     dry_run: bool = False
+    bin_dir: Path | None = None
+    """The programs of the server for rehearsals."""
+    scratch: ScratchServer | None = None
+    """A running server for rehearsals. By default, each one starts its own."""
 
 
 async def list_finished(cluster: ClusterClient) -> list[FinishedMigration]:
@@ -65,300 +75,274 @@ async def open_migration(target: MigrationTarget) -> AsyncIterator[Migration]:
     """Connect to the database, and claim its migration. Raises `HoldfastError`."""
     session = MigrationSession(target.dsn, target.limits, target.progress)
     try:
-        await session.open()
-        with execution.translate_errors("migrate the database"):
-            ((database, oid),) = await session.read(
-                "SELECT datname, oid::bigint FROM pg_database WHERE datname = current_database()"
-            )
-            if not target.dry_run:
-                await require_operator_right(target.cluster)
-            option = f"--dbname {shlex.quote(database)}"
-            commands = f"holdfast migrate run FILE {option}", f"holdfast migrate abort {option}"
-            record = ProcedureRecord(
-                ProcedureKind.MIGRATION, database, f"the migration of database {database}", *commands
-            )
-            async with open_procedure(target.cluster, record, target.progress, dry_run=target.dry_run) as procedure:
-                migration = Migration(target.cluster, MigrationContext(session, target.cluster), procedure, oid)
-                await migration.load()
-                yield migration
+        try:
+            await session.open()
+            ((database, oid, role),) = await session.read_catalog(_LOGIN)
+        except psycopg.Error as error:
+            raise ConfigurationError(
+                f"could not connect to the database: {format_error(error)}. Check --dbname and the PG* variables"
+            ) from error
+        if not target.dry_run:
+            await require_operator_right(target.cluster)
+        option = f"--dbname {shlex.quote(database)}"
+        commands = f"holdfast migrate run FILE {option}", f"holdfast migrate abort {option}"
+        record = ProcedureRecord(ProcedureKind.MIGRATION, database, f"the migration of database {database}", *commands)
+        async with open_procedure(target.cluster, record, target.progress, dry_run=target.dry_run) as procedure:
+            yield Migration(target, session, procedure, oid, role)
+    except psycopg.Error as error:
+        raise MigrationError(f"could not migrate: {describe_error(error)}. Run the command again") from error
     finally:
         await session.close()
 
 
 class Migration:
-    """The migration of one database. The database's progress table is authoritative; the DCS shows the status."""
+    """The migration of one database. Methods raise `MigrationError`."""
 
-    def __init__(self, cluster: ClusterClient, context: MigrationContext, procedure: Procedure, oid: int) -> None:
-        self._cluster = cluster
-        self._context = context
+    def __init__(
+        self, target: MigrationTarget, session: MigrationSession, procedure: Procedure, oid: int, role: str
+    ) -> None:
+        self.session = session
+        self.database = procedure.record.name
+        self._target = target
         self._procedure = procedure
-        self._database, self._oid = procedure.record.name, oid
-        self._option = f"--dbname {shlex.quote(self._database)}"
-        self._values: dict[str, Any] = {}
-        self._plan: MigrationPlan | None = None
-
-    async def load(self) -> None:
-        """Read the progress, and remove a DCS record that has outlived its migration."""
-        await self._context.session.use_settings(())
-        self._values = await self._context.progress.read_all() if await self._context.progress.exists() else {}
-        stored = self._values.get(execution.PLAN_KEY)
-        self._plan = None if stored is None else execution.parse_plan(stored)
-        if self._plan is None and not self._procedure.is_new:
-            await self._procedure.finish()
-            self._procedure.record = replace(
-                self._procedure.record, begun=(), done=(), point_of_no_return=None, is_aborting=False
-            )
+        self._oid = oid
+        self._role = role
+        self._option = f"--dbname {shlex.quote(self.database)}"
+        self._journal = Journal(target.cluster, procedure, session)
+        self._transactions: list[Transaction] = []
+        self._plans: dict[Transaction, PlannedTransaction] = {}
+        self._is_direct = False
 
     async def run(
-        self, name: str, script: str, *, contract: bool = False, again: bool = False, restore_point: bool = True,
-        path: str | None = None,
+        self, name: str, script: str, *, contract: bool = False, again: bool = False, direct: bool = False,
+        single_transaction: bool = False, restore_point: bool = True, path: str | None = None,
     ) -> MigrationResult:  # fmt: skip
         """Start or continue a file, up to its contract phase or, with ``contract``, to its end.
 
-        ``path`` replaces ``name`` in the command that the status suggests after an interruption.
+        ``path`` is the absolute name of the file, if it has one. The other arguments are the command's options.
         """
-        checksum, procedure = compute_checksum(script), self._procedure
-        if (plan := self._plan) is not None and plan.checksum != checksum:
-            if plan.name == name:
-                problem = "it has changed since its unfinished migration began. Restore the original file"
-            else:
-                problem = f"{plan.name} is unfinished. Complete it with `{procedure.record.resume_command}`"
-            raise MigrationRefusedError(
-                f"cannot run {name}: {problem}, or undo the migration with `holdfast migrate abort {self._option}`"
-            )
-        if plan is None:
-            earlier = [m.name for m in await self._list_finished() if m.checksum == checksum and not again]
-            if name in earlier:
-                return MigrationResult(
-                    self._database, MigrationState.ALREADY_APPLIED, MigrationPlan(name, checksum, ())
-                )
-            if earlier:
-                raise MigrationRefusedError(
-                    f"cannot run {name}: the same SQL has been applied as {earlier[-1]}. Use --again to repeat it"
-                )
-            plan = await plan_migration(self._context, name, script, contract=contract)
-        if not plan.operations:
-            for note in plan.notes:
-                procedure.progress(f"note: {note}")
-            return MigrationResult(self._database, MigrationState.NOTHING_TO_DO, plan)
+        procedure = self._procedure
+        checksum = compute_checksum(script)
+        self._transactions = read_transactions(script, single_transaction=single_transaction)
+        self._is_direct = direct
+        if procedure.is_new and not self._transactions:
+            return MigrationResult(self.database, MigrationState.NOTHING_TO_DO, name)
+        if procedure.is_new and not again and await self._is_applied(name, checksum):
+            return MigrationResult(self.database, MigrationState.ALREADY_APPLIED, name)
+        self._check_identity(name)
+        await self._resume(again=again)
+        steps = tuple(map(_describe, await self._plan(self._transactions[self._journal.position.done :])))
         if procedure.dry_run:
-            return self._build_result(MigrationState.PLANNED, plan)
-        await procedure.update(
-            resume_command=f"holdfast migrate run {shlex.quote(path or name)} {self._option}" + " --contract" * contract
-        )
-        if self._plan is None:
-            await execution.store_plan(self._context, plan)
-        for note in (*plan.notes, *(f"step {op.key}: {note}" for op in plan.operations for note in op.notes)):
-            procedure.progress(f"note: {note}")
-        return await self._advance(plan, contract=contract, restore_point=restore_point)
-
-    async def contract(self, *, restore_point: bool = True) -> MigrationResult:
-        """Run the contract phase. It is not an error if there is none."""
-        if (plan := self._plan) is None:
-            await self._discard_undo()
-            return MigrationResult(self._database, MigrationState.NOTHING_TO_DO)
-        if any(not operation.is_deferred and operation.key not in self._values for operation in plan.operations):
-            raise MigrationRefusedError(
-                f"cannot contract {plan.name}: its earlier steps are incomplete. "
-                f"Run `{self._procedure.record.resume_command}` first"
-            )
-        if self._procedure.dry_run:
-            return self._build_result(MigrationState.PLANNED, plan)
-        return await self._advance(plan, contract=True, restore_point=restore_point)
-
-    async def _advance(self, plan: MigrationPlan, *, contract: bool, restore_point: bool) -> MigrationResult:
-        steps = [self._build_step(operation) for operation in plan.operations if not operation.is_deferred]
-        if contract and plan.needs_contract:
-            if restore_point:
-                steps.append(
-                    ProcedureStep(
-                        "mark", "create a restore point", partial(self._mark, plan), is_done=self._has_contracted
-                    )
-                )
-            if any(operation.method is Method.REWRITE and not operation.is_deferred for operation in plan.operations):
-                action = partial(self._contract_rewrites, plan)
-                steps.append(ProcedureStep(_CONTRACT_KEY, "drop the former tables", action, is_irreversible=True))
-            steps += [self._build_step(operation) for operation in plan.operations if operation.is_deferred]
+            return MigrationResult(self.database, MigrationState.PLANNED, name, steps)
+        options = " --contract" * contract + " --direct" * direct + " --single-transaction" * single_transaction
+        command = f"holdfast migrate run {shlex.quote(path or '-')} --name {shlex.quote(name)} {self._option}{options}"
+        data = {"name": name, "path": path, "checksum": checksum, "oid": self._oid, "role": self._role}
+        data |= {"direct": direct, "single_transaction": single_transaction}
+        await procedure.update(data=procedure.data | data, resume_command=command, error=None, is_waiting=False)
+        await self._journal.record(self._journal.position)
+        count = sum(contract or CONTRACT not in transaction.directives for transaction in self._transactions)
         try:
-            await self._procedure.run(
-                [replace(step, action=partial(self._run_last, plan, steps[:n])) for n, step in enumerate(steps, 1)]
-            )
-        except (StatementError, LockWaitError) as error:
-            raise await self._explain_failure(plan, error) from error
-        await self.load()
-        if any(op.key not in self._values for op in plan.operations if contract or not op.is_deferred):
-            raise MigrationError(f"could not complete {plan.name}: a failover has lost commits. Run the command again")
-        if plan.needs_contract and not contract:
-            await self._procedure.wait_for_operator(
-                f"{plan.name} waits for contract", f"holdfast migrate contract {self._option}"
-            )
-            return self._build_result(MigrationState.AWAITING_CONTRACT, plan)
-        await self._record_finished(plan, can_undo=not contract)
-        await self._context.progress.drop()
-        await self._procedure.finish()
-        return self._build_result(MigrationState.FINISHED, plan)
+            await self._advance_through_failovers(count, restore_point=restore_point)
+        except (psycopg.Error, MigrationError) as error:
+            raise await self._handle_failure(name, error) from error
+        if self._journal.position.done < len(self._transactions):
+            await procedure.wait_for_operator(f"{name} waits for contract", f"holdfast migrate contract {self._option}")
+            return MigrationResult(self.database, MigrationState.AWAITING_CONTRACT, name, steps)
+        finished = FinishedMigration(self.database, self._oid, name, checksum, time.time())
+        key = f"{DcsKeys(self._target.cluster.name).migrations}{self._oid}/{compute_checksum(f'{checksum} {name}')}"
+        await self._target.cluster.dcs().put(key, finished.to_json())
+        await procedure.finish()
+        return MigrationResult(self.database, MigrationState.FINISHED, name, steps)
 
-    async def _run_last(self, plan: MigrationPlan, steps: Sequence[ProcedureStep]) -> None:
-        """Run the last of ``steps``. After a failover, first repeat what the new primary lacks of the earlier ones."""
-        with contextlib.suppress(PrimaryChangedError):
-            await steps[-1].action()
-            return
+    async def contract(self, read_file: Callable[[Path], str], *, restore_point: bool = True) -> MigrationResult:
+        """Run the rest of the unfinished file, if there is one. The file must be unchanged."""
+        data = self._procedure.data
+        if self._procedure.is_new:
+            return MigrationResult(self.database, MigrationState.NOTHING_TO_DO)
+        script = ""
+        with contextlib.suppress(ConfigurationError):
+            script = read_file(Path(data["path"])) if data.get("path") else ""
+        if compute_checksum(script) != data.get("checksum"):
+            raise MigrationRefusedError(
+                f"cannot contract {data.get('name')}: its file has changed, or is not on this host. "
+                f"Run `holdfast migrate run FILE --contract {self._option}`"
+            )
+        options = {name: data[name] for name in ("direct", "single_transaction", "path")}
+        return await self.run(data["name"], script, contract=True, restore_point=restore_point, **options)
+
+    async def abort(self) -> MigrationResult:
+        """Remove what has been prepared, and give up the rest of the file. Committed transactions remain."""
+        procedure = self._procedure
+        name = procedure.data.get("name", "")
+        if procedure.dry_run:
+            return MigrationResult(self.database, MigrationState.PLANNED, name)
+        self._check_role()
+        await self._journal.lock()
+        await remove_preparations(self.session)
+        await procedure.abort(())
+        return MigrationResult(self.database, MigrationState.ABORTED if name else MigrationState.NOTHING_TO_DO, name)
+
+    async def _is_applied(self, name: str, checksum: str) -> bool:
+        finished = await list_finished(self._target.cluster)
+        names = [m.name for m in finished if (m.database_oid, m.checksum) == (self._oid, checksum)]
+        if names and name not in names:
+            raise MigrationRefusedError(
+                f"cannot run {name}: the same SQL has been applied as {names[-1]}. Use --again to repeat it"
+            )
+        return bool(names)
+
+    def _check_role(self) -> None:
+        role = self._procedure.data.get("role", self._role)
+        if role != self._role:
+            raise MigrationRefusedError(f"cannot continue the migration: role {role} began it. Connect as that role")
+
+    def _check_identity(self, name: str) -> None:
+        data = self._procedure.data
+        if self.session.connection.info.parameter_status("standard_conforming_strings") != "on":
+            raise MigrationRefusedError(f"cannot run {name}: standard_conforming_strings is off. Turn it on")
+        if not self._procedure.is_new and (data.get("name"), data.get("oid")) != (name, self._oid):
+            raise MigrationRefusedError(
+                f"cannot run {name}: another migration is unfinished. Complete it with "
+                f"`{self._procedure.record.resume_command}`, or give it up with `holdfast migrate abort {self._option}`"
+            )
+        self._check_role()
+
+    async def _resume(self, *, again: bool = False) -> None:
+        """Find the position in the file, and give the new session the state that it had there."""
+        await self._journal.recover()
+        position = self._journal.position
+        if problem := _find_obstacle(position, self._transactions, again=again):
+            raise MigrationRefusedError(
+                f"cannot continue the migration: {problem}. Or run `holdfast migrate abort {self._option}`, and put "
+                "the rest in a new file"
+            )
+        for statement in list_settings(self._transactions[: position.done]):
+            await self.session.execute(statement)
+
+    async def _plan(self, transactions: Sequence[Transaction]) -> list[PlannedTransaction]:
+        plans = plan_as_written(transactions)
+        if transactions and not self._is_direct:
+            self.session.report("rehearsing on a copy of the schema")
+            target = self._target
+            major = self.session.connection.info.server_version // 10000
+            done = self._transactions[: self._journal.position.done]
+            async with contextlib.AsyncExitStack() as stack:
+                scratch = target.scratch or await stack.enter_async_context(open_scratch_server(major, target.bin_dir))
+                plans = await plan_transactions(target.cluster, self.session, scratch, transactions, done)
+        self._plans |= {plan.transaction: plan for plan in plans}
+        return plans
+
+    async def _advance_through_failovers(self, count: int, *, restore_point: bool) -> None:
+        losses: list[Position] = []
         while True:
-            self._procedure.progress("the primary has changed: continuing from the progress that it has")
-            with contextlib.suppress(PrimaryChangedError):
-                await execution.store_plan(self._context, plan)
-                await self.load()
-                for step in steps:
-                    if step.is_done is None or not await step.is_done():
-                        await step.action()
+            try:
+                if losses:
+                    await self._reconnect()
+                    await self._resume()
+                await self._advance(count, restore_point=restore_point)
+            except psycopg.Error as error:
+                losses.append(self._journal.position)
+                if not is_connection_lost(error) or losses.count(losses[-1]) > _MAX_LOSSES:
+                    raise
+                self.session.report(f"reconnecting: {format_error(error)}")
+            else:
                 return
 
-    async def _explain_failure(self, plan: MigrationPlan, error: MigrationError) -> MigrationError:
-        """End a migration that has changed nothing, so that a corrected file can run. Return the error with a hint."""
-        await self.load()
-        if not self._find_irreversible(plan):
-            await self._procedure.update(point_of_no_return=None)
-        if any(map(self._has_begun, plan.operations)):
-            option = " --keep-changes" if self._find_irreversible(plan) else ""
-            hint = f"To give up, run `holdfast migrate abort{option} {self._option}`"
-            if not isinstance(error, LockWaitError):
-                hint = f"Remove the cause, and run the command again. {hint}"
-        else:
-            await self._context.progress.drop()
-            await self._procedure.abort(())
-            hint = "Nothing has changed"
-        return MigrationError(f"{error}. {hint}")
+    async def _reconnect(self) -> None:
+        deadline = time.monotonic() + MIGRATION_RECONNECT_TIMEOUT_S
+        while True:
+            try:
+                return await self.session.open()
+            except psycopg.Error as error:
+                if time.monotonic() > deadline:
+                    raise MigrationError(f"could not reconnect to the primary: {format_error(error)}") from error
+            await asyncio.sleep(MIGRATION_MAX_RETRY_DELAY_S / 4)
 
-    async def abort(self, *, finished: str | None = None, keep_changes: bool = False) -> MigrationResult:
-        """Undo the unfinished migration, or the latest one if it is named ``finished`` and had no contract phase.
+    async def _advance(self, count: int, *, restore_point: bool) -> None:
+        """Run the transactions that are missing from the first ``count``."""
+        executor = Executor(self._target.cluster, self.session, self._journal)
+        await validate(self.session, self._journal.position.validations)
+        first = self._journal.position.done
+        for number in range(first, count):
+            transaction = self._transactions[number]
+            if transaction not in self._plans:
+                await self._plan(self._transactions[number:])
+            plan = self._plans[transaction]
+            if number == first and not plan.is_online:
+                await remove_preparations(self.session)
+            if restore_point and CONTRACT in transaction.directives:
+                await self._create_restore_point()
+                restore_point = False
+            if any(statement.is_procedural for statement in transaction.statements):
+                # With rows, code may change the schema in another way than it did on the copy.
+                self._plans = {key: other for key, other in self._plans.items() if not other.is_online}
+            activity = f"line {transaction.line}: {transaction.describe()} [{plan.method}]"
+            self.session.report(f"{activity}; {plan.warning}" if plan.warning else activity)
+            await self._procedure.update(activity=activity)
+            await executor.run(plan)
 
-        With ``keep_changes``, only an incomplete step is undone, and the file can no longer be continued.
-        """
-        plan, procedure = await self._find_plan_to_abort(finished), self._procedure
-        if (reason := self._find_irreversible(plan)) and not keep_changes:
-            raise MigrationRefusedError(
-                f"cannot abort {plan.name}: it has passed the point of no return ({reason}). Complete it with "
-                f"`holdfast migrate contract {self._option}`, or give up its remaining steps with --keep-changes"
-            )
-        begun = [op for op in plan.operations if self._has_begun(op) and not (keep_changes and op.key in self._values)]
-        if procedure.dry_run:
-            return MigrationResult(self._database, MigrationState.PLANNED, replace(plan, operations=tuple(begun[::-1])))
-        steps = [self._build_step(operation) for operation in begun]
-        await execution.check_undo(self._context, begun)
-        await procedure.update(point_of_no_return=None, begun=tuple(step.name for step in steps))
-        if self._plan is None:
-            await execution.store_plan(self._context, plan, self._values)
-        for migration in await self._list_finished():
-            if migration.checksum == plan.checksum and migration.undo:
-                await self._cluster.dcs().delete(self._get_key(migration))
-        try:
-            await procedure.undo(steps, is_aborting=True)
-        except StatementError as error:
-            raise MigrationError(
-                f"{error}. Remove the cause and run the command again, or stop undoing with "
-                f"`holdfast migrate abort --keep-changes {self._option}`"
-            ) from error
-        if keep_changes:
-            await self._contract_rewrites(plan)
-            await self._discard_undo()
-        await self._context.session.use_settings(())
-        await self._context.progress.drop()
-        await procedure.abort(())
-        return MigrationResult(
-            self._database, MigrationState.ABANDONED if keep_changes else MigrationState.ABORTED, plan
+    async def _handle_failure(self, name: str, error: psycopg.Error | MigrationError) -> MigrationError:
+        """Remove the preparations, and end a migration that has changed nothing. Return the error with a hint."""
+        cause = describe_error(error) if isinstance(error, psycopg.Error) else str(error)
+        summary = format_error(error) if isinstance(error, psycopg.Error) else cause  # a detail may contain rows
+        await self._procedure.update(error=summary)
+        hint = f"Run the command again to continue, or give up the rest with `holdfast migrate abort {self._option}`"
+        is_lost = isinstance(error, psycopg.Error) and is_connection_lost(error)
+        is_prepared = isinstance(error, WaitError) and any(plan.is_online for plan in self._plans.values())
+        if is_lost or is_prepared or not self.session.is_open:
+            return MigrationError(f"could not complete {name}: {cause}. {hint}")
+        with contextlib.suppress(psycopg.Error, MigrationError):
+            await self._journal.recover()
+            await remove_preparations(self.session)
+            if self._journal.position == Position():
+                await self._procedure.abort(())
+                return MigrationError(f"could not run {name}: {cause}. Nothing has changed")
+        return MigrationError(
+            f"could not complete {name}: {cause}. The earlier transactions are committed, and the later part of the "
+            f"file may be corrected. {hint}"
         )
 
-    async def _find_plan_to_abort(self, finished: str | None) -> MigrationPlan:
-        if self._plan is not None:
-            if finished not in (None, self._plan.name):
-                raise MigrationRefusedError(
-                    f"cannot abort {finished}: {self._plan.name} is unfinished. Abort that first"
-                )
-            return self._plan
-        latest = next((migration for migration in (await self._list_finished())[-1:] if migration.undo), None)
-        if latest is not None and latest.name == finished:
-            self._values = latest.undo
-            return execution.parse_plan(latest.undo[execution.PLAN_KEY])
-        hint = "To reverse a finished migration, write a new one"
-        if latest is not None:
-            command = f"holdfast migrate abort --finished {shlex.quote(latest.name)} {self._option}"
-            hint = f"To undo the latest one, run `{command}`"
-        problem = "has no unfinished migration" if finished is None else f"has no undo for {finished}"
-        raise MigrationRefusedError(f"cannot abort: database {self._database} {problem}. {hint}")
-
-    def _build_step(self, operation: Operation) -> ProcedureStep:
-        async def is_done() -> bool:
-            return operation.key in self._values
-
-        return ProcedureStep(
-            operation.key,
-            describe_operation(operation),
-            partial(execution.run_operation, self._context, operation),
-            partial(execution.undo_operation, self._context, operation),
-            operation.is_deferred,
-            is_done,
-        )
-
-    def _build_result(self, state: MigrationState, plan: MigrationPlan) -> MigrationResult:
-        done = tuple(operation.key for operation in plan.operations if operation.key in self._values)
-        return MigrationResult(self._database, state, plan, done)
-
-    def _has_begun(self, operation: Operation) -> bool:
-        return any(key.partition(".")[0] == operation.key for key in self._values)
-
-    def _find_irreversible(self, plan: MigrationPlan) -> str:
-        """Return the first irreversible step that has had an effect, or an empty string."""
-        if _CONTRACT_KEY in self._values:
-            return "the former tables are dropped"
-        for operation in plan.operations:
-            keys = {operation.key, f"{operation.key}.batches", f"{operation.key}.finish"}
-            if operation.is_deferred and not keys.isdisjoint(self._values):
-                return describe_operation(operation)
-        return ""
-
-    async def _has_contracted(self) -> bool:
-        return self._plan is not None and bool(self._find_irreversible(self._plan))
-
-    async def _contract_rewrites(self, plan: MigrationPlan) -> None:
-        await self._context.session.transaction(
-            lambda: self._context.progress.put(_CONTRACT_KEY, True), exclusive=False
-        )
-        await execution.contract_rewrites(self._context, plan)
-
-    async def _mark(self, plan: MigrationPlan) -> None:
-        if not any(report and report.archive for report in (await self._cluster.fetch_reports()).values()):
-            self._procedure.progress("no restore point is created, because the cluster has no backup")
+    async def _create_restore_point(self) -> None:
+        cluster = self._target.cluster
+        if not any(report and report.archive for report in (await cluster.fetch_reports()).values()):
+            self.session.report("no restore point is created, because the cluster has no backup")
             return
-        name = f"contract-{plan.checksum[:8]}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        name = f"contract-{self._procedure.data['checksum'][:8]}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         try:
-            lsn = await create_restore_point(self._cluster, name, lambda *_: None)
+            lsn = await create_restore_point(cluster, name, lambda *_: None)
         except HoldfastError as error:
             raise MigrationError(
                 f"could not create a restore point: {error}. Repair that, or use --no-restore-point"
             ) from error
-        self._procedure.progress(f'restore point "{name}" at {lsn} is archived')
+        self.session.report(f'restore point "{name}" at {lsn} is archived')
 
-    async def _list_finished(self) -> list[FinishedMigration]:
-        return [
-            m for m in await list_finished(self._cluster) if (m.database, m.database_oid) == (self._database, self._oid)
-        ]
 
-    def _get_key(self, migration: FinishedMigration) -> str:
-        identity = compute_checksum(f"{migration.checksum} {migration.name}")
-        return f"{DcsKeys(self._cluster.name).migrations}{self._oid}/{identity}"
+def _describe(plan: PlannedTransaction) -> MigrationStep:
+    transaction = plan.transaction
+    is_contract = CONTRACT in transaction.directives
+    return MigrationStep(transaction.line, transaction.describe(), plan.method, is_contract, plan.warning)
 
-    async def _discard_undo(self) -> None:
-        for migration in await self._list_finished():
-            if migration.undo and not self._procedure.dry_run:
-                await self._cluster.dcs().put(self._get_key(migration), replace(migration, undo={}).to_json())
 
-    async def _record_finished(self, plan: MigrationPlan, *, can_undo: bool) -> None:
-        """Record the migration with its undo. The statements are left out, because they may contain data."""
-        operations = [replace(op, statements=(str(Sql.parse(op.statements[0])[:3]),)) for op in plan.operations]
-        undo = {key: value for key, value in self._values.items() if key.partition(".")[2] in ("", "undo")}
-        undo[execution.PLAN_KEY] = json.loads(replace(plan, operations=tuple(operations)).to_json())
-        if not can_undo or len(json.dumps(undo)) > _MAX_UNDO_BYTES:
-            undo = {}
-        await self._discard_undo()
-        migration = FinishedMigration(self._database, self._oid, plan.name, plan.checksum, time.time(), undo)
-        await self._cluster.dcs().put(self._get_key(migration), migration.to_json())
+def _find_obstacle(position: Position, transactions: Sequence[Transaction], *, again: bool) -> str:
+    """Return why a new session cannot continue at ``position``, with a hint, or an empty string."""
+    if reduce(extend_checksum, transactions[: position.done], "") != position.checksum:
+        return "the part of the file that has been applied has changed. Restore it"
+    if position.done == len(transactions):
+        return ""
+    following = transactions[position.done]
+    is_started = position.started == extend_checksum(position.checksum, following)
+    if position.batch is not None and not (is_started and BATCH in following.directives):
+        return "a statement has changed after some of its batches were committed. Restore it"
+    if again:
+        return ""
+    if position.has_changed_settings or position.has_temporary_objects:
+        return (
+            f"temporary objects or settings from before line {following.line} were lost with the session. "
+            "If the rest of the file does not need them, use --again"
+        )
+    if is_started and position.batch is None and following.statements[0].kind not in _REPEATABLE_KINDS:
+        return (
+            f"line {following.line} is not atomic, and may have been partly executed. Examine its effect, "
+            "and then remove it from the file, or repeat it with --again"
+        )
+    return ""

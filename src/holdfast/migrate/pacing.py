@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
-from holdfast.config.timeouts import MIGRATION_SAMPLE_INTERVAL_S
-from holdfast.migrate.pacing_rules import choose_pause_ratio, estimate_p99_ms
+from holdfast.config.timeouts import MIGRATION_REPORT_INTERVAL_S, MIGRATION_SAMPLE_INTERVAL_S
+from holdfast.migrate.pacing_rules import MIN_BATCH_ROWS, choose_batch_rows, choose_pause_ratio, estimate_p99_ms
 from holdfast.migrate.session import MigrationSession
 from holdfast.model.server_view import ServerStatus
 
@@ -50,6 +52,9 @@ class Pacer:
         self._request_count = 0
         self._baseline_ms: float | None = None
 
+    def start_batches(self, label: str) -> Batches:
+        return Batches(self, self._session, label)
+
     async def pause(self, batch_s: float) -> None:
         """Wait after a batch that took ``batch_s``, and for as long as a standby lags."""
         if self._cluster is None:
@@ -81,3 +86,41 @@ class Pacer:
         own_count = self._session.request_count - self._request_count
         self._previous, self._request_count = sample.histograms, self._session.request_count
         return estimate_p99_ms([sum(bucket) for bucket in zip(*increases, strict=True)], own_count)
+
+
+class Batches:
+    """The sizes and the progress of one series of batches."""
+
+    def __init__(self, pacer: Pacer, session: MigrationSession, label: str) -> None:
+        self.total_rows = 0
+        self._pacer = pacer
+        self._session = session
+        self._label = label
+        self._rows = MIN_BATCH_ROWS
+        self._started_s = time.monotonic()
+        self._reported_s = time.monotonic()
+        self._work_s = 0.0
+
+    def begin(self) -> int:
+        """Return the number of rows for an attempt. After conflicts, a smaller batch meets fewer locked rows."""
+        self._started_s = time.monotonic()
+        return max(1, self._rows >> self._session.conflict_count)
+
+    @contextlib.contextmanager
+    def measure(self) -> Iterator[None]:
+        """Enclose the statement that processes the rows."""
+        started_s = time.monotonic()
+        yield
+        self._work_s = time.monotonic() - started_s
+
+    async def finish(self, rows: int) -> None:
+        """Count the rows of a committed batch, and pause."""
+        now_s = time.monotonic()
+        overhead_s = now_s - self._started_s - self._work_s
+        target_s = self._session.limits.lock_timeout_ms / 1000
+        self._rows = choose_batch_rows(self._rows >> self._session.conflict_count, self._work_s, overhead_s, target_s)
+        self.total_rows += rows
+        if now_s - self._reported_s >= MIGRATION_REPORT_INTERVAL_S:
+            self._session.report(f"{self._label}: {self.total_rows:,} rows")
+            self._reported_s = now_s
+        await self._pacer.pause(self._work_s)

@@ -8,7 +8,7 @@ from typing import Final
 
 from holdfast.model.latency import LATENCY_BOUNDS_S
 
-FIRST_BATCH_ROWS: Final = 100
+MIN_BATCH_ROWS: Final = 100
 _MAX_BATCH_ROWS: Final = 50_000
 _MIN_SAMPLES: Final = 20
 _MIN_PAUSE_RATIO: Final = 0.25
@@ -18,9 +18,14 @@ _PAUSE_DECAY: Final = 0.97
 """The factor per sample, which halves the pause in about 12 s. Written pages delay clients only at the next sync."""
 
 
-def choose_batch_rows(rows: int, duration_s: float, target_s: float) -> int:
-    """Return the size of the next batch, so that it keeps its row locks for about ``target_s``."""
-    return max(1, min(_MAX_BATCH_ROWS, 2 * rows, math.ceil(rows * target_s / max(duration_s, 1e-6))))
+def choose_batch_rows(rows: int, work_s: float, overhead_s: float, target_s: float) -> int:
+    """Return the size of the next batch, so that its statement takes about ``target_s``.
+
+    ``overhead_s`` is the time of the batch's other round trips and its commit. A smaller batch would not shorten them,
+    so the statement may take as long as they do.
+    """
+    wanted = math.ceil(rows * max(target_s, overhead_s) / max(work_s, 1e-6))
+    return max(MIN_BATCH_ROWS, rows // 2, min(_MAX_BATCH_ROWS, 2 * rows, wanted))
 
 
 def estimate_p99_ms(counts: Sequence[int], own_count: int = 0) -> float | None:

@@ -1,344 +1,322 @@
-"""The preflight checks and the plan of a migration file."""
+"""The plan of a file, made by running it on a copy of the schema.
+
+A transaction that would block clients for long is run twice: as written, and in its online form on a second copy.
+The form is accepted only if pg_dump finds no difference.
+"""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Sequence
+import contextlib
+import difflib
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import psycopg
 
-from holdfast.migrate.alter_table import NO_UNDO, AlterTablePlanner, check_error
+from holdfast.api.client import ClusterClient
+from holdfast.config.timeouts import MIGRATION_REHEARSAL_TIMEOUT_MS
 from holdfast.migrate.backfill import find_batch_key
-from holdfast.migrate.catalog import Catalog, Table
-from holdfast.migrate.context import MigrationContext
-from holdfast.migrate.rewrite.steps import Rewrite
-from holdfast.migrate.rules import REPLACES, Change, build_operations
-from holdfast.migrate.scans import check_domain
+from holdfast.migrate.effects import observe, read_locks, read_tables
+from holdfast.migrate.execution import run_in_place, validate
+from holdfast.migrate.forms import Effect, PlannedTransaction, Table
+from holdfast.migrate.pacing import Pacer
+from holdfast.migrate.preparation import check_event_triggers, prepare, remove_preparations
+from holdfast.migrate.rewrite.preflight import check_space, check_table
+from holdfast.migrate.rewrite.swap import lock_for_swap
+from holdfast.migrate.rules import derive_form, find_blocking
+from holdfast.migrate.scratch import SKIP_HINT, ScratchServer
+from holdfast.migrate.session import MigrationSession, describe_error
 from holdfast.migrate.statements import (
-    DIRECT_HINT,
-    DmlStatement,
-    FileStatement,
-    IndexStatement,
-    Sql,
-    parse_alter_table,
-    read_statements,
+    BATCH,
+    DIRECT,
+    Statement,
+    Transaction,
+    copy_node,
+    find_nodes,
+    format_statement,
+    list_settings,
+    refuse_line,
 )
-from holdfast.migrate.types import SCHEMA, Method, MigrationPlan, MigrationRefusedError, Operation
-from holdfast.migrate.undo import VERSION_TABLE
-from holdfast.postgres.session import format_error
+from holdfast.migrate.types import Method, MigrationError, MigrationRefusedError, NoOnlineFormError
+from holdfast.model.quoting import quote_literal
 
-_CREATE_MODIFIERS: Final = ("create", "or replace", "global|local", "temp|temporary|unlogged", "materialized|foreign")
-_OTHER_GRANTS: Final = "on all|schema|function|procedure|routine|type|domain|database|language|foreign|tablespace"
-_DJANGO_OMISSION: Final = "CANNOT BE WRITTEN AS SQL"
-_BYTES_PER_COST_UNIT: Final = 4096
-"""A sequential scan costs about two units per page."""
-_TRIGGERS: Final = """
-SELECT tgname FROM pg_trigger WHERE tgrelid = %s::regclass AND NOT tgisinternal AND tgtype & 16 <> 0 AND tgname !~ %s
+REFUSAL_FACTOR: Final = 8
+"""Without an online form, a table of up to this many times ``large_table_bytes`` is changed under its lock."""
+_SIZES: Final = """
+SELECT nspname, relname, pg_relation_size(c.oid) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0)
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relkind IN ('r', 'm') AND nspname !~ '^(pg_|information_schema$)'
 """
+_COPIED_SETTINGS: Final = (
+    "search_path",
+    "DateStyle",
+    "IntervalStyle",
+    "TimeZone",
+    "default_tablespace",
+    "check_function_bodies",
+)
+_UNVALIDATED: Final = """
+SELECT format('ALTER TABLE %s VALIDATE CONSTRAINT %I', conrelid::regclass, conname) FROM pg_constraint
+WHERE contype = 'f' AND NOT convalidated AND conparentid = 0
+"""
+_INCONCLUSIVE_STATES: Final = ("42501", "3D000", "57014", "08", "2F", "HV")
+"""Errors that the copy causes: its privileges, its name, its timeout and its lack of connections."""
+_DATA_STATES: Final = ("02", "20", "21", "22", "23", "P0", "55000")
+_GLOBAL_OBJECTS: Final = (
+    "Role",
+    "Subscription",
+    "Publication",
+    "EventTrig",
+    "TableSpace",
+    "Fdw",
+    "Foreign",
+    "UserMapping",
+)
+_NEEDS_AUTOCOMMIT: Final = ("25001", "2D000")
 
 
-def compute_checksum(script: str) -> str:
-    return hashlib.sha256(script.encode()).hexdigest()
+def plan_as_written(transactions: Sequence[Transaction]) -> list[PlannedTransaction]:
+    """Return a plan that needs no rehearsal."""
+    return [PlannedTransaction(t, Method.BATCHES if BATCH in t.directives else Method.AS_WRITTEN) for t in transactions]
 
 
-async def plan_migration(
-    context: MigrationContext, name: str, script: str, *, contract: bool = False, key_prefix: str = ""
-) -> MigrationPlan:
-    """Plan a file without changing the database. Raises `MigrationRefusedError`.
-
-    With ``contract``, the plan is for a run that includes the contract phase, so no statement is reordered.
-    ``key_prefix`` marks the plan of an undo, which errors of the simulation must not prevent.
-    """
-    statements, session = read_statements(script), context.session
-    await session.use_settings(())
-
-    async def simulate() -> _Planner:
-        planner = _Planner(Catalog(session, is_exact=not key_prefix))
-        await planner.plan(statements)
-        return planner
-
-    planner = await session.transaction(simulate, exclusive=False, commit=False)
-    changes = await _check_rewrites(context, planner, contract=contract)
-    operations, notes = build_operations(changes, key_prefix, contract=contract)
-    if _DJANGO_OMISSION in script:
-        notes.append("the file omits a Django operation that has no SQL, such as RunPython; apply that separately")
-    return MigrationPlan(name, compute_checksum(script), tuple(operations), tuple(notes))
+async def plan_transactions(
+    cluster: ClusterClient, source: MigrationSession, scratch: ScratchServer, transactions: Sequence[Transaction],
+    done: Sequence[Transaction],
+) -> list[PlannedTransaction]:  # fmt: skip
+    """Plan the ``transactions`` that follow ``done``. ``source`` is only read. Raises `MigrationRefusedError`."""
+    statements = [statement for transaction in transactions for statement in transaction.statements]
+    roles = {role.rolename for s in statements if not s.runs_code for role in find_nodes(s.node, "RoleSpec")} - {""}
+    async with scratch.copy_schema(source, roles) as dsn:
+        planner = _Planner(cluster, source, scratch, dsn)
+        try:
+            await planner.start(done)
+            return [await planner.plan(transaction) for transaction in transactions]
+        finally:
+            await planner.copy.close()
 
 
-async def _check_rewrites(context: MigrationContext, planner: _Planner, *, contract: bool) -> list[Change]:
-    """Check the rewrites, and those by which ``abort`` would undo the change of a type."""
-    changes, needed_bytes = list(planner.changes), 0
-    for index, table in planner.altered.items():
-        change, actions = changes[index], parse_alter_table(Sql.parse(changes[index].sql))[1]
-        is_rewrite = change.method is Method.REWRITE
-        if is_rewrite or (actions.has("type") and change.notes and not change.irreversible and not contract):
-            sql = f"ALTER TABLE {table.original} {actions}"
-            await context.session.use_settings(change.statement.settings)
-            rewrite = Rewrite(context, Operation("0", Method.REWRITE, (sql,), table=table.original))
-            try:
-                size_bytes = await rewrite.check(is_first=is_rewrite and index == 0, reserved_bytes=needed_bytes)
-                needed_bytes += size_bytes if is_rewrite else 0
-            except MigrationRefusedError as error:
-                if is_rewrite:
-                    raise change.statement.refuse(str(error)) from error
-                changes[index] = replace(change, irreversible=f"{table} cannot be converted back online", notes=())
-    return changes
+def _without_roles(transaction: Transaction) -> Transaction:
+    """Return a transaction without its changes of role, because one role owns all objects of a copy."""
+    names = ("role", "session_authorization")
+    kept = (s for s in transaction.statements if not (s.kind == "VariableSetStmt" and s.node.name in names))
+    return replace(transaction, statements=tuple(kept))
+
+
+def _is_inconclusive(statement: Statement, error: psycopg.Error) -> bool:
+    """Return whether a statement that fails on the copy may succeed on the database."""
+    state = error.sqlstate or ""
+    if statement.runs_code and state.startswith(_DATA_STATES):
+        return True
+    return state.startswith(_INCONCLUSIVE_STATES) or any(word in statement.kind for word in _GLOBAL_OBJECTS)
 
 
 class _Planner:
-    """One simulation of a file."""
+    """A copy of the schema, which follows the file transaction by transaction."""
 
-    def __init__(self, catalog: Catalog) -> None:
-        self._catalog = catalog
-        self.changes: list[Change] = []
-        self.altered: dict[int, Table] = {}
-        """The large table of each change that stems from ALTER TABLE, by the change's index."""
+    def __init__(self, cluster: ClusterClient, source: MigrationSession, scratch: ScratchServer, dsn: str) -> None:
+        self._cluster = cluster
+        self._source = source
+        self._scratch = scratch
+        self.copy = MigrationSession(dsn, source.limits, lambda _: None)
+        self._settings: list[str] = []
+        self._original: dict[int, Table] = {}
+        self._large_bytes: dict[int, int] = {}
+        self._extensions: set[Statement] = set()
 
-    async def plan(self, statements: Sequence[FileStatement]) -> None:
-        await self._check_syntax(statements)
-        await self._catalog.load({name for statement in statements for name in statement.sql.names})
-        for statement in statements:
-            try:
-                await self._catalog.apply_settings(statement.settings)
-                self.changes += await self._plan_statement(statement)
-            except (psycopg.ProgrammingError, psycopg.DataError) as error:
-                raise statement.refuse(f"{format_error(error)}. Correct the file or the role's privileges") from error
-
-    async def _check_syntax(self, statements: Sequence[FileStatement]) -> None:
-        """Have the server parse all statements. It does so before it runs the first one, which fails on purpose."""
-        text, starts = f"SELECT {SCHEMA}_syntax_check", []
-        for statement in statements:
-            starts.append(len(text))
-            text += f";\n{statement.sql}"
-        error = await self._catalog.attempt(text, keep=False)
-        if isinstance(error, psycopg.errors.SyntaxError):
-            position = int(error.diag.statement_position or len(text)) - 1
-            index = max(0, sum(start < position for start in starts) - 1)
-            statement, offset = statements[index], text.count("\n", starts[index] + len(";\n"), position)
-            place = f" on line {statement.line + offset}" if offset else ""
-            raise statement.refuse(f"{format_error(error)}{place}. Correct the file")
-
-    async def _plan_statement(self, statement: FileStatement) -> list[Change]:
-        sql, named = statement.sql, self._catalog.list_named(statement.sql.names)
-        change = Change(statement, str(sql), blocks_clients=any(table.original for table in named))
-        if sql.starts("alter table"):
-            return await self._plan_alter_table(change)
-        if sql.starts("create index", "create unique index"):
-            return [await self._plan_index(change)]
-        if sql.starts("update|delete|insert|merge|with|select|call|copy|refresh"):
-            return [await self._plan_data(replace(change, blocks_clients=False))]
-        if sql.starts("create"):
-            return [await self._plan_creation(change)]
-        if sql.starts("drop"):
-            return [await self._plan_drop(change)]
-        if sql.starts("vacuum|cluster|reindex|analyze|analyse"):
-            return [self._plan_maintenance(change, named)]
-        if sql.starts("set constraints", "lock"):
-            return [replace(change, is_additive=sql.starts("set"))]
-        if sql.starts("alter index|sequence|view") and sql.has("rename to"):
-            if table := await self._catalog.find(sql[2:].skip("if exists").take_name()[0]):
-                self._catalog.rename(table, sql.tokens[-1].text)
-            self._catalog.is_exact = False
-            return [change]
-        target = sql[sql.find("on") + 1 :]
-        is_recorded = (
-            (sql.starts("comment") and target.starts("table|column|index|view|sequence"))
-            or (sql.starts("grant|revoke") and named and target and not sql.has("(", _OTHER_GRANTS, "cascade"))
-            or (sql.starts("alter sequence") and not sql.has("restart|owned|owner|set"))
+    async def start(self, done: Sequence[Transaction]) -> None:
+        self._settings = list_settings([_without_roles(transaction) for transaction in done])
+        (values,) = await self._source.fetch(
+            "SELECT " + ", ".join(f"pg_catalog.current_setting('{n}')" for n in _COPIED_SETTINGS)
         )
-        if is_recorded or (sql.starts("alter sequence", "truncate") and named and not change.blocks_clients):
-            return [replace(change, is_additive=sql.starts("comment|grant"))]
-        return [await self._plan_unknown(change, named)]
+        for name, value in zip(_COPIED_SETTINGS, values, strict=True):
+            self._settings.append(f"SELECT pg_catalog.set_config('{name}', {quote_literal(value)}, false)")
+        await self._open(self.copy)
+        await remove_preparations(self.copy)
+        self._original = await read_tables(self.copy)
+        sizes = {(schema, name): size for schema, name, size in await self._source.read_catalog(_SIZES)}
+        for oid, table in self._original.items():
+            if (size_bytes := sizes.get((table.schema, table.name)) or 0) > self._source.limits.large_table_bytes:
+                self._large_bytes[oid] = size_bytes
 
-    async def _plan_unknown(self, change: Change, named: Sequence[Table]) -> Change:
-        statement, sql = change.statement, change.statement.sql
-        large = next((table for table in named if table.is_large and table.original), None)
-        is_risky = sql.starts("do") and sql.names & {"alter", "index", "update", "delete", "cluster", "reindex"}
-        if large and is_risky and not statement.is_direct:
-            raise statement.refuse(
-                f"a DO block may lock or rewrite the large table {large}, and its statements cannot be run online. "
-                f"Move them out of the block. {DIRECT_HINT}"
-            )
-        if sql.starts("alter domain"):
-            await check_domain(self._catalog, statement)
-        if sql.starts("alter type") and sql.has("add value"):
-            await self._catalog.attempt(str(sql))
-        elif sql.starts("do|alter"):
-            self._catalog.is_exact = False
-        if sql.starts("truncate"):
-            for table in named:
-                table.is_empty = True
-            return replace(change, irreversible="it deletes data")
-        return replace(change, irreversible=NO_UNDO)
+    async def _open(self, session: MigrationSession) -> None:
+        await session.open()
+        for statement in self._settings:
+            with contextlib.suppress(psycopg.Error):  # it needs a superuser
+                await session.execute(statement)
 
-    async def _find_table(self, statement: FileStatement, name: tuple[str, ...]) -> Table | None:
-        table = await self._catalog.find(name)
-        if table is None and self._catalog.is_exact and not statement.sql.starts("alter table if exists"):
-            raise statement.refuse(f"the table {'.'.join(name)} does not exist. Check --dbname and search_path")
-        return table
-
-    async def _plan_alter_table(self, change: Change) -> list[Change]:
-        statement = change.statement
-        if statement.sql.starts("alter table all"):
-            raise statement.refuse("it rewrites several tables. Use one statement for each")
-        if (table := await self._find_table(statement, parse_alter_table(statement.sql)[0])) is None:
-            return [replace(change, irreversible="" if self._catalog.is_exact else NO_UNDO)]
-        changes = await AlterTablePlanner(self._catalog, statement, table).plan()
-        if table.is_large and table.original and not statement.is_direct:
-            self.altered |= dict.fromkeys(range(len(self.changes), len(self.changes) + len(changes)), table)
-        return [part if part.is_slow else replace(part, blocks_clients=change.blocks_clients) for part in changes]
-
-    async def _plan_index(self, change: Change) -> Change:
-        statement, sql, catalog = change.statement, change.statement.sql, self._catalog
-        index = IndexStatement.parse(sql)
-        change = replace(change, is_additive=bool(index.name))
-        if (table := await self._find_table(statement, index.table)) is None:
-            return (
-                replace(change, method=Method.STANDALONE, irreversible=NO_UNDO) if sql.has("concurrently") else change
-            )
-        existing = catalog.tables.get((table.schema, index.name))
-        is_online = table.is_large and not statement.is_direct and not sql.has("on only")
-        if (
-            existing
-            and not sql.has("if not exists")
-            and not any(c.statement.sql.has("drop|rename") for c in self.changes)
-        ):
-            check_error(catalog, statement, psycopg.Error(f"the relation {existing} already exists"))
-        if table.original and table.kind in "rp" and not existing:
-            result = await catalog.attempt(f"{index.verb} ON {await catalog.get_copy(table)} {index.definition}")
-            check_error(catalog, statement, result if isinstance(result, psycopg.Error) else None)
-        if index.name:
-            columns = [column.name for column in index.definition.get_list()]
-            catalog.tables.setdefault((table.schema, index.name), Table(table.schema, index.name, "i", columns=columns))
-        is_concurrent = is_online or sql.has("concurrently")
-        return replace(change, method=Method.INDEX, table=str(table)) if is_concurrent else change
-
-    async def _is_slow(self, query: str, named: Sequence[Table]) -> bool:
-        """Return whether a query costs more than reading a large table, or may do so if it cannot be planned yet."""
-        if any(table.is_large and not table.original for table in named):
-            return True
-        result = await self._catalog.attempt(f"EXPLAIN (FORMAT JSON) {query}", keep=False)
-        if isinstance(result, psycopg.Error):
-            return any(table.is_large for table in named)
-        cost = sum(plan["Plan"]["Total Cost"] for plan in result[0][0] if "Plan" in plan)
-        limit = self._catalog.session.limits.large_table_bytes / _BYTES_PER_COST_UNIT
-        return bool(cost > limit) and any(table.is_large or table.kind == "v" for table in named)
-
-    async def _plan_data(self, change: Change) -> Change:
-        statement, sql, catalog = change.statement, change.statement.sql, self._catalog
-        named = catalog.list_named(sql.names - {VERSION_TABLE})
-        is_slow = not (sql.starts("insert") and "select" not in sql.names) and await self._is_slow(str(sql), named)
-        change = replace(change, is_slow=is_slow, irreversible="it may change existing data")
-        dml = DmlStatement.parse(sql) if sql.starts("update|delete") else None
-        if dml is None and not sql.starts("insert"):
-            large = [table for table in named if table.is_large and table.original]
-            is_blocking = sql.starts("refresh") and not sql.has("concurrently", "with no data")
-            if large and is_blocking and not statement.is_direct:
-                raise statement.refuse(f"it blocks the readers of {large[0]}. Add CONCURRENTLY. {DIRECT_HINT}")
-            if is_slow and large and sql.names & {"update", "delete"} and not statement.is_direct:
-                raise statement.refuse(f"only a plain UPDATE or DELETE on {large[0]} can run in batches. {DIRECT_HINT}")
-            catalog.is_exact = catalog.is_exact and not sql.starts("select|call")
-            return change
-        if (table := await self._find_table(statement, dml.table if dml else sql[2:].take_name()[0])) is None:
-            return change
-        table.is_empty = table.is_empty or sql.starts("delete")
-        if not table.original or table.name == VERSION_TABLE:
-            table.is_large = table.is_large or (is_slow and sql.starts("insert"))
-            is_copy = not table.original and any(other.original for other in named)
-            change = replace(change, filled=(frozenset([table.name]),) if is_copy else ())
-            return replace(change, irreversible="" if table.kind != "v" else change.irreversible)
-        change = replace(change, irreversible=f"it changes the data of {table}")
-        if dml is not None and dml.columns and dml.columns <= table.new_columns:
-            triggers = ", ".join(row[0] for row in await catalog.session.fetch(_TRIGGERS, [table.original, SCHEMA]))
-            notes = (f"abort does not undo the effects of the triggers {triggers}",) if triggers else ()
-            filled = tuple(frozenset((table.name, column)) for column in dml.columns)
-            change = replace(change, irreversible="", notes=notes, filled=filled, is_additive="select" not in sql.names)
-        if dml is None or not is_slow or not table.is_large or statement.is_direct:
-            return replace(change, notes=(*change.notes, "it runs as a single statement")) if is_slow else change
+    async def plan(self, transaction: Transaction) -> PlannedTransaction:
         try:
-            await find_batch_key(catalog.session, table.original, sql)
-        except MigrationRefusedError as error:
-            raise statement.refuse(str(error)) from error
-        return replace(change, method=Method.BATCHES, table=str(table))
+            plan = await self._plan(transaction)
+        except psycopg.Error as error:
+            if self._source.connection.broken:
+                raise
+            raise MigrationRefusedError(
+                f"the file fails on a copy of the schema: {describe_error(error)}. Correct it. If it fails only "
+                f"because the copy has no rows and no superuser's objects, {SKIP_HINT}"
+            ) from error
+        self._settings += list_settings([_without_roles(transaction)])
+        return plan
 
-    async def _plan_creation(self, change: Change) -> Change:
-        statement, sql, catalog = change.statement, change.statement.sql, self._catalog
-        rest = sql.skip(*_CREATE_MODIFIERS, "recursive|constraint")
-        if rest.starts("trigger|policy"):
-            return change
-        if not rest.starts("table|view|sequence"):
-            is_recorded = rest.starts("type|domain|function|procedure|schema|extension")
-            if is_recorded or rest.starts("collation|cast|operator|aggregate|text"):
-                result = await catalog.attempt(str(sql))
-                if isinstance(result, psycopg.Error) and rest.starts("extension|schema"):
-                    check_error(catalog, statement, result)
-                catalog.is_exact = catalog.is_exact and not isinstance(result, psycopg.Error)
-            is_plain = is_recorded and not sql.has("or replace", "returns setof")
-            return replace(
-                change, irreversible="" if is_recorded else NO_UNDO, is_additive=is_plain, blocks_clients=False
-            )
-        name, definition = rest[1:].skip("if not exists").take_name()
-        schema = next(iter(await catalog.list_schemas(name)), "")
-        if (existing := catalog.tables.get((schema, name[-1]))) is not None:
-            if not sql.has("if not exists", "or replace"):
-                check_error(catalog, statement, psycopg.Error(f"the relation {existing} already exists"))
-            return replace(change, irreversible=NO_UNDO if sql.has("or replace") and existing.original else "")
-        is_query = definition.has("as") and not rest.starts("sequence")
-        is_filled = is_query and not sql.has("with no data") and (rest.starts("table") or sql.has("materialized"))
-        query = str(definition[definition.find("as") + 1 : definition.find("with data")])
-        is_slow = is_filled and await self._is_slow(query, catalog.list_named(sql.names))
-        kind = "p" if definition.has("partition by") else "v" if rest.starts("view") and not is_filled else "r"
-        catalog.tables[schema, name[-1]] = Table(schema, name[-1], kind, is_slow)
-        if rest.starts("sequence") and not definition.has("owned"):
-            await catalog.attempt(str(sql))
-        if kind != "v" and catalog.former_tables.get((schema, name[-1])):
-            change = replace(change, irreversible=REPLACES)
-        elif definition.starts("partition of"):
-            parent = await catalog.find(definition[2:].take_name()[0])
-            if parent is not None and parent.original:
-                change = replace(change, irreversible=f"it receives the rows that clients write to {parent}")
-        change = replace(change, filled=(frozenset(name[-1:]),) if is_filled and rest.starts("table") else ())
-        is_additive = not is_query and not sql.names & {"like", "inherits", "partition"}
-        return replace(
-            change, is_slow=is_slow, is_additive=is_additive, blocks_clients=change.blocks_clients and not is_query
+    async def _plan(self, transaction: Transaction) -> PlannedTransaction:
+        (plan,) = plan_as_written([transaction])
+        first = transaction.statements[0]
+        if plan.method is Method.BATCHES:
+            await find_batch_key(self.copy, first)
+        tables = await read_tables(self.copy)
+        effects, locks = await self._run(transaction)
+        lockable = [(tables[oid], mode) for oid, mode in locks if oid in tables and tables[oid].kind in "rp"]
+        is_concurrent = first.kind == "IndexStmt" and first.node.concurrent
+        slow = find_blocking(effects, {oid: table for oid, table in tables.items() if oid in self._original})
+        if slow and DIRECT not in transaction.directives:
+            try:
+                online = await self._plan_online(transaction, effects, slow, tables)
+            except NoOnlineFormError as reason:
+                if not is_concurrent:
+                    self._check_size(slow, str(reason))
+            else:
+                online.locks = lockable if len(transaction.statements) > 1 else []
+                return online
+        await self.copy.end(transaction.end)
+        scanned = ", ".join(sorted({str(self._original[oid]) for effect in effects for oid in effect.scanned}))
+        if slow and not is_concurrent:
+            plan.warning = f"clients wait while it reads {scanned}"
+        elif plan.method is not Method.BATCHES and any(e.scanned and e.statement.runs_code for e in effects):
+            plan.warning = f"it may read all of {scanned}, and the rows that it changes stay locked until it commits"
+        elif any(statement.kind == "InsertStmt" for statement in transaction.statements):
+            plan.locks = lockable  # an attempt that is rolled back after an INSERT would leave a gap in a sequence
+        return plan
+
+    def _check_size(self, slow: Sequence[Effect], reason: str) -> None:
+        for effect in slow:
+            oid = max(effect.scanned, key=self._large_bytes.__getitem__)
+            if self._large_bytes[oid] > REFUSAL_FACTOR * self._source.limits.large_table_bytes:
+                raise refuse_line(
+                    effect.statement.line,
+                    f"it would block clients while it reads {self._original[oid]} "
+                    f"({self._large_bytes[oid] / 2**20:,.1f} MB), and this cannot be done beforehand: {reason}. "
+                    f"{_suggest_split(effect.statement)}. To accept the lock, put `-- holdfast: direct` before it",
+                )
+
+    async def _run(self, transaction: Transaction) -> tuple[list[Effect], tuple[tuple[int, str], ...]]:
+        """Run a transaction as written, without its end. Return its effects and its locks."""
+        await self.copy.execute(transaction.begin)
+        effects = []
+        try:
+            for statement in transaction.statements:
+                effects.append(await self._run_statement(self.copy, statement, transaction))
+        except psycopg.Error as error:
+            if transaction.is_block or error.sqlstate not in _NEEDS_AUTOCOMMIT:
+                raise
+            await self.copy.end("ROLLBACK")
+            effects = [await self._run_statement(self.copy, transaction.statements[0], None)]
+        return effects, await read_locks(self.copy)
+
+    async def _run_statement(
+        self, session: MigrationSession, statement: Statement, transaction: Transaction | None
+    ) -> Effect:
+        """Run a statement in ``transaction``, or outside any. It is skipped if its failure proves nothing."""
+        text = statement.text
+        if statement.kind == "IndexStmt" and transaction is not None and not transaction.is_block:
+            node = copy_node(statement.node)
+            node.concurrent = False  # to see its effect, and to roll it back
+            text = format_statement(node)
+        is_mode = statement.kind == "VariableSetStmt" and statement.node.name.lower().startswith("transaction")
+        is_omitted = (
+            transaction is not None and statement.is_setting and statement not in _without_roles(transaction).statements
         )
+        if is_mode or is_omitted or statement in self._extensions:
+            return Effect(statement)
+        has_savepoint = transaction is not None and statement.control is None
 
-    async def _plan_drop(self, change: Change) -> Change:
-        sql, catalog = change.statement.sql, self._catalog
-        rest = sql.skip("drop", "materialized|foreign")
-        if not rest.starts("table|view|sequence|index"):
-            if rest.starts("type|domain|function|procedure|schema|extension"):
-                catalog.is_exact = False
-            return replace(change, irreversible="" if rest.starts("trigger") and not sql.has("cascade") else NO_UNDO)
-        names = [part.take_name()[0] for part in rest[1:].skip("concurrently", "if exists").split()]
-        tables = [table for name in names if (table := await catalog.find(name))]
-        for table in tables:
-            catalog.remove(table)
-        method = Method.STANDALONE if sql.has("concurrently") else Method.TRANSACTION
-        lost = {*(name[-1] for name in names), *(name for table in tables for name in table.dependents)}
-        dropped = tuple(frozenset([name]) for name in lost)
-        if sql.has("cascade"):
-            catalog.is_exact = False
-            return replace(change, irreversible="it drops dependent objects", dropped=(*dropped, frozenset()))
-        if rest.starts("index") or (not tables and catalog.is_exact and sql.has("if exists")):
-            return replace(change, method=method)
-        reason = "it drops data" if rest.starts("table|sequence") else NO_UNDO
-        return replace(change, irreversible=reason, dropped=dropped)
+        async def run() -> None:
+            timeout_ms = MIGRATION_REHEARSAL_TIMEOUT_MS if statement.runs_code else 0
+            await session.execute(f"SET statement_timeout = {timeout_ms}" + "; SAVEPOINT holdfast" * has_savepoint)
+            try:
+                await session.execute(text)
+            except psycopg.Error as error:
+                if not _is_inconclusive(statement, error):
+                    raise
+                await session.execute("ROLLBACK TO holdfast" * has_savepoint)
+                await self._create_extension(session, statement)
+            await session.execute("SET statement_timeout = 0" + "; RELEASE holdfast" * has_savepoint)
 
-    def _plan_maintenance(self, change: Change, named: Sequence[Table]) -> Change:
-        statement, sql = change.statement, change.statement.sql
-        is_blocking = (
-            sql.starts("cluster") or "full" in sql.names or (sql.starts("reindex") and "concurrently" not in sql.names)
-        )
-        is_small = named and all(table.kind == "r" and not table.is_large for table in named)
-        if is_blocking and not is_small and not statement.is_direct:
-            raise statement.refuse(
-                f"it blocks clients while it rebuilds {', '.join(map(str, named)) or 'many tables'}. "
-                f"Use VACUUM without FULL, or REINDEX CONCURRENTLY. {DIRECT_HINT}"
-            )
-        if is_blocking and not sql.starts("vacuum"):
-            return change
-        method = Method.TRANSACTION if sql.starts("analyze|analyse") else Method.STANDALONE
-        return replace(change, method=method, is_slow=any(table.is_large for table in named), blocks_clients=False)
+        try:
+            return await observe(session, statement, self._large_bytes, run)
+        except psycopg.Error as error:
+            error.add_note(f"line {statement.line}")
+            raise
+
+    async def _create_extension(self, session: MigrationSession, statement: Statement) -> None:
+        is_superuser = self._source.connection.info.parameter_status("is_superuser") == "on"
+        if statement.kind == "CreateExtensionStmt" and is_superuser:
+            self._extensions.add(statement)
+            with contextlib.suppress(psycopg.Error):
+                await self._scratch.run_as_superuser(session.dsn, statement.text)
+
+    async def _plan_online(
+        self, transaction: Transaction, effects: Sequence[Effect], slow: Sequence[Effect], tables: Mapping[int, Table]
+    ) -> PlannedTransaction:
+        """Derive the online form of the transaction that is open on the copy, and try it."""
+        plan = derive_form(transaction, effects, slow, tables)
+        await check_event_triggers(self._source)
+        shadowed = [shadow.table for shadow in plan.shadows]
+        originals = [table for oid, table in self._original.items() if tables.get(oid) in shadowed]
+        for table in originals:
+            await check_table(self._source, table)
+        await check_space(self._cluster, self._source, originals)
+        await self.copy.end("ROLLBACK")
+        async with self._clone() as trial:
+            await self._run(transaction)
+            await self.copy.end("COMMIT")
+            try:
+                await self._try(trial, plan)
+            except psycopg.Error as error:
+                raise NoOnlineFormError(f"the attempt on a copy failed with: {describe_error(error)}") from error
+            except MigrationError as error:
+                raise NoOnlineFormError(str(error)) from error
+            dumps = [(await self._scratch.dump(session.dsn)).splitlines() for session in (self.copy, trial)]
+        for line in difflib.unified_diff(dumps[0], dumps[1], n=0) if dumps[0] != dumps[1] else ():
+            if not line.startswith(("@@", "---", "+++", "+--")) and line[1:].strip():
+                raise NoOnlineFormError(f"the schema would differ in `{line[1:].strip()}`")
+        return plan
+
+    @contextlib.asynccontextmanager
+    async def _clone(self) -> AsyncIterator[MigrationSession]:
+        await self.copy.close()
+        async with self._scratch.clone(self.copy.dsn) as dsn:
+            await self._open(self.copy)
+            trial = MigrationSession(dsn, self.copy.limits, self.copy.report)
+            try:
+                await self._open(trial)
+                yield trial
+            finally:
+                await trial.close()
+
+    async def _try(self, trial: MigrationSession, plan: PlannedTransaction) -> None:
+        """Run the online form, and add its validations to the plan. Raises `NoOnlineFormError` if it is still slow."""
+        rewrites = await prepare(trial, plan, Pacer(None, trial))
+        await trial.execute("BEGIN")
+        async with lock_for_swap(None, trial, rewrites):
+            for statement in plan.transaction.statements:
+                if statement in plan.replacements:
+                    run = partial(run_in_place, trial, plan, statement, rewrites)
+                    effect = await observe(trial, statement, self._large_bytes, run)
+                else:
+                    effect = await self._run_statement(trial, statement, plan.transaction)
+                if effect.scanned:
+                    raise NoOnlineFormError(f"line {statement.line} would still read the table")
+        await trial.end("COMMIT")
+        pending = set(await trial.read_catalog(_UNVALIDATED)) - set(await self.copy.read_catalog(_UNVALIDATED))
+        plan.validations = tuple(sorted(statement for (statement,) in pending))
+        await validate(trial, plan.validations)
+
+
+def _suggest_split(statement: Statement) -> str:
+    if statement.kind in ("UpdateStmt", "DeleteStmt"):
+        return "If it need not be atomic, commit before it and put `-- holdfast: batch` before it"
+    if any(node.HasField("pktable") for node in find_nodes(statement.node, "Constraint")):
+        return "Add the foreign key as NOT VALID, and run VALIDATE CONSTRAINT in a later transaction"
+    return "If it need not be atomic, give each slow action a statement and a transaction of its own"

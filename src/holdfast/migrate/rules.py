@@ -1,274 +1,321 @@
-"""The order of a migration's operations: which statements share a transaction, and which wait for ``contract``."""
+"""The online form of a transaction: the slow work that can be done beforehand without changing its result.
+
+These rules guarantee that the rows are the same. The planner proves on a copy that the schema is the same.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from holdfast.migrate.statements import DIRECT_HINT, FileStatement, Sql, abbreviate, parse_alter_table
-from holdfast.migrate.types import Method, Operation
+from postgast import pg_query_pb2 as ast
 
-REPLACES: Final = "it replaces a table or column to which clients write"
-_REMOVALS: Final = ("drop index|trigger|constraint", "rename|revoke|disable", "no force")
-_SUSPENSIONS: Final = ("disable trigger|rule|row", "no force row", "drop trigger|policy")
-_RESUMPTIONS: Final = ("enable trigger|rule|row|always", "force row", "create trigger|policy")
-_ADDITIONS: Final = ("create|add|grant|enable|force|rename",)
+from holdfast.migrate.forms import Constraint, Effect, PlannedTransaction, Prebuilt, Shadow, Table
+from holdfast.migrate.statements import (
+    Node,
+    Statement,
+    Transaction,
+    copy_node,
+    find_nodes,
+    format_expression,
+    format_statement,
+    get_definition,
+    list_commands,
+    parse_statement,
+    with_commands,
+)
+from holdfast.migrate.types import Method, NoOnlineFormError, name_preparation
+from holdfast.model.quoting import quote_identifier
 
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """A statement, or one action of ALTER TABLE, with the planner's findings."""
-
-    statement: FileStatement
-    sql: str
-    method: Method = Method.TRANSACTION
-    table: str = ""
-    irreversible: str = ""
-    dropped: tuple[frozenset[str], ...] = ()
-    """If it only drops objects: a later statement depends on it if it has all names of one of these sets.
-
-    With CASCADE, one set is empty.
-    """
-    filled: tuple[frozenset[str], ...] = ()
-    """The names of each new table or column that it fills with data."""
-    dropped_keys: tuple[tuple[str, bool], ...] = ()
-    """The name of each unique constraint that it drops from a large table, and whether that is the primary key."""
-    replaced: tuple[str, ...] = ()
-    """The statements that drop the keys which it replaces. They run in the transaction that adds the new key."""
-    is_additive: bool = False
-    """True if its effect depends only on the objects that it names."""
-    is_slow: bool = False
-    """True if it reads a large table in one statement."""
-    blocks_clients: bool = False
-    notes: tuple[str, ...] = ()
-    is_deferred: bool = False
-
-
-def defer_changes(changes: Sequence[Change]) -> list[Change]:
-    """Return the changes in the order of execution, with the irreversible ones deferred.
-
-    Clients may work for a long time between the two phases. A removal therefore waits for a deferred statement that
-    may complete it, such as the second of DROP TRIGGER and CREATE TRIGGER, and a copy for one that uses it.
-    """
-    changes = list(changes)
-    while True:
-        marked = _mark_deferred(changes)
-        waiting = [(index, change) for index, change in enumerate(marked) if change.is_deferred and not change.dropped]
-        additions = [(index, change) for index, change in waiting if change.statement.sql.has(*_ADDITIONS)]
-        for index, change in enumerate(marked):
-            if change.is_deferred:
-                continue
-            users = [(i, other) for i, other in waiting if other.irreversible and _uses_copy(other, change)]
-            is_removal = change.blocks_clients and change.statement.sql.has(*_REMOVALS)
-            if later := next((other for i, other in (additions if is_removal else users) if i > index), None):
-                note = f"line {change.statement.line} waits for contract, together with line {later.statement.line}"
-                changes[index] = replace(change, is_deferred=True, notes=(*change.notes, note))
-                break
-        else:
-            return sorted(marked, key=lambda change: change.is_deferred)
+_MAY_PRECEDE: Final = (
+    "AlterTableStmt", "IndexStmt", "CreateStmt", "DropStmt", "RenameStmt", "CommentStmt", "GrantStmt", "LockStmt",
+    "AlterSeqStmt", "CreateSeqStmt", "ViewStmt", "CreateEnumStmt", "CreateTrigStmt", "ConstraintsSetStmt",
+)  # fmt: skip
+"""Statements that change neither rows nor the result of an expression."""
+_HARMLESS_SETTINGS: Final = ("lock_timeout", "statement_timeout", "maintenance_work_mem", "client_min_messages")
+_RENAMEABLE: Final = (
+    ast.OBJECT_TABLE,
+    ast.OBJECT_INDEX,
+    ast.OBJECT_COLUMN,
+    ast.OBJECT_TABCONSTRAINT,
+    ast.OBJECT_SEQUENCE,
+)
+_CHECKING: Final = (ast.AT_AddConstraint, ast.AT_SetNotNull)
+_DISCARDING: Final = (ast.AT_AlterColumnType, ast.AT_DropColumn, ast.AT_DropConstraint, ast.AT_DropNotNull)
+_MOVABLE: Final = (
+    *_CHECKING, *_DISCARDING, ast.AT_AddColumn, ast.AT_ColumnDefault, ast.AT_SetStatistics, ast.AT_SetStorage,
+    ast.AT_SetTableSpace,
+)  # fmt: skip
+_KINDS: Final = {ast.CONSTR_CHECK: "c", ast.CONSTR_FOREIGN: "f", ast.CONSTR_PRIMARY: "p", ast.CONSTR_UNIQUE: "u"}
+_INTEGERS: Final = {"smallint", "integer", "bigint"}
+_INTEGER_NAMES: Final = ("int2", "int4", "int8")
 
 
-def _mark_deferred(changes: Sequence[Change]) -> list[Change]:
-    """Defer the irreversible changes and the later ones, except those that overtake only drops of other objects."""
-    marked: list[Change] = []
-    deferred: list[Change] = []
-    for change in changes:
-        names = Sql.parse(change.sql).names if deferred and change.is_additive else frozenset()
-        conflicts = (
-            d for d in deferred if not (change.is_additive and d.dropped) or any(n <= names for n in d.dropped)
-        )
-        if change.irreversible or change.is_deferred:
-            deferred.append(replace(change, is_deferred=True))
-        elif (earlier := next(conflicts, None)) is not None:
-            note = f"line {change.statement.line} waits for contract: it may depend on line {earlier.statement.line}"
-            deferred.append(replace(change, is_deferred=True, dropped=(), notes=(*change.notes, note)))
-        else:
-            marked.append(change)
-            continue
-        marked.append(deferred[-1])
-    return marked
+def find_blocking(effects: Sequence[Effect], tables: Mapping[int, Table]) -> list[Effect]:
+    """Return the statements that read a large table while clients of one of ``tables`` are blocked."""
+    return [e for e in effects if e.scanned and (e.rewritten or any(oid in tables for oid, _ in e.locks))]
 
 
-def _uses_copy(change: Change, copy: Change) -> bool:
-    return any(names <= change.statement.sql.names for names in copy.filled)
+def derive_form(
+    transaction: Transaction, effects: Sequence[Effect], slow: Sequence[Effect], tables: Mapping[int, Table]
+) -> PlannedTransaction:
+    """Return the online form that prepares the ``slow`` statements. Raises `NoOnlineFormError`."""
+    has_savepoints = any(statement.control is not None for statement in transaction.statements)
+    if transaction.begin != "BEGIN" or transaction.end != "COMMIT" or has_savepoints:
+        raise NoOnlineFormError("the transaction has options, a savepoint or a rollback")
+    for effect in slow:
+        if effect.target not in tables:
+            raise NoOnlineFormError(f"line {effect.statement.line} has no online form")
+    leading = effects[: effects.index(slow[-1]) + 1]
+    for effect in leading:
+        if not _may_precede(effect.statement):
+            raise NoOnlineFormError(f"line {effect.statement.line} may affect the result")
+    return _Derivation(transaction, leading, slow, tables).run()
 
 
-def _check_copies(changes: Sequence[Change]) -> Iterator[Change]:
-    """Yield the changes. Refuse or point out a copy that misses the writes which clients make before it is used."""
-    replacements = [change for change in changes if change.irreversible == REPLACES]
-    drops = [change for change in changes if change.dropped]
-    for change in changes:
-        statement, names = change.statement, change.statement.sql.names
-        later = (d for d in drops if change.filled and d.statement.line >= statement.line)
-        if replacement := next((other for other in replacements if _uses_copy(other, change)), None):
-            if change.is_slow and not statement.is_direct:
-                raise statement.refuse(
-                    f"line {replacement.statement.line} replaces the original with this copy, so the writes that "
-                    f"clients make during the copy would be lost. Use ALTER COLUMN ... TYPE ... USING. {DIRECT_HINT}"
-                )
-            yield replace(change, is_slow=False)  # it must stay in its transaction, under the locks
-        elif drop := next((d for d in later if any(dropped and dropped <= names for dropped in d.dropped)), None):
-            note = f"line {statement.line} does not copy later writes to what line {drop.statement.line} drops"
-            yield replace(change, notes=(*change.notes, note))
-        else:
-            yield change
+def _may_precede(statement: Statement) -> bool:
+    if statement.kind == "VariableSetStmt":
+        return statement.node.name in _HARMLESS_SETTINGS
+    if statement.kind == "RenameStmt":
+        return statement.node.rename_type in _RENAMEABLE
+    return statement.kind in _MAY_PRECEDE
 
 
-def _check_suspensions(changes: Sequence[Change]) -> list[Change]:
-    """Refuse to split a transaction while it has suspended a trigger or row-level security for its own work."""
-    checked = list(changes)
-    for start, first in enumerate(changes):
-        block = first.statement.block
-        if not (block and first.blocks_clients and first.statement.sql.has(*_SUSPENSIONS)):
-            continue
-        rest = (i for i in range(start + 1, len(changes)) if changes[i].statement.block == block)
-        for index in range(start + 1, next((i for i in rest if changes[i].statement.sql.has(*_RESUMPTIONS)), 0)):
-            change = changes[index]
-            if (change.is_slow or change.method is not Method.TRANSACTION) and not change.statement.is_direct:
-                raise change.statement.refuse(
-                    f"its transaction must be split, so line {first.statement.line} would apply to the clients "
-                    f"meanwhile. If that is intended, remove BEGIN and COMMIT. {DIRECT_HINT}"
-                )
-            checked[index] = replace(change, is_slow=False)
-    return checked
-
-
-def _find_new_key(drop: Change, later: Sequence[Change]) -> int | None:
-    """Return the index in ``later`` of the change that replaces the keys which ``drop`` drops."""
-    ranks = {}
-    for index, change in enumerate(later):
-        if change.statement is not drop.statement and not 0 != drop.statement.block == change.statement.block:
-            break
-        sql = Sql.parse(change.sql)
-        is_key = sql.has("unique|primary") and (change.method is Method.INDEX or sql.has("using index"))
-        if is_key and sql.starts("alter table") and change.table == drop.table:
-            ranks[index] = max(
-                (name in sql.names, is_pk == sql.has("primary"), index) for name, is_pk in drop.dropped_keys
-            )
-    return max(ranks, key=ranks.__getitem__, default=None)
-
-
-def _drops_constraints(change: Change) -> bool:
-    sql = Sql.parse(change.sql)
-    return sql.starts("alter table") and all(a.starts("drop constraint") for a in parse_alter_table(sql)[1].split())
-
-
-def _can_precede(change: Change, drop: Change) -> bool:
-    """Return whether a change has the same effect while the keys that ``drop`` drops still exist."""
-    sql = Sql.parse(change.sql)
-    if sql.has("drop not null") or any(name in sql.names for name, _ in drop.dropped_keys):
+def _keeps_values(effect: Effect, command: Node) -> bool:
+    """Return whether a change of type leaves each value equal to what it was."""
+    column = get_definition(command).column_def
+    value = column.raw_default
+    if value.HasField("type_cast") and value.type_cast.type_name.names[-1].string.sval in _INTEGER_NAMES:
+        value = value.type_cast.arg
+    is_plain = [field.string.sval for field in value.column_ref.fields] == [command.name]
+    if column.HasField("raw_default") and not is_plain:
         return False
-    return change.is_additive or change.method in (Method.NOT_NULL, Method.INDEX) or _drops_constraints(change)
+    return {effect.before.columns[command.name].type, effect.after.columns[command.name].type} <= _INTEGERS
 
 
-def _join_keys(changes: Sequence[Change], *, is_undo: bool) -> Iterator[Change]:
-    """Yield the changes, with the drop of a key moved into the step that adds its replacement."""
-    rest = list(changes)
-    while rest:
-        drop = rest.pop(0)
-        index = _find_new_key(drop, rest) if drop.dropped_keys else None
-        if index is None or all(c.method is Method.TRANSACTION and not c.is_slow for c in rest[: index + 1]):
-            yield drop
-            continue
-        new = rest[index]
-        if _drops_constraints(drop) and all(_can_precede(change, drop) for change in rest[:index]):
-            rest[index] = replace(
-                new,
-                replaced=(*new.replaced, drop.sql),
-                irreversible=new.irreversible or drop.irreversible,
-                is_additive=False,
-                notes=(*new.notes, f"{abbreviate(drop.sql)} runs in the transaction that adds the new key"),
-            )
-        elif is_undo:
-            yield drop
-        else:
-            raise drop.statement.refuse(
-                f"{drop.table} would lack this key until line {new.statement.line} adds the new one. Put the drop "
-                f"directly before the addition, and the other changes before or after both. {DIRECT_HINT}"
-            )
+def _find_new_constraints(effect: Effect) -> list[Constraint]:
+    dropped = {command.name for command in list_commands(effect.statement) if command.subtype == ast.AT_DropConstraint}
+    retypes = any(command.subtype == ast.AT_AlterColumnType for command in list_commands(effect.statement))
+    kept_names = {c.name for c in effect.before.constraints if retypes} - dropped  # these get new OIDs
+    kept = {c.oid for c in effect.before.constraints}
+    own = (c for c in effect.after.constraints if c.table == effect.target)
+    return [c for c in own if c.oid not in kept and c.name not in kept_names]
 
 
-def _can_join(group: Sequence[Change], change: Change) -> bool:
-    """Return whether ``change`` can share a transaction without prolonging a lock that blocks clients."""
-    first = group[0]
-    return (
-        0 != first.statement.block == change.statement.block
-        and first.method is change.method is Method.TRANSACTION
-        and first.is_deferred == change.is_deferred
-        and not (change.is_slow and any(other.blocks_clients for other in group))
-        and not (change.blocks_clients and any(other.is_slow for other in group))
-    )
+class _Derivation:
+    """The state of `derive_form`."""
+
+    def __init__(
+        self, transaction: Transaction, effects: Sequence[Effect], slow: Sequence[Effect], tables: Mapping[int, Table]
+    ) -> None:
+        self._effects = effects
+        self._slow = slow
+        self._tables = tables
+        self._plan = PlannedTransaction(transaction, Method.PREBUILT)
+        self._shadows: dict[int, Shadow] = {}
+        self._checked: set[int] = set()
+        self._converted = {
+            (effect.target, effect.before.columns[command.name].number)
+            for effect in effects
+            for command in list_commands(effect.statement)
+            if command.subtype == ast.AT_AlterColumnType and effect.target and not _keeps_values(effect, command)
+        }
+        created = {
+            c.oid for e in effects for c in e.after.constraints if c.oid not in {b.oid for b in e.before.constraints}
+        }
+        self._foreign_keys = [
+            c for e in effects for c in e.before.constraints if c.kind == "f" and c.oid not in created
+        ]
+        """Those that exist when the transaction begins."""
+
+    def run(self) -> PlannedTransaction:
+        for table in dict.fromkeys(e.target for e in self._slow if e.target in e.rewritten):
+            names = {c.name for c in self._foreign_keys if table in (c.table, c.referenced_table)}
+            last = [e.statement for e in self._slow if e.target == table][-1]
+            self._shadows[table] = Shadow(self._tables[table], names, last)
+            self._plan.method = Method.SHADOW
+        self._plan.shadows = list(self._shadows.values())
+        unswapped = dict(self._shadows)
+        for effect in self._effects:
+            if shadow := unswapped.get(effect.target):
+                self._plan.replacements[effect.statement] = list(self._move(effect, shadow))
+                if shadow.swap_at is effect.statement:
+                    del unswapped[effect.target]
+            elif effect in self._slow:
+                replace = self._prebuild_index if effect.statement.kind == "IndexStmt" else self._prebuild_constraints
+                self._plan.replacements[effect.statement] = list(replace(effect))
+        return self._plan
+
+    def _is_implied(self, key: Constraint) -> bool:
+        """Return whether a valid foreign key has guaranteed the same until the transaction began."""
+        is_same = (old.is_valid and (old.columns, old.match) == (key.columns, key.match) for old in self._foreign_keys)
+        return any(is_same) and self._converted.isdisjoint(key.columns)
+
+    def _move(self, effect: Effect, shadow: Shadow) -> Iterator[str]:
+        """Give a statement to the shadow table, and yield its actions on foreign keys, which that does not have."""
+        statement = effect.statement
+        for key in effect.after.constraints:
+            if key.kind == "f" and key.is_valid and not self._is_implied(key):
+                raise NoOnlineFormError(f"foreign key {key.name} is new, or its values are converted")
+        own_keys = {c.name for c in effect.before.constraints if c.kind == "f" and c.table == effect.target}
+        moved = []
+        kept = []
+        for command in list_commands(statement):
+            if get_definition(command).constraint.contype == ast.CONSTR_FOREIGN:
+                kept.append(_skip_validation(command))
+            elif command.subtype == ast.AT_DropConstraint and command.name in own_keys:
+                kept.append(command)
+            else:
+                moved.append(command)
+        is_discarding = statement.kind == "DropStmt" or any(command.subtype in _DISCARDING for command in moved)
+        if is_discarding and effect.target in self._checked:
+            raise NoOnlineFormError(f"line {statement.line} changes what an earlier line checks")
+        if statement.kind == "IndexStmt" or any(map(_is_checking, moved)):
+            self._checked.add(effect.target)
+        _record_values(effect, moved, shadow)
+        if statement.kind != "AlterTableStmt":
+            shadow.statements.append(statement.node)
+        elif moved:
+            shadow.statements.append(with_commands(statement.node, moved))
+        if kept:
+            yield format_statement(with_commands(statement.node, kept))
+
+    def _add_index(self, table_oid: int, node: Node, title: str) -> str:
+        if table_oid not in self._tables:
+            raise NoOnlineFormError(f"the table of {title} is created in the same transaction")
+        table = self._tables[table_oid]
+        index = copy_node(node)
+        index.relation.schemaname = table.schema
+        index.relation.relname = table.name
+        index.concurrent = True
+        index.if_not_exists = False
+        index.idxname = name_preparation(title, format_statement(index))
+        self._plan.prebuilt.append(Prebuilt(table, index.idxname, title, format_statement(index)))
+        return str(index.idxname)
+
+    def _add_constraint(self, table: Table, command: Node, title: str, condition: str) -> str:
+        node = with_commands(parse_statement(f"ALTER TABLE {table.sql} DROP x"), [_skip_validation(command)])
+        name = name_preparation(title, format_statement(node))
+        get_definition(node.cmds[0].alter_table_cmd).constraint.conname = name
+        violations = f"SELECT FROM {table.sql} WHERE {condition} LIMIT 1"
+        self._plan.prebuilt.append(Prebuilt(table, name, title, format_statement(node), violations))
+        return name
+
+    def _prebuild_index(self, effect: Effect) -> Iterator[str]:
+        for index in effect.after.indexes:
+            if index not in effect.before.indexes:
+                name = self._add_index(index.table, effect.statement.node, f"index {index.name}")
+                schema = self._tables[index.table].schema
+                yield f"ALTER INDEX {quote_identifier(schema, name)} RENAME TO {quote_identifier(index.name)}"
+        if self._tables[effect.target].kind == "p":
+            yield effect.statement.text  # it attaches the partitions' indexes
+
+    def _prebuild_constraints(self, effect: Effect) -> Iterator[str]:
+        node = effect.statement.node
+        table = self._tables[effect.target]
+        alter = f"ALTER TABLE {quote_identifier(*filter(None, (node.relation.schemaname, node.relation.relname)))}"
+        created = _find_new_constraints(effect)
+        kept = []
+        actions = []
+        for command in list_commands(effect.statement):
+            constraint = get_definition(command).constraint
+            result = next((c for c in created if c.kind == _KINDS.get(constraint.contype)), None)
+            if result is not None:
+                created.remove(result)
+            if result is None or constraint.skip_validation or constraint.indexname:
+                kept.append(command)
+            elif result.kind == "f" and self._is_implied(result):
+                kept.append(_skip_validation(command))
+            elif result.kind in "pu":
+                actions.append(self._prebuild_key(constraint, result))
+            else:
+                condition = self._build_violation(constraint, result)
+                name = self._add_constraint(table, command, f"constraint {result.name}", condition)
+                actions.append(f"RENAME CONSTRAINT {name} TO {quote_identifier(result.name)}")
+        for name, column in effect.before.columns.items():
+            if not column.is_not_null and effect.after.columns.get(name) == column._replace(is_not_null=True):
+                quoted = quote_identifier(name)  # a valid check spares the scan (manual, "ALTER TABLE")
+                check = parse_statement(f"ALTER TABLE t ADD CHECK ({quoted} IS NOT NULL)").cmds[0].alter_table_cmd
+                helper = self._add_constraint(table, check, f"NOT NULL of column {name}", f"{quoted} IS NULL")
+                actions.append(f"DROP CONSTRAINT {helper}")
+        if kept:
+            yield format_statement(with_commands(node, kept))
+        yield from (f"{alter} {action}" for action in actions)
+
+    def _prebuild_key(self, constraint: Node, result: Constraint) -> str:
+        if constraint.deferrable:
+            raise NoOnlineFormError(f"the index of {result.name} would reject writes that the deferrable key permits")
+        keys = ", ".join(quote_identifier(key.string.sval) for key in constraint.keys)
+        included = ", ".join(quote_identifier(key.string.sval) for key in constraint.including)
+        index = parse_statement(f"CREATE UNIQUE INDEX ON t ({keys})" + (f" INCLUDE ({included})" if included else ""))
+        index.options.extend(constraint.options)
+        index.table_space = constraint.indexspace
+        index.nulls_not_distinct = constraint.nulls_not_distinct
+        name = self._add_index(result.table, index, f"index {result.name}")
+        kind = "PRIMARY KEY" if result.kind == "p" else "UNIQUE"
+        return f"ADD CONSTRAINT {quote_identifier(result.name)} {kind} USING INDEX {name}"
+
+    def _build_violation(self, constraint: Node, result: Constraint) -> str:
+        """Return the condition of the rows that violate a check or a foreign key."""
+        if result.kind == "c":
+            return f"NOT ({format_expression(constraint.raw_expr)})"
+        if not {constraint.fk_del_action, constraint.fk_upd_action} <= {"a", "r"}:
+            raise NoOnlineFormError(f"the action of foreign key {result.name} would change rows before the commit")
+        if result.referenced_table in self._shadows or result.referenced_table not in self._tables:
+            raise NoOnlineFormError(f"foreign key {result.name} refers to a new or rewritten table")
+        table = self._tables[result.table]
+        own = [quote_identifier(table.name, column.string.sval) for column in constraint.fk_attrs]
+        referenced = [quote_identifier("holdfast_referenced", name) for name in result.referenced_names]
+        # The query only finds violations early, so a missing operator is harmless. Another role's would not be.
+        matches = " AND ".join(f"{a} OPERATOR(pg_catalog.=) {b}" for a, b in zip(own, referenced, strict=True))
+        parent = f"{self._tables[result.referenced_table].sql} AS holdfast_referenced"
+        return f"({', '.join(own)}) IS NOT NULL AND NOT EXISTS (SELECT FROM {parent} WHERE {matches})"
 
 
-def build_operations(changes: Sequence[Change], prefix: str, *, contract: bool) -> tuple[list[Operation], list[str]]:
-    """Return the operations, and a note for each transaction that is split. Raises `MigrationRefusedError`.
+def _skip_validation(command: Node) -> Node:
+    result = copy_node(command)
+    get_definition(result).constraint.skip_validation = True
+    return result
 
-    With ``contract``, the file's order is kept, and the contract phase starts at the first irreversible operation.
-    """
-    groups: list[list[Change]] = []
-    if not prefix:  # the plan of an undo must not be refused
-        changes = _check_suspensions(list(_check_copies(changes)))
-    changes = list(_join_keys(changes, is_undo=bool(prefix)))
-    for change in changes if contract else defer_changes(changes):
-        if groups and _can_join(groups[-1], change):
-            groups[-1].append(change)
-        elif not (change.statement.sql.starts("set constraints") and change.statement.sql.has("immediate")):
-            groups.append([change])  # that statement would have no pending checks to run
-    operations: list[Operation] = []
-    steps: dict[int, list[int]] = {}
-    for number, group in enumerate(groups, 1):
-        first, reasons = group[0], [change.irreversible for change in group if change.irreversible]
-        statements, settings = list[str](), first.statement.settings
-        for change in group:
-            own = (change.sql, *change.replaced) if change.method is Method.INDEX else (*change.replaced, change.sql)
-            statements += [*change.statement.settings[len(settings) :], *own]
-            settings = change.statement.settings
-        operations.append(
-            Operation(
-                key=f"{prefix}{number}",
-                method=first.method,
-                statements=tuple(statements),
-                line=first.statement.line,
-                table=first.table,
-                settings=first.statement.settings,
-                irreversible=next(iter(reasons), ""),
-                is_deferred=first.is_deferred or bool(reasons) or (number > 1 and operations[-1].is_deferred),
-                notes=tuple(dict.fromkeys(note for change in group for note in change.notes)),
-            )
+
+def _is_checking(command: Node) -> bool:
+    is_constrained = any(node.contype != ast.CONSTR_DEFAULT for node in find_nodes(command, "Constraint"))
+    return command.subtype in _CHECKING or is_constrained
+
+
+def _record_values(effect: Effect, commands: Sequence[Node], shadow: Shadow) -> None:
+    """Record the values that one statement gives to columns. Each must depend only on the original row."""
+    line = effect.statement.line
+    earlier = set(shadow.values)
+    for command in commands:
+        column = get_definition(command).column_def
+        constraints = list(find_nodes(command, "Constraint"))
+        has_other_effect = any(
+            c.skip_validation or c.contype in (ast.CONSTR_FOREIGN, ast.CONSTR_IDENTITY) for c in constraints
         )
-        steps.setdefault(first.statement.block or first.statement.line, []).append(number)
-    _check_session_state(groups, steps)
-    notes = [
-        f"the transaction on line {line} is not atomic: it is split into steps {', '.join(map(str, numbers))}"
-        for line, numbers in steps.items()
-        if len(numbers) > 1
-    ]
-    return operations, notes
+        if command.subtype not in _MOVABLE or has_other_effect:
+            raise NoOnlineFormError(f"line {line} has an action that cannot be applied to a copy of the table")
+        if command.subtype in (ast.AT_AlterColumnType, ast.AT_DropColumn) and command.name in shadow.values:
+            raise NoOnlineFormError(f"column {command.name} is changed twice")
+        if command.subtype == ast.AT_DropColumn:
+            shadow.changed.add(command.name)
+        elif command.subtype == ast.AT_AlterColumnType:
+            itself = parse_statement(f"SELECT {quote_identifier(command.name)}").target_list[0].res_target.val
+            value = column.raw_default if column.HasField("raw_default") else itself
+            names = {reference.fields[-1].string.sval for reference in find_nodes(value, "ColumnRef")}
+            if not names <= set(effect.before.columns) - earlier:
+                raise NoOnlineFormError(f"line {line} reads the whole row, or a column that an earlier line changes")
+            shadow.values[command.name] = value
+            if not _keeps_values(effect, command):
+                shadow.changed.add(command.name)
+        elif command.subtype == ast.AT_AddColumn and _is_added(effect, column.colname):
+            default = next((c.raw_expr for c in constraints if c.contype == ast.CONSTR_DEFAULT), None)
+            if column.type_name.names[-1].string.sval.rstrip("248").endswith("serial"):
+                raise NoOnlineFormError(f"column {column.colname} numbers the rows in their physical order")
+            shadow.values.setdefault(column.colname, default)
+            shadow.changed.add(column.colname)
 
 
-def _check_session_state(groups: Sequence[Sequence[Change]], steps: dict[int, list[int]]) -> None:
-    """Refuse a statement whose effect would end before the statements that rely on it."""
-    for number, group in enumerate(groups, 1):
-        for statement in (change.statement for change in group):
-            sql, is_split = statement.sql, len(steps.get(statement.block, ())) > 1
-            if is_split and (sql.starts("lock") or (sql.starts("set constraints") and sql.has("deferred"))):
-                raise statement.refuse(
-                    "its transaction must be split, which would end its effect early. Remove it, or move the "
-                    "statements that need it to a transaction of their own and use --contract"
-                )
-            if (rest := sql.skip("create", "global|local")).starts("temp|temporary"):
-                name = rest[2:].skip("if not exists").take_name()[0][-1]
-                if any(name in change.statement.sql.names for later in groups[number:] for change in later):
-                    raise statement.refuse(
-                        "a temporary object would not survive until later steps. Use an ordinary one"
-                    )
-
-
-def describe_operation(operation: Operation) -> str:
-    """Return one line with an operation's first statement and its method."""
-    more = len(operation.statements) - 1
-    method = f" and {more} more in one transaction" if more else ""
-    if operation.method not in (Method.TRANSACTION, Method.STANDALONE):
-        method = f" [{operation.method}]"
-    return f"line {operation.line}: {abbreviate(operation.statements[0])}{method}"
+def _is_added(effect: Effect, name: str) -> bool:
+    before = effect.before.columns.get(name)
+    return before is None or before.number != effect.after.columns[name].number

@@ -1,141 +1,154 @@
-"""The statements of a migration file, and access to their clauses."""
+"""A file's statements and transactions as psql runs them, found with PostgreSQL's parser."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from typing import Final, NamedTuple
+from typing import Any, Final, TypeAlias
+
+import postgast
+from postgast import pg_query_pb2 as ast
 
 from holdfast.migrate.types import MigrationRefusedError
-from holdfast.sql.lexer import TokenKind, remove_literals, split_standard, tokenize
+from holdfast.sql.lexer import remove_literals
 
-DIRECT_HINT: Final = "To run it unchanged, put the comment `-- holdfast: direct` before it"
-_DIRECT: Final = re.compile(r"--\s*holdfast:\s*direct\b")
+Node: TypeAlias = Any
+"""A message of the parse tree (PostgreSQL's ``parsenodes.h``)."""
+
+DIRECT: Final = "direct"
+BATCH: Final = "batch"
+CONTRACT: Final = "contract"
+QUERY_KINDS: Final = ("SelectStmt", "InsertStmt", "UpdateStmt", "DeleteStmt", "MergeStmt", "CreateTableAsStmt")
+
+_DIRECTIVE: Final = re.compile(r"--\s*holdfast:\s*(.*?)\s*", re.IGNORECASE)
 _SECRET: Final = re.compile(r"password|secret", re.IGNORECASE)
-_NON_ASCII: Final = re.compile(r"[^\x00-\x7f]")
-_MAX_NAME_BYTES: Final = 63
-_IGNORED_SETTINGS: Final = "lock_timeout|statement_timeout|transaction_timeout|synchronous_commit|client_encoding"
-_UNSUPPORTED: Final = {
-    "rollback|abort|savepoint|release": "only BEGIN and COMMIT can control transactions",
-    "prepare|discard|listen|declare": "the session's state would not survive a failover",
-    "set transaction": "transaction modes are not supported",
-    "create|drop database|tablespace|subscription": "it is not a change of this database's schema",
-    "alter system": "use `holdfast config set` for parameters",
-}
+_COMMITS: Final = re.compile(r"\b(commit|rollback)\s*(;|and\b)|\bcall\s+\S+\s*\(", re.IGNORECASE)
+_COMMENTS: Final = (ast.SQL_COMMENT, ast.C_COMMENT)
+_BEGIN: Final = (ast.TRANS_STMT_BEGIN, ast.TRANS_STMT_START)
+_END: Final = (ast.TRANS_STMT_COMMIT, ast.TRANS_STMT_ROLLBACK)
+_LEXER_SETTINGS: Final = {"standard_conforming_strings": ("on", "true"), "client_encoding": ("utf8", "utf-8")}
+_SET_CONFIG: Final = re.compile(r"select\s+(pg_catalog\.)?set_config\('[^']*',\s*'[^']*',\s*\w+\)", re.IGNORECASE)
 
 
-class Token(NamedTuple):
-    """A token and its place in the source. Identifiers are folded and truncated as by the server."""
+@dataclass(frozen=True, slots=True, eq=False)
+class Statement:
+    """One statement without its semicolon, and the ``-- holdfast:`` comments before it."""
 
-    kind: TokenKind
     text: str
-    start: int
-    end: int
-
-
-@dataclass(frozen=True)
-class Sql:
-    """A statement, or a part of one. A *phrase* is a sequence of keywords, such as ``add|drop column``."""
-
-    source: str
-    tokens: tuple[Token, ...]
-
-    @classmethod
-    def parse(cls, source: str) -> Sql:
-        tokens = []
-        for token, start, end in tokenize(_NON_ASCII.sub("_", source)):  # the lexer works on bytes
-            if token is not None:
-                text, raw = token.text, source[start:end]
-                if token.kind is TokenKind.WORD:
-                    text = raw.encode().lower()[:_MAX_NAME_BYTES].decode(errors="ignore")
-                elif token.kind is TokenKind.QUOTED:
-                    text = raw[1:-1].replace('""', '"').encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
-                tokens.append(Token(token.kind, text, start, end))
-        return cls(source, tuple(tokens))
-
-    def __str__(self) -> str:
-        return self.source[self.tokens[0].start : self.tokens[-1].end] if self.tokens else ""
-
-    def __len__(self) -> int:
-        return len(self.tokens)
-
-    def __getitem__(self, part: slice) -> Sql:
-        return Sql(self.source, self.tokens[part])
-
-    @cached_property
-    def outline(self) -> tuple[str, ...]:
-        """Each token's text if it is a keyword or symbol outside parentheses, and otherwise an empty string."""
-        words, depth = [], 0
-        for token in self.tokens:
-            depth -= token.kind is TokenKind.SYMBOL and token.text in ")]"
-            words.append(token.text if depth == 0 and token.kind in (TokenKind.WORD, TokenKind.SYMBOL) else "")
-            depth += token.kind is TokenKind.SYMBOL and token.text in "(["
-        return tuple(words)
-
-    @cached_property
-    def names(self) -> frozenset[str]:
-        """All keywords and identifiers, including those in the body of a DO block."""
-        names = {token.text for token in self.tokens if token.kind in (TokenKind.WORD, TokenKind.QUOTED)}
-        bodies = [token.text for token in self.tokens if token.kind is TokenKind.STRING and self.starts("do")]
-        return frozenset(names.union(*(re.findall(r"\w+", f"{body} {body.lower()}") for body in bodies)))
+    line: int
+    node: Node
+    directives: frozenset[str] = frozenset()
 
     @property
-    def name(self) -> str:
-        """The text of the first token."""
-        return self.tokens[0].text if self.tokens else ""
+    def kind(self) -> str:
+        return get_kind(self.node)
 
-    def starts(self, *phrases: str, at: int = 0) -> bool:
-        for words in map(str.split, phrases):
-            found = self.outline[at : at + len(words)]
-            if len(found) == len(words) and all(a in b.split("|") for a, b in zip(found, words, strict=True)):
-                return True
-        return False
+    @property
+    def control(self) -> int | None:
+        """The ``TransactionStmtKind``, if it is a transaction control statement."""
+        return int(self.node.kind) if self.kind == "TransactionStmt" else None
 
-    def find(self, *phrases: str) -> int:
-        """Return the index of the first phrase outside parentheses, or the number of tokens."""
-        return next((i for i, word in enumerate(self.outline) if word and self.starts(*phrases, at=i)), len(self))
+    @property
+    def is_setting(self) -> bool:
+        """True if its only effect is on the session's settings."""
+        return self.kind == "VariableSetStmt" or bool(_SET_CONFIG.fullmatch(self.text))
 
-    def has(self, *phrases: str) -> bool:
-        return self.find(*phrases) < len(self)
+    @property
+    def takes_snapshot(self) -> bool:
+        """False if it may precede SET TRANSACTION (``PlannedStmtRequiresSnapshot``)."""
+        kinds = ("TransactionStmt", "LockStmt", "VariableSetStmt", "VariableShowStmt", "ConstraintsSetStmt")
+        return self.kind not in (*kinds, "ListenStmt", "NotifyStmt", "UnlistenStmt", "CheckPointStmt")
 
-    def skip(self, *phrases: str) -> Sql:
-        """Return the rest after those of ``phrases`` that follow in this order."""
-        rest = self
-        for phrase in phrases:
-            rest = rest[len(phrase.split()) :] if rest.starts(phrase) else rest
-        return rest
+    @property
+    def runs_code(self) -> bool:
+        """True if its effect may depend on the rows, or on functions and triggers."""
+        kinds = ("DoStmt", "CallStmt", "ExecuteStmt", "ExplainStmt", "FetchStmt", "CopyStmt", "RefreshMatViewStmt")
+        return self.kind in (*QUERY_KINDS, *kinds, "TruncateStmt", "ConstraintsSetStmt") and not self.is_setting
 
-    def take_name(self) -> tuple[tuple[str, ...], Sql]:
-        """Return the parts of the leading, possibly qualified name, and the rest."""
-        count = 1
-        while self.starts(".", at=count):
-            count += 2
-        return tuple(token.text for token in self.tokens[:count:2]), self[count:]
-
-    def split(self) -> list[Sql]:
-        """Split at the commas outside parentheses."""
-        commas = [index for index, word in enumerate(self.outline) if word == ","]
-        return [self[a + 1 : b] for a, b in zip([-1, *commas], [*commas, len(self)], strict=True)]
-
-    def get_list(self) -> list[Sql]:
-        """Return the elements in the first pair of parentheses."""
-        return self[self.find("(") + 1 : self.find(")")].split()
+    @property
+    def is_procedural(self) -> bool:
+        """True if a migration would use it to run code that changes the schema or the session."""
+        return self.kind in ("DoStmt", "CallStmt", "SelectStmt") and not self.is_setting
 
 
-@dataclass(frozen=True, slots=True)
-class FileStatement:
-    """A statement with its context in the file."""
+@dataclass(frozen=True, slots=True, eq=False)
+class Transaction:
+    """A transaction block, or one statement outside a block."""
 
-    sql: Sql
-    line: int
-    block: int
-    """The line of its BEGIN, or 0 outside a transaction block."""
-    settings: tuple[str, ...] = ()
-    is_direct: bool = False
+    statements: tuple[Statement, ...]
+    directives: frozenset[str]
+    is_block: bool = False
+    begin: str = "BEGIN"
+    end: str = "COMMIT"
 
-    def refuse(self, reason: str) -> MigrationRefusedError:
-        return MigrationRefusedError(f"cannot run line {self.line} ({abbreviate(str(self.sql))}): {reason}")
+    @property
+    def line(self) -> int:
+        return self.statements[0].line
+
+    @property
+    def text(self) -> str:
+        return ";\n".join((self.begin, *(statement.text for statement in self.statements), self.end))
+
+    @property
+    def may_commit_itself(self) -> bool:
+        first = self.statements[0]
+        return not self.is_block and first.kind in ("DoStmt", "CallStmt") and bool(_COMMITS.search(first.text))
+
+    def describe(self) -> str:
+        first = abbreviate(self.statements[0].text)
+        others = len(self.statements) - 1
+        return f"{first} (and {others} more)" if others else first
+
+
+def get_kind(node: Node) -> str:
+    return type(node).__name__
+
+
+def copy_node(node: Node) -> Node:
+    result = type(node)()
+    result.CopyFrom(node)
+    return result
+
+
+def find_nodes(node: Node, kind: str) -> Iterator[Node]:
+    return (child for _, child in postgast.walk(node) if get_kind(child) == kind)
+
+
+def list_commands(statement: Statement) -> list[Node]:
+    """Return the actions of an ALTER TABLE statement, and none for any other."""
+    return [item.alter_table_cmd for item in statement.node.cmds] if statement.kind == "AlterTableStmt" else []
+
+
+def get_definition(command: Node) -> Node:
+    """Return the wrapper of the column or constraint of an ALTER TABLE action."""
+    return getattr(command, "def")
+
+
+def with_commands(node: Node, commands: Iterable[Node]) -> Node:
+    """Return a copy of an ALTER TABLE statement with other actions."""
+    result = copy_node(node)
+    del result.cmds[:]
+    result.cmds.extend(ast.Node(alter_table_cmd=command) for command in commands)
+    return result
+
+
+def format_statement(node: Node) -> str:
+    """Return the SQL of a statement's parse tree."""
+    field = re.sub(r"(?<!^)(?=[A-Z])", "_", get_kind(node)).lower()
+    tree = postgast.parse("")
+    tree.stmts.add(stmt=ast.Node(**{field: node}))
+    return str(postgast.deparse(tree))
+
+
+def format_expression(wrapper: Node) -> str:
+    select = parse_statement("SELECT 1")
+    select.target_list[0].res_target.val.CopyFrom(wrapper)
+    return format_statement(select).removeprefix("SELECT ")
+
+
+def parse_statement(sql: str) -> Node:
+    return postgast.unwrap_node(postgast.parse(sql).stmts[0].stmt)
 
 
 def abbreviate(sql: str, width: int = 100) -> str:
@@ -144,145 +157,119 @@ def abbreviate(sql: str, width: int = 100) -> str:
     return text if len(text) <= width else f"{text[: width - 3]}..."
 
 
-def split_script(script: str) -> list[FileStatement]:
-    """Return all statements as written, without their transaction blocks and settings."""
-    masked, statements, position, line = _NON_ASCII.sub("_", script), [], 0, 1
-    for statement in split_standard(f"{masked}\n;".encode()):
-        start = masked.index(statement.text.rstrip("\n;"), position)
-        sql = Sql.parse(script[start : start + len(statement.text)])
-        comments = sql.source[: sql.tokens[0].start]
-        line += masked.count("\n", position, start + len(comments))
-        statements.append(FileStatement(sql, line, 0, is_direct=bool(_DIRECT.search(comments))))
-        position = start + sql.tokens[-1].end
-        line += str(sql).count("\n")
+def refuse_line(line: int, problem: str) -> MigrationRefusedError:
+    return MigrationRefusedError(f"cannot run line {line}: {problem}")
+
+
+def split_script(script: str) -> list[Statement]:
+    """Return all statements, including BEGIN and COMMIT. Raises `MigrationRefusedError` for a syntax error."""
+    if "\0" in script:
+        raise MigrationRefusedError("cannot run the file: it contains a zero byte. Convert it to UTF-8")
+    try:
+        tree = postgast.parse(script)
+    except postgast.PgQueryError as error:
+        line = script.count("\n", 0, error.cursorpos) + 1
+        hint = "Correct it. The meta-commands, variables and COPY data of psql are not supported"
+        raise refuse_line(line, f"{abbreviate(error.message)}. {hint}") from None
+    source = script.encode()  # the parser counts bytes
+    statements = []
+    position = 0
+    line = 1
+    for raw in tree.stmts:
+        end = raw.stmt_location + raw.stmt_len if raw.stmt_len else len(source)
+        comments = source[position : raw.stmt_location]
+        text = source[raw.stmt_location : end]
+        line += comments.count(b"\n")
+        directives = _read_directives(comments, line, is_first=not statements)
+        tokens = [token for token in postgast.scan(text.decode()).tokens if token.token not in _COMMENTS]
+        _reject_directives(text, line)
+        statements.append(Statement(text[: tokens[-1].end].decode(), line, postgast.unwrap_node(raw.stmt), directives))
+        line += text.count(b"\n")
+        position = end
+    _reject_directives(source[position:], line)
     return statements
 
 
-def read_statements(script: str) -> list[FileStatement]:
-    """Return the statements other than BEGIN, COMMIT and SET. Raises `MigrationRefusedError`."""
-    statements, block = [], 0
-    settings: list[tuple[str, bool]] = []
-    for statement in split_script(script):
-        sql = statement.sql
-        _check_supported(statement)
-        if sql.starts("begin", "start transaction"):
-            block = block or statement.line
-        elif sql.starts("commit|end"):
-            block, settings = 0, [setting for setting in settings if not setting[1]]
-        elif sql.starts("set|reset") and not sql.starts("set constraints"):
-            rest, is_local = sql[1:].skip("local"), sql.starts("set local")
-            if not rest.skip("session").starts(_IGNORED_SETTINGS):
-                settings.append((f"{sql[:1]} {rest}", is_local))
-        elif (call := sql.skip("select", "pg_catalog .")).starts("set_config ( ") and call.find(")") == len(call) - 1:
-            *arguments, scope = call.get_list()
-            settings.append((f"SELECT set_config({', '.join(map(str, arguments))}, false)", scope.name == "true"))
+def _find_directives(source: bytes) -> Iterator[tuple[str, int]]:
+    if b"holdfast:" in source.lower():
+        for token in postgast.scan(source.decode()).tokens:
+            if match := _DIRECTIVE.fullmatch(source[token.start : token.end].decode()):
+                yield match[1].lower(), token.start
+
+
+def _reject_directives(source: bytes, line: int) -> None:
+    for name, _ in _find_directives(source):
+        raise refuse_line(line, f"`-- holdfast: {name}` is misplaced. Put it on its own line before a statement")
+
+
+def _read_directives(comments: bytes, line: int, *, is_first: bool) -> frozenset[str]:
+    found = list(_find_directives(comments))
+    for name, offset in found:
+        if name not in (DIRECT, BATCH, CONTRACT):
+            raise refuse_line(line, f"`-- holdfast: {name}` is unknown. Use direct, batch or contract")
+        if not is_first and b"\n" not in comments[:offset]:  # it may be meant for the previous statement
+            _reject_directives(comments, line)
+    return frozenset(name for name, _ in found)
+
+
+def read_transactions(script: str, *, single_transaction: bool = False) -> list[Transaction]:
+    """Return a file's transactions. ``single_transaction`` is psql's option. Raises `MigrationRefusedError`."""
+    statements = split_script(script)
+    if single_transaction:
+        statements = [*split_script("BEGIN"), *statements, *split_script("COMMIT")]
+    transactions = []
+    block: list[Statement] = []
+    phase: frozenset[str] = frozenset()
+    for statement in statements:
+        _check_statement(statement, is_in_block=bool(block))
+        phase |= statement.directives & {CONTRACT}
+        if statement.control in _END:
+            if len(block) > 1:
+                directives = phase.union(*(member.directives for member in block))
+                end = "COMMIT" if statement.control == ast.TRANS_STMT_COMMIT else "ROLLBACK"
+                begin = block[0].text if block[0].node.options else "BEGIN"
+                transactions.append(Transaction(tuple(block[1:]), directives, True, begin, end))
+            block = []
+        elif block or statement.control in _BEGIN:
+            block.append(statement)
         else:
-            texts = tuple(text for text, _ in settings)
-            statements.append(FileStatement(sql, statement.line, block, texts, statement.is_direct))
-        if not block and any(is_local for _, is_local in settings):
-            raise statement.refuse("it has no effect outside a transaction. Enclose the statements in BEGIN and COMMIT")
+            transactions.append(Transaction((statement,), phase | statement.directives))
     if block:
-        raise MigrationRefusedError(f"cannot run the file: the BEGIN on line {block} has no COMMIT. Is it truncated?")
-    return statements
+        raise refuse_line(block[0].line, "the transaction has no end, so psql would roll it back. Add COMMIT")
+    return transactions
 
 
-def _check_supported(statement: FileStatement) -> None:
-    sql = statement.sql
-    if any(token[:2] == (TokenKind.SYMBOL, "\\") for token in sql.tokens):
-        raise statement.refuse("psql meta-commands are not supported. Remove them, or include the SQL itself")
-    if sql.starts("copy") and sql.has("stdin|stdout"):
-        raise statement.refuse("COPY with inline data is not supported. Use INSERT")
-    if sql.starts("begin|start|commit|end") and len(sql[1:].skip("work|transaction")):
-        raise statement.refuse("transaction modes are not supported. Use plain BEGIN and COMMIT")
-    if sql.starts("set") and "standard_conforming_strings" in sql.names and sql.tokens[-1].text != "on":
-        raise statement.refuse("standard_conforming_strings must be on. Use E'...' strings")
-    for phrase, reason in _UNSUPPORTED.items():
-        if sql.starts(phrase):
-            raise statement.refuse(f"{reason}. Remove the statement")
+def _check_statement(statement: Statement, *, is_in_block: bool) -> None:
+    node = statement.node
+    problem = ""
+    if statement.control is not None and (node.chain or node.gid):
+        problem = "chained and prepared transactions are not supported. Use COMMIT and BEGIN"
+    elif statement.kind == "CopyStmt" and not node.filename:
+        problem = "COPY from or to the client is not supported. Use INSERT, or run it with psql"
+    elif statement.kind == "DiscardStmt":
+        problem = "DISCARD is not supported. Remove it"
+    elif statement.is_setting and _changes_lexer(statement.text.lower()):
+        problem = "the file must use UTF-8 and standard-conforming strings. Convert it"
+    elif is_in_block and statement.directives & {BATCH, CONTRACT}:
+        problem = "a transaction cannot be divided into batches or phases. Commit it before this statement"
+    elif BATCH in statement.directives and statement.kind not in ("UpdateStmt", "DeleteStmt"):
+        problem = "only UPDATE and DELETE can run in batches. Remove `-- holdfast: batch`"
+    elif not is_in_block and (statement.kind == "LockStmt" or statement.control not in (None, *_BEGIN, *_END)):
+        problem = "the statement needs a transaction block. Add BEGIN and COMMIT, or use --single-transaction"
+    if problem:
+        raise refuse_line(statement.line, problem)
 
 
-@dataclass(frozen=True, slots=True)
-class IndexStatement:
-    """The parts of CREATE INDEX. ``name`` is empty if the server chooses it."""
-
-    verb: str
-    name: str
-    table: tuple[str, ...]
-    definition: Sql
-
-    @classmethod
-    def parse(cls, sql: Sql) -> IndexStatement:
-        rest = sql.skip("create", "unique", "index", "concurrently", "if not exists")
-        table, definition = rest[rest.find("on") :].skip("on", "only").take_name()
-        return cls(str(sql[: sql.find("index") + 1]), "" if rest.starts("on") else rest.name, table, definition)
+def _changes_lexer(text: str) -> bool:
+    words = set(re.findall(r"[\w-]+", re.sub(r"^set\s+names\b", "client_encoding", text)))
+    return any(name in words and words.isdisjoint((*ok, "reset", "default")) for name, ok in _LEXER_SETTINGS.items())
 
 
-def parse_alter_table(sql: Sql) -> tuple[tuple[str, ...], Sql]:
-    """Return the table and the actions of ALTER TABLE."""
-    table, rest = sql.skip("alter table", "if exists", "only").take_name()
-    return table, rest.skip("*")
-
-
-def get_constraint(action: Sql) -> Sql | None:
-    """Return the definition in an ALTER TABLE action that adds a constraint, without its name."""
-    rest = action[3:] if action.starts("add constraint") else action[1:]
-    is_constraint = rest.starts("check|unique|primary|foreign", "exclude using|(", "not null")
-    return rest if action.starts("add") and is_constraint else None
-
-
-def split_column_constraints(action: Sql) -> list[Sql]:
-    """Return ADD COLUMN without the constraints that read the table, followed by an ADD action for each of them."""
-    column = action.skip("add", "column", "if not exists")
-    keywords = ("constraint|check|default|generated|unique|primary|references|collate|null", "not null")
-    starts = [
-        index
-        for index in range(2, len(column))
-        if column.starts(*keywords, at=index)
-        and not column.starts("set|not|constraint", at=index - 1)
-        and not column.starts("constraint", at=index - 2)
-    ]
-    kept, added = [str(action[: len(action) - len(column) + min(starts, default=len(column))])], []
-    for start, end in zip(starts, [*starts[1:], len(column)], strict=False):
-        part = column[start:end]
-        body = part[2:] if part.starts("constraint") else part
-        name = part[: len(part) - len(body)]
-        if body.starts("check"):
-            added.append(f"ADD {part}")
-        elif body.starts("references"):
-            added.append(f"ADD {name} FOREIGN KEY ({column[:1]}) {body}")
-        elif body.starts("unique|primary"):
-            rest = body.skip("unique", "primary key", "nulls distinct", "nulls not distinct")
-            added.append(f"ADD {name} {body[: len(body) - len(rest)]} ({column[:1]}) {rest}")
-        else:
-            kept.append(str(part))
-    return [Sql.parse(text) for text in (" ".join(kept), *added)]
-
-
-@dataclass(frozen=True, slots=True)
-class DmlStatement:
-    """The parts of UPDATE or DELETE. ``head`` is the text before WHERE."""
-
-    table: tuple[str, ...]
-    alias: str
-    columns: frozenset[str]
-    head: Sql
-    condition: Sql
-
-    @classmethod
-    def parse(cls, sql: Sql) -> DmlStatement:
-        sql = sql[: sql.find("returning")]
-        table, rest = sql.skip("update", "delete from", "only").take_name()
-        rest, alias = rest.skip("*", "as"), table[-1]
-        if rest and not rest.starts("set|using|where"):
-            alias, rest = rest.name, rest[1:]
-        columns: set[str] = set()
-        if rest.starts("set"):
-            ends = (
-                i for i in range(1, len(rest)) if rest.starts("from|where", at=i) and rest.outline[i - 1] != "distinct"
-            )
-            for assignment in rest[1 : next(ends, len(rest))].split():
-                columns.update(
-                    part.name for part in (assignment.get_list() if assignment.starts("(") else [assignment])
-                )
-        where = sql.find("where")
-        return cls(table, alias, frozenset(columns), sql[:where], sql[where + 1 :])
+def list_settings(transactions: Sequence[Transaction]) -> list[str]:
+    """Return the statements that give a new session the settings that ``transactions`` have made."""
+    result = []
+    for transaction in transactions:
+        if any(statement.is_setting for statement in transaction.statements):
+            kept = [s.text for s in transaction.statements if s.is_setting or s.control is not None]
+            result += [transaction.begin, *kept, transaction.end]
+    return result

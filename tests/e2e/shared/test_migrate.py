@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from holdfast.migrate.types import Method
 from holdfast.postgres.installation import Installation
 from holdfast.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
@@ -56,14 +57,12 @@ async def test_django_contrib_migrations_give_the_schema_of_a_direct_run(
     for name, script in (scripts if is_populated else {"all": "\n".join(scripts.values())}).items():
         (file := tmp_path / f"{name}.sql").write_text(script)
         result = await _migrate(cluster, "run", file, option, "--large-table-bytes=0")
-        methods |= {operation["method"] for operation in result["plan"]["operations"]}
-        if result["state"] == "awaiting_contract":
-            assert (await _migrate(cluster, "contract", option))["state"] == "finished"
+        methods |= {step["method"] for step in result["steps"]}
         if name in _ROWS:
             async with await connect(migrated) as connection:
                 rows = f"INSERT INTO {_ROWS[name]} FROM numbers".replace("numbers", "generate_series(1, 3000) n")
                 await connection.execute(rows.encode())
-    assert methods == ({"transaction", "concurrent index"} if is_populated else {"transaction"})
+    assert methods == ({Method.AS_WRITTEN, Method.PREBUILT} if is_populated else {Method.AS_WRITTEN})
     assert (await _migrate(cluster, "run", file, option))["state"] == "already_applied"
     assert dump_schema(installation.bin_dir, migrated) == dump_schema(installation.bin_dir, direct)
     async with await connect(cluster.superuser_dsn(await current_leader(cluster), "postgres")) as connection:
@@ -73,7 +72,9 @@ async def test_django_contrib_migrations_give_the_schema_of_a_direct_run(
 
 @pytest.mark.extended
 async def test_backfill_changes_each_row_once_across_a_failover(cluster: LocalCluster, tmp_path: Path) -> None:
-    (file := tmp_path / "count.sql").write_text("UPDATE counted SET n = n + 1; CREATE INDEX ON counted (n)")
+    (file := tmp_path / "count.sql").write_text(
+        "-- holdfast: batch\nUPDATE counted SET n = n + 1; CREATE INDEX ON counted (n)"
+    )
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE counted AS SELECT generate_series(1, 50000) AS id, 0 AS n")
         await connection.execute("ALTER TABLE counted ADD PRIMARY KEY (id)")

@@ -14,7 +14,7 @@ LONG_QUERY = f"SELECT note, {', '.join(f'id AS column_{n}' for n in range(100))}
 async def test_check_reports_advice_plan_and_rehearsal_and_changes_nothing(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    await fetch(cluster.write_dsn, "CREATE TABLE orders AS SELECT id, 'a' AS note FROM generate_series(1, 50000) id")
+    await fetch(cluster.write_dsn, "CREATE TABLE orders AS SELECT id, 'a' AS note FROM generate_series(1, 300000) id")
     await fetch(cluster.write_dsn, LONG_QUERY)
     file = tmp_path / "change.sql"
     file.write_text("CREATE INDEX by_id ON orders (id);\nALTER TABLE orders RENAME note TO remark;\n")
@@ -22,7 +22,7 @@ async def test_check_reports_advice_plan_and_rehearsal_and_changes_nothing(
     report = await run_json(cluster, "migrate", "check", file)
     handling = {advice["rule"]: advice["handling"] for advice in report["advice"]}
     assert (handling["require-concurrent-index-creation"], handling["renaming-column"]) == (
-        "method: concurrent index",
+        "method: index or constraint built beforehand",
         None,
     )
     done = await attempt(cluster, "migrate", "check", file, "--strict")

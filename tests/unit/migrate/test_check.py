@@ -10,8 +10,7 @@ import pytest
 from holdfast.migrate.check.rules import find_handling, list_failures, restore_syntax
 from holdfast.migrate.check.squawk import lint
 from holdfast.migrate.check.types import CheckReport, ComparedQuery, QueryChange, QueryPlan, Rehearsal
-from holdfast.migrate.statements import read_statements
-from holdfast.migrate.types import Method, MigrationPlan, Operation
+from holdfast.migrate.types import Method, MigrationStep
 from holdfast.model.errors import HostEnvironmentError
 
 SCRIPT = """-- Änderung
@@ -27,13 +26,13 @@ DROP TABLE e;
 
 
 async def test_finding_is_handled_only_if_the_plan_avoids_its_problem() -> None:
-    operations = (
-        Operation("1", Method.REWRITE, (), line=2),
-        Operation("2", Method.TRANSACTION, (), line=5),
-        Operation("3", Method.TRANSACTION, (), line=9, is_deferred=True),
+    plan = (
+        MigrationStep(2, "", Method.SHADOW),
+        MigrationStep(5, "", Method.AS_WRITTEN, warning="clients wait"),
+        MigrationStep(6, "", Method.AS_WRITTEN),
+        MigrationStep(9, "", Method.AS_WRITTEN, is_contract=True),
     )
-    plan, statements = MigrationPlan("", "", operations), read_statements(SCRIPT)
-    found = {(a.line, a.rule): find_handling(a, statements, plan) for a in await lint(SCRIPT, 15)}
+    found = {(a.line, a.rule): find_handling(a, plan) for a in await lint(SCRIPT, 15)}
     assert found[3, "changing-column-type"] == "method: shadow table"
     assert found[9, "ban-drop-table"] == "the statement waits for contract"
     assert (found[5, "require-concurrent-index-creation"], found[6, "renaming-column"]) == (None, None)
@@ -56,7 +55,7 @@ def test_costlier_plan_and_missing_linter_fail_only_a_strict_check() -> None:
     queries = tuple(
         ComparedQuery("", "", 1, QueryChange.PLAN_CHANGED, QueryPlan("a", 10), QueryPlan("b", cost)) for cost in (1, 20)
     )
-    report = CheckReport((), "missing", MigrationPlan("", "", ()), None, rehearsal=Rehearsal("", None, (), queries))
+    report = CheckReport((), "missing", (), None, rehearsal=Rehearsal("", None, (), queries))
     assert list_failures(report, strict=False) == []
     assert list_failures(report, strict=True) == [
         "squawk did not run",

@@ -29,7 +29,7 @@ from holdfast.drill.migration.load import (
     create_tables,
 )
 from holdfast.drill.standalone import DrillDefinition
-from holdfast.migrate.types import SCHEMA
+from holdfast.migrate.types import PREFIX
 from holdfast.postgres.session import connect
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import APP_DATABASE
@@ -49,7 +49,9 @@ _STEADY_S: Final = 3
 _SAMPLE_INTERVAL_S: Final = 0.02
 _FAILOVER_STATES: Final = ("connection", "08", "57P", "40001", "40003", "25006")
 """Prefixes of the SQLSTATEs that the crash of a primary explains."""
-_COPIED_QUERY: Final = f"SELECT max((value ->> 'rows')::bigint) FROM {SCHEMA}.progress WHERE value ->> 'done' = 'false'"
+_COPY_QUERY: Final = f"""
+SELECT oid::regclass::text FROM pg_class WHERE relname = 'accounts' AND relnamespace::regnamespace::text ~ '^{PREFIX}'
+"""
 _WAITS_QUERY: Final = f"""
 SELECT coalesce(max(extract(epoch FROM clock_timestamp() - waitstart)), 0)::float8,
        coalesce(array_agg(coalesce(wait_event, 'CPU')) FILTER (WHERE state = 'active'), '{{}}')
@@ -92,7 +94,7 @@ class MigrationDrillResult:
     acknowledged: int = 0
     lost: int = 0
     duration_s: float = 0
-    """From the start of `holdfast migrate run` to the end of `holdfast migrate contract`."""
+    """From the first start of `holdfast migrate run` to the end of the last one."""
     max_stall_ms: int = 0
     """The longest statement during the migration, outside the failover. It includes waits for the CPU and the disk."""
     max_lock_wait_ms: int = 0
@@ -201,10 +203,9 @@ class _Scenario:
             copied = await self._wait_for_copy(process, max(rows * _KILL_FRACTION, copied + 1))
             process.kill()
             self._report(f"SIGKILL of the command, with {copied:,} rows copied")
-        for arguments in (("run", self._file), ("contract",)):
-            async with self._start_command(*arguments) as process:
-                if status := await process.wait():
-                    raise FaultInjectionError(f"`holdfast migrate {arguments[0]}` exited with status {status}")
+        async with self._start_command("run", self._file) as process:
+            if status := await process.wait():
+                raise FaultInjectionError(f"`holdfast migrate run` exited with status {status}")
         return crashed_s, recovered_s
 
     @contextlib.asynccontextmanager
@@ -235,9 +236,10 @@ class _Scenario:
             with contextlib.suppress(psycopg.Error):
                 async with await connect(self._cluster.write_dsn, close_on_cancel=True) as session:
                     while process.returncode is None:
-                        ((copied,),) = await (await session.execute(_COPIED_QUERY)).fetchall()
-                        if (copied or 0) >= rows:
-                            return int(copied)
+                        for (copy,) in await (await session.execute(_COPY_QUERY)).fetchall():
+                            ((copied,),) = await (await session.execute(f"SELECT max(id) FROM {copy}")).fetchall()
+                            if (copied or 0) >= rows:
+                                return int(copied)
                         await asyncio.sleep(5 * _SAMPLE_INTERVAL_S)
             await asyncio.sleep(5 * _SAMPLE_INTERVAL_S)
         raise FaultInjectionError(f"`holdfast migrate run` exited with status {process.returncode} before the fault")

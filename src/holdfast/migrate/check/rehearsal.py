@@ -20,7 +20,7 @@ from holdfast.config.timeouts import REHEARSAL_PLANNING_TIMEOUT_MS
 from holdfast.migrate.check.rules import compare_plans, outline_plan, restore_syntax
 from holdfast.migrate.check.statement_effects import StatementObserver
 from holdfast.migrate.check.types import ComparedQuery, PlanFailure, QueryPlan, Rehearsal, RehearsedStatement
-from holdfast.migrate.types import SCHEMA
+from holdfast.migrate.types import PREFIX
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
@@ -64,7 +64,7 @@ async def read_top_queries(
             texts |= await reader.read_statement_texts([query.id for query in top if query.nodes[0] == node])
     notes = tuple(f"the queries of {node} are not compared: {problem}" for node, problem in report.problems.items())
     queries = [(query, texts.get(query.id, "")) for query in top]
-    return [(query, text) for query, text in queries if SCHEMA not in (text or query.text)], notes
+    return [(query, text) for query, text in queries if PREFIX not in (text or query.text)], notes
 
 
 async def rehearse(

@@ -7,8 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from holdfast.migrate.check.types import Advice, CheckReport, ComparedQuery, PlanFailure, QueryChange, QueryPlan
-from holdfast.migrate.statements import FileStatement
-from holdfast.migrate.types import Method, MigrationPlan
+from holdfast.migrate.types import Method, MigrationStep
 from holdfast.model.formatting import pluralize
 from holdfast.tuning.statements.types import StatementStats
 
@@ -32,16 +31,15 @@ _TYPED_PARAMETER: Final = re.compile(
 _EXTRACT_PARAMETER: Final = re.compile(r"\bextract\s*\(\s*(\$\d+)\s+from\b", re.IGNORECASE)
 
 
-def find_handling(advice: Advice, statements: Sequence[FileStatement], plan: MigrationPlan) -> str | None:
+def find_handling(advice: Advice, plan: Sequence[MigrationStep]) -> str | None:
     """Return the measure by which ``plan`` avoids the problem of a finding, or None if it does not."""
-    line = max((s.line for s in statements if s.line <= advice.line), default=0)
-    if any(s.is_direct for s in statements if s.line == line):
+    step = next((step for step in reversed(plan) if step.line <= advice.line), None)
+    if step is None or step.warning:
         return None
     if advice.rule in _BLOCKING_RULES:
-        methods = (o.method for o in plan.operations if o.line == line)
-        online = dict.fromkeys(m for m in methods if m not in (Method.TRANSACTION, Method.STANDALONE))
-        return f"method: {', '.join(online)}" if online else "the table is small, or is not read under the lock"
-    if advice.rule in _DROP_RULES and any(o.is_deferred and o.line <= line for o in plan.operations):
+        is_online = step.method is not Method.AS_WRITTEN
+        return f"method: {step.method}" if is_online else "the table is small, or is not read under the lock"
+    if advice.rule in _DROP_RULES and step.is_contract:
         return "the statement waits for contract"
     return _ALWAYS_HANDLED.get(advice.rule)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.migrate.types import MigrationPlan
+from holdfast.migrate.types import MigrationStep
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class CheckReport:
 
     advice: tuple[Advice, ...]
     lint_error: str | None
-    plan: MigrationPlan | None
+    plan: tuple[MigrationStep, ...] | None
     refusal: str | None
     is_applied: bool = False
     rehearsal: Rehearsal | None = None

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from holdfast.migrate.forms import Table
 from holdfast.migrate.rewrite.types import NAME_END, NAME_START, Definition, Stage
 from holdfast.migrate.session import MigrationSession
+from holdfast.migrate.types import PREPARED_NAME
 
 
 def _mark(name: str) -> str:
@@ -173,6 +175,7 @@ SELECT 'external', 8, pg_describe_object('pg_rewrite'::regclass, r.oid, 0), CASE
        ELSE 'CREATE OR REPLACE' || substr(pg_get_ruledef(r.oid), length('CREATE ')) END, '', ''
 FROM t, pg_rewrite r JOIN pg_class v ON v.oid = ev_class
 WHERE ev_class <> t.oid AND r.oid IN (SELECT objid FROM dependent WHERE classid = 'pg_rewrite'::regclass)
+  AND v.relnamespace::regnamespace::text !~ '{PREPARED_NAME}'
 UNION ALL
 SELECT 'external', 8, 'publication ' || quote_ident(pubname), format('ALTER PUBLICATION %I ADD TABLE ONLY %s%s%s',
        pubname, t.name, (SELECT ' (' || string_agg(a.name, ', ' ORDER BY attnum) || ')' FROM a
@@ -185,7 +188,7 @@ WITH t AS (
     SELECT *, oid::regclass::text AS name, {_mark("oid::regclass")} AS ref,
            'ALTER TABLE ' || {_mark("oid::regclass")} || ' ' AS alter,
            {_mark("relnamespace::regnamespace")} || '.' AS schema
-    FROM pg_class WHERE oid = current_setting('holdfast.rewritten_table')::oid),
+    FROM pg_class WHERE oid = $table),
 a AS (
     SELECT *, quote_ident(attname) AS name FROM pg_attribute
     WHERE attrelid = (SELECT oid FROM t) AND attnum > 0 AND NOT attisdropped),
@@ -197,21 +200,14 @@ WHERE creation <> '' ORDER BY position, name COLLATE "C"
 """
 
 
-async def query_catalog(session: MigrationSession, table: str, query: str) -> list[tuple[Any, ...]]:
-    """Run a query that finds ``table`` in the setting ``holdfast.rewritten_table``. Names come out qualified."""
-    ((search_path, _),) = await session.fetch(
-        "SELECT current_setting('search_path'), set_config('holdfast.rewritten_table', %s::regclass::oid::text, true)",
-        [table],
-    )
-    await session.execute("SET LOCAL search_path = ''")
-    rows = await session.fetch(query)
-    await session.execute("SELECT set_config('search_path', %s, true)", [search_path])
-    return rows
+async def query_catalog(session: MigrationSession, table: Table, query: str) -> list[tuple[Any, ...]]:
+    """Run a query in which ``$table`` stands for the OID of ``table``. Names come out qualified."""
+    return await session.read_catalog(query.replace("$table", table.oid_sql))
 
 
-async def read_definitions(session: MigrationSession, table: str) -> tuple[Definition, ...]:
+async def read_definitions(session: MigrationSession, table: Table) -> tuple[Definition, ...]:
     """Return the definitions of a table in an order in which they can be created."""
-    ((has_row_filters,),) = await session.fetch("SELECT current_setting('server_version_num')::int >= 150000")
+    has_row_filters = session.connection.info.server_version >= 150000
     query = _QUERY.replace("ROW_FILTER", "pg_get_expr(prqual, prrelid)" if has_row_filters else "NULL")
     query = query.replace("COLUMN_LIST", "prattrs::int2[]" if has_row_filters else "NULL::int2[]")
     return tuple(

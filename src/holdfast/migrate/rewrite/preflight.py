@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from holdfast.migrate.context import MigrationContext
+import postgast
+
+from holdfast.api.client import ClusterClient
+from holdfast.migrate.forms import Table
 from holdfast.migrate.rewrite.definitions import query_catalog
 from holdfast.migrate.session import MigrationSession
-from holdfast.migrate.types import MigrationRefusedError
+from holdfast.migrate.statements import Node, format_expression, get_kind
+from holdfast.migrate.types import PREPARED_NAME, NoOnlineFormError
 
 _SPACE_FACTOR: Final = 1.5
 """Allows for wider rows, the sort files of index builds, and the change log."""
 
 TABLE_CONTEXT: Final = """
-WITH t AS (SELECT * FROM pg_class WHERE oid = current_setting('holdfast.rewritten_table')::oid),
+WITH t AS (SELECT * FROM pg_class WHERE oid = $table),
 related AS (
     SELECT * FROM pg_class WHERE oid IN (
         SELECT oid FROM t UNION SELECT unnest(ARRAY[conrelid, confrelid]) FROM pg_constraint
         WHERE contype = 'f' AND (SELECT oid FROM t) IN (conrelid, confrelid))),
-forced AS (SELECT oid FROM related WHERE row_security_active(oid) AND pg_has_role(relowner, 'USAGE')),
 dependent AS (SELECT * FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = (SELECT oid FROM t)),
 ruled AS (
     SELECT c.* FROM pg_class c WHERE c.oid <> (SELECT oid FROM t) AND c.oid IN (
@@ -27,37 +31,24 @@ ruled AS (
 """
 """Common table expressions: the table, those that share a foreign key with it, and views on it (``ruled``)."""
 
-_DEPENDENTS: Final = """,
+_PARTS: Final = """,
 part (catalog, oid) AS (
     SELECT 'pg_class'::regclass, oid FROM t
-    UNION ALL SELECT 'pg_type', unnest(ARRAY[y.oid, typarray]) FROM t JOIN pg_type y ON y.oid = reltype
-    UNION ALL SELECT 'pg_class', objid FROM dependent JOIN pg_sequence ON seqrelid = objid WHERE deptype = 'i'
     UNION ALL SELECT 'pg_class', indexrelid FROM t JOIN pg_index ON indrelid = t.oid
     UNION ALL SELECT 'pg_constraint', c.oid FROM t JOIN pg_constraint c ON conrelid = t.oid
     UNION ALL SELECT 'pg_attrdef', d.oid FROM t JOIN pg_attrdef d ON adrelid = t.oid
-    UNION ALL SELECT 'pg_trigger', g.oid FROM t JOIN pg_trigger g ON tgrelid = t.oid
-    UNION ALL SELECT 'pg_policy', p.oid FROM t JOIN pg_policy p ON polrelid = t.oid
-    UNION ALL SELECT 'pg_rewrite', r.oid FROM t JOIN pg_rewrite r ON ev_class = t.oid
-    UNION ALL SELECT 'pg_statistic_ext', s.oid FROM t JOIN pg_statistic_ext s ON stxrelid = t.oid),
-preserved (catalog, oid) AS (
-    TABLE part
-    UNION ALL SELECT 'pg_constraint', c.oid FROM t JOIN pg_constraint c ON confrelid = t.oid
-    UNION ALL SELECT 'pg_publication_rel', r.oid FROM t JOIN pg_publication_rel r ON prrelid = t.oid
-    UNION ALL SELECT 'pg_class', objid FROM dependent JOIN pg_sequence ON seqrelid = objid
-    UNION ALL SELECT 'pg_rewrite', r.oid FROM ruled JOIN pg_rewrite r ON ev_class = ruled.oid
-              WHERE relkind <> 'm' AND relpersistence <> 't')
-SELECT pg_describe_object(classid, objid, objsubid) || ' depends on ' || pg_describe_object(refclassid, refobjid, 0)
-FROM part JOIN pg_depend ON (refclassid, refobjid) = (catalog, oid)
-WHERE deptype <> 'i' AND (classid, objid) NOT IN (TABLE preserved)
-   OR deptype = 'n' AND refobjsubid = 0 AND (  -- CREATE TABLE LIKE would keep the reference to the old table
-      classid = 'pg_attrdef'::regclass
-      OR classid = 'pg_constraint'::regclass AND objid IN (SELECT oid FROM pg_constraint WHERE contype = 'c'))
-UNION
+              JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> '')
 SELECT pg_describe_object(classid, objid, 0) || ' belongs to ' || pg_describe_object(refclassid, refobjid, 0)
 FROM part JOIN pg_depend ON (classid, objid) = (catalog, oid) WHERE deptype IN ('e', 'x')
-UNION
-SELECT pg_describe_object(classoid, objoid, objsubid) || ' has a security label'
+UNION SELECT pg_describe_object(classoid, objoid, objsubid) || ' has a security label'
 FROM part JOIN pg_seclabel ON (classoid, objoid) = (catalog, oid)
+UNION SELECT format('the copy would use %s as role %I; connect as the owner of the table',
+                    pg_describe_object(refclassid, refobjid, 0), session_user)
+FROM t, part JOIN pg_depend ON (classid, objid) = (catalog, part.oid)
+WHERE NOT pg_has_role(relowner, (SELECT oid FROM pg_roles WHERE rolname = session_user), 'MEMBER')
+  AND (refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass) OR refclassid = 'pg_type'::regclass
+       AND refobjid NOT IN (SELECT oid FROM pg_type WHERE typtype = 'e'))
+  AND (refclassid, refobjid) NOT IN (SELECT classid, objid FROM pg_depend WHERE deptype = 'e')
 """
 _PROPERTIES: Final = """
 SELECT oid::regclass || ' is partitioned or a partition' FROM related WHERE relkind = 'p' OR relispartition
@@ -73,11 +64,17 @@ UNION SELECT format('publication %I is FOR ALL TABLES and would publish the shad
 UNION SELECT format('role %s has granted a privilege on it and is not its owner', grantor::regrole)
       FROM t, LATERAL (SELECT relacl UNION ALL SELECT attacl FROM pg_attribute WHERE attrelid = t.oid) AS a (acl),
            aclexplode(nullif(acl, '{}')) WHERE grantor <> relowner
-UNION SELECT format('restrictive policy %I on %s hides rows from role %I, which lacks BYPASSRLS', polname,
-                    polrelid::regclass, current_user)
-      FROM forced JOIN pg_policy ON polrelid = forced.oid WHERE NOT polpermissive AND polcmd IN ('r', '*')
-       AND polqual IS NOT NULL
-       AND EXISTS (SELECT FROM unnest(polroles) r WHERE r = 0 OR pg_has_role(nullif(r, 0), 'USAGE'))
+UNION SELECT format('row-level security on %s applies to role %I', oid::regclass, current_user)
+      FROM related WHERE row_security_active(oid)
+UNION SELECT inhrelid::regclass || ' inherits from it' FROM t JOIN pg_inherits ON inhparent = oid AND relkind = 'r'
+UNION SELECT format('temporary view %s reads it', oid::regclass) FROM ruled WHERE relpersistence = 't'
+UNION SELECT format('slot %I would decode the shadow table with %s', slot_name, plugin)
+      FROM pg_replication_slots WHERE database = current_database() AND plugin <> 'pgoutput'
+UNION SELECT format('a trigger of a constraint on %s is disabled', tgrelid::regclass)
+      FROM related JOIN pg_trigger ON tgrelid = related.oid WHERE tgisinternal AND tgenabled <> 'O'
+UNION SELECT format('column %I of %s may store its OID', attname, attrelid::regclass)
+      FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+      WHERE relkind = 'r' AND c.oid >= 16384 AND atttypid IN ('regclass'::regtype, 'regclass[]'::regtype)
 """
 _PRIVILEGES: Final = """
 SELECT format('role %I does not own %s', current_user, pg_describe_object(catalog, oid, 0)) FROM (
@@ -99,44 +96,70 @@ UNION SELECT format('role %I lacks CREATE on schema %s', current_user, schema::r
             UNION SELECT stxnamespace FROM t JOIN pg_statistic_ext ON stxrelid = t.oid) AS s (schema)
       WHERE NOT has_schema_privilege(schema, 'CREATE')
 """
-_COLUMN_USERS: Final = """
-SELECT DISTINCT attname, pg_describe_object(classid, objid, 0)
-FROM dependent JOIN pg_attribute ON (attrelid, attnum) = (refobjid, refobjsubid)
-WHERE classid IN ('pg_rewrite'::regclass, 'pg_publication_rel'::regclass) ORDER BY 1, 2
+_USED_BYTES: Final = f"""
+SELECT coalesce(sum(pg_total_relation_size(oid)), 0)::int8 FROM pg_class
+WHERE relkind = 'r' AND relnamespace::regnamespace::text ~ '{PREPARED_NAME}'
+"""
+_EXPRESSION_KINDS: Final = (
+    "A_ArrayExpr", "A_Const", "A_Expr", "A_Indices", "A_Indirection", "BitString", "BoolExpr", "Boolean", "BooleanTest",
+    "CaseExpr", "CaseWhen", "CoalesceExpr", "CollateClause", "ColumnRef", "Float", "FuncCall", "Integer", "List",
+    "MinMaxExpr", "NullTest", "String", "TypeCast", "TypeName",
+)  # fmt: skip
+_ROW_FUNCTIONS: Final = [
+    "array_to_json", "array_to_string", "concat", "concat_ws", "convert_from", "convert_to", "format",
+    "gen_random_uuid", "jsonb_build_array", "jsonb_build_object", "random", "to_char", "to_date", "to_json", "to_jsonb",
+    "to_number", "uuid_generate_v4", "uuidv4", "uuidv7",
+]  # fmt: skip
+"""Functions that are not immutable, but are random or depend only on their arguments and the settings."""
+_CLOCK_WORDS: Final = re.compile(r"\b(now|today|tomorrow|yesterday)\b|\bage\(", re.IGNORECASE)
+_UNKNOWN_CODE: Final = """
+WITH custom AS (
+    SELECT p.oid FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+    WHERE p.oid >= 16384 AND lanname NOT IN ('c', 'internal'))
+SELECT 'function ' || proname FROM pg_proc WHERE proname = ANY (%s::name[]) GROUP BY proname
+HAVING bool_or(oid IN (TABLE custom)) OR NOT bool_or(provolatile = 'i') AND proname <> ALL (%s::name[])
+UNION SELECT 'operator ' || oprname FROM pg_operator WHERE oprname = ANY (%s::name[]) AND oprcode IN (TABLE custom)
+UNION SELECT pg_describe_object('pg_cast'::regclass, oid, 0) FROM pg_cast WHERE castfunc IN (TABLE custom)
 """
 
 
-def refuse(table: str, problems: Iterable[str], hint: str = "") -> MigrationRefusedError:
-    hint = hint or "Remove the cause, or run the statement directly in a maintenance window"
-    return MigrationRefusedError(f"cannot rewrite {table} online: {'; '.join(problems)}. {hint}")
-
-
-async def check_table(session: MigrationSession, table: str) -> None:
-    """Raise `MigrationRefusedError` unless the swap preserves every object that depends on the table."""
-    query = f"{TABLE_CONTEXT} {_DEPENDENTS} UNION {_PROPERTIES} UNION {_PRIVILEGES} ORDER BY 1"
+async def check_table(session: MigrationSession, table: Table) -> None:
+    """Raise `NoOnlineFormError` for the obstacles that a rehearsal on a copy of the schema would not show."""
+    query = f"{TABLE_CONTEXT} {_PARTS} UNION {_PROPERTIES} UNION {_PRIVILEGES} ORDER BY 1"
     if rows := await query_catalog(session, table, query):
-        raise refuse(table, (problem for (problem,) in rows))
+        raise NoOnlineFormError(f"{table} cannot be replaced by a copy, because {'; '.join(row[0] for row in rows)}")
 
 
-async def check_column_users(session: MigrationSession, table: str, retyped: Sequence[str]) -> None:
-    """Refuse, like ALTER TABLE, to change the type of a column that a view, a rule or a publication uses."""
-    rows = await query_catalog(session, table, TABLE_CONTEXT + _COLUMN_USERS)
-    if problems := [f"{user} uses column {column}" for column, user in rows if column in retyped]:
-        raise refuse(table, problems, "Drop that object before the statement, and create it again afterwards")
+async def check_expressions(session: MigrationSession, expressions: Iterable[Node]) -> None:
+    """Raise `NoOnlineFormError` unless it is irrelevant when, and how often, the expressions are evaluated."""
+    functions = []
+    operators = []
+    for expression in expressions:
+        text = format_expression(expression)
+        for _, node in postgast.walk(expression):
+            kind = get_kind(node)
+            if kind not in _EXPRESSION_KINDS or _CLOCK_WORDS.search(text):
+                raise NoOnlineFormError(f"`{text}` may depend on more than the row")
+            if kind == "FuncCall":
+                functions.append(node.funcname[-1].string.sval)
+            elif kind == "A_Indirection":  # (value).name can be a function call
+                functions += [item.string.sval for item in node.indirection]
+            elif kind == "A_Expr":
+                operators.append(node.name[-1].string.sval)
+    for (name,) in await session.read_catalog(_UNKNOWN_CODE, [functions, _ROW_FUNCTIONS, operators]):
+        raise NoOnlineFormError(f"{name} may depend on more than the row")
 
 
-async def check_space(context: MigrationContext, table: str, reserved_bytes: int) -> int:
-    """Return the bytes that the rewrite needs on each node. Raises `MigrationRefusedError` if a node lacks them."""
-    ((size_bytes,),) = await context.session.read("SELECT pg_total_relation_size(%s)", [table])
-    needed_bytes = int(size_bytes * _SPACE_FACTOR)
-    reports = await context.cluster.fetch_reports() if context.cluster else {}
-    total_bytes = reserved_bytes + needed_bytes
-    problems = [
-        f"node {node} has {space.free_bytes // 2**20:,} MB free, but needs {total_bytes // 2**20:,} MB"
-        for node, report in reports.items()
-        if report and report.health and (space := report.health.data_space)
-        if space.free_bytes < total_bytes
-    ]
-    if problems:
-        raise refuse(table, problems, "Add disk space: both tables exist until `holdfast migrate contract`")
-    return needed_bytes
+async def check_space(cluster: ClusterClient, session: MigrationSession, tables: Sequence[Table]) -> None:
+    """Raise `NoOnlineFormError` if a node lacks the space for copies of the tables."""
+    if not tables:
+        return
+    sizes = " + ".join(f"pg_total_relation_size({table.oid_sql})" for table in tables)
+    ((size_bytes, used_bytes),) = await session.read_catalog(f"SELECT {sizes}, ({_USED_BYTES})")
+    needed_bytes = int(size_bytes * _SPACE_FACTOR) - used_bytes
+    for node, report in (await cluster.fetch_reports()).items():
+        space = report.health.data_space if report and report.health else None
+        if space is not None and space.free_bytes < needed_bytes:
+            raise NoOnlineFormError(
+                f"node {node} has {space.free_bytes // 2**20:,} MB free, but a copy needs {needed_bytes // 2**20:,} MB"
+            )
