@@ -48,7 +48,10 @@ async def run_backfill(
 ) -> None:
     """Run the statement once for each range of keys, up to the largest key at its start."""
     key = await find_batch_key(session, statement)
-    after, last = started.batch or (None, await session.own_transaction(lambda: key.find_last(session)))
+    after = None
+    last = await session.own_transaction(lambda: key.find_last(session))
+    if started.batch is not None:
+        after, last = started.batch
     relation = statement.node.relation
     batches = pacer.start_batches(str(key.table))
 

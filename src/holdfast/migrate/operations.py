@@ -179,6 +179,11 @@ class Migration:
         self._check_role()
         await self._journal.lock()
         await remove_preparations(self.session)
+        try:
+            await self._journal.recover()
+            await validate(self.session, self._journal.position.validations)
+        except (psycopg.IntegrityError, psycopg.ProgrammingError, MigrationError) as error:
+            self.session.report(f"warning: foreign keys may remain NOT VALID: {error}")
         await procedure.abort(())
         return MigrationResult(self.database, MigrationState.ABORTED if name else MigrationState.NOTHING_TO_DO, name)
 
@@ -227,7 +232,9 @@ class Migration:
             major = self.session.connection.info.server_version // 10000
             done = self._transactions[: self._journal.position.done]
             async with contextlib.AsyncExitStack() as stack:
-                scratch = target.scratch or await stack.enter_async_context(open_scratch_server(major, target.bin_dir))
+                scratch = target.scratch
+                if scratch is None:
+                    scratch = await stack.enter_async_context(open_scratch_server(major, target.bin_dir))
                 plans = await plan_transactions(target.cluster, self.session, scratch, transactions, done)
         self._plans |= {plan.transaction: plan for plan in plans}
         return plans

@@ -172,7 +172,7 @@ def split_script(script: str) -> list[Statement]:
         hint = "Correct it. The meta-commands, variables and COPY data of psql are not supported"
         raise refuse_line(line, f"{abbreviate(error.message)}. {hint}") from None
     source = script.encode()  # the parser counts bytes
-    statements = []
+    statements: list[Statement] = []
     position = 0
     line = 1
     for raw in tree.stmts:

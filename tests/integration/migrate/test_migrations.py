@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from unittest import mock
 
 import psycopg
@@ -60,6 +61,7 @@ GRANT SELECT ON archive TO other;
 VACUUM FULL item;
 """
 MOVE_COLUMN = "BEGIN; ALTER TABLE item ADD cents int; UPDATE item SET cents = n * 100; ALTER TABLE item DROP n; COMMIT"
+MANUAL = (Path(__file__).parents[3] / "docs/admin/migrations.md").read_text()
 COUNT = "UPDATE item SET n = n + 1"
 
 
@@ -207,3 +209,15 @@ async def test_progress_is_in_no_table_that_a_role_could_edit_or_a_publication_c
         await db.call(lambda migration: migration.contract(lambda _: f"{script}, DROP id"))
     assert (await db.call(lambda migration: migration.contract(lambda _: script))).state is MigrationState.FINISHED
     assert db.query("SELECT FROM pg_attribute WHERE attrelid = 'item'::regclass AND attname = 'n'") == []
+
+
+async def test_examples_of_the_manual_give_the_result_of_psql(db: Database) -> None:
+    db.query(
+        """CREATE TABLE orders (id int PRIMARY KEY, legacy text); INSERT INTO orders VALUES (1);
+        CREATE TABLE items (id int PRIMARY KEY, order_id int REFERENCES orders); INSERT INTO items VALUES (1, 1)"""
+    )
+    script = "".join(part.partition("```")[0] for part in MANUAL.split("```sql")[1:])
+    direct = db.copy()
+    direct.psql(script)
+    assert {step.method for step in (await db.run(script, contract=True)).steps} == set(Method)
+    assert db.dump() == direct.dump()
