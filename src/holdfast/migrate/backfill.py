@@ -12,6 +12,7 @@ from holdfast.migrate.pacing import Pacer
 from holdfast.migrate.session import MigrationSession
 from holdfast.migrate.statements import (
     Statement,
+    can_format,
     copy_node,
     find_nodes,
     format_expression,
@@ -34,6 +35,8 @@ async def find_batch_key(session: MigrationSession, statement: Statement) -> Tab
     problem = ""
     if not keys:
         problem = "the table has no primary key or unique index on NOT NULL columns that the statement leaves unchanged"
+    elif not can_format(node):
+        problem = "the parser cannot reproduce one of its expressions exactly"
     elif node.HasField("with_clause"):
         problem = "its WITH clause would run for each batch"
     elif sum(other.relname == node.relation.relname for other in find_nodes(node, "RangeVar")) > 1:

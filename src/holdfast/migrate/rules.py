@@ -15,6 +15,7 @@ from holdfast.migrate.statements import (
     Node,
     Statement,
     Transaction,
+    can_format,
     copy_node,
     find_nodes,
     format_expression,
@@ -286,6 +287,8 @@ def _is_checking(command: Node) -> bool:
 def _record_values(effect: Effect, commands: Sequence[Node], shadow: Shadow) -> None:
     """Record the values that one statement gives to columns. Each must depend only on the original row."""
     line = effect.statement.line
+    if commands and not can_format(effect.statement.node):
+        raise NoOnlineFormError(f"the parser cannot reproduce an expression of line {line} exactly")
     earlier = set(shadow.values)
     for command in commands:
         column = get_definition(command).column_def

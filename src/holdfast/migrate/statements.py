@@ -24,6 +24,7 @@ QUERY_KINDS: Final = ("SelectStmt", "InsertStmt", "UpdateStmt", "DeleteStmt", "M
 _DIRECTIVE: Final = re.compile(r"--\s*holdfast:\s*(.*?)\s*", re.IGNORECASE)
 _SECRET: Final = re.compile(r"password|secret", re.IGNORECASE)
 _COMMITS: Final = re.compile(r"\b(commit|rollback)\s*(;|and\b)|\bcall\s+\S+\s*\(", re.IGNORECASE)
+_LOCATION: Final = re.compile(r"^ *\w*(location|list_start|list_end): -?\d+\n", re.MULTILINE)
 _COMMENTS: Final = (ast.SQL_COMMENT, ast.C_COMMENT)
 _BEGIN: Final = (ast.TRANS_STMT_BEGIN, ast.TRANS_STMT_START)
 _END: Final = (ast.TRANS_STMT_COMMIT, ast.TRANS_STMT_ROLLBACK)
@@ -145,6 +146,14 @@ def format_expression(wrapper: Node) -> str:
     select = parse_statement("SELECT 1")
     select.target_list[0].res_target.val.CopyFrom(wrapper)
     return format_statement(select).removeprefix("SELECT ")
+
+
+def can_format(node: Node) -> bool:
+    """Return whether `format_statement` keeps the meaning. It prints ``(a OR b) IS NULL`` without parentheses."""
+    try:
+        return _LOCATION.sub("", str(parse_statement(format_statement(node)))) == _LOCATION.sub("", str(node))
+    except postgast.PgQueryError:
+        return False
 
 
 def parse_statement(sql: str) -> Node:
