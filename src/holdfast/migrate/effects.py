@@ -11,11 +11,13 @@ from postgast import pg_query_pb2 as ast
 
 from holdfast.migrate.forms import Catalog, Column, Constraint, Effect, Index, Table
 from holdfast.migrate.session import MigrationSession
-from holdfast.migrate.statements import QUERY_KINDS, Statement
+from holdfast.migrate.statements import QUERY_KINDS, Statement, find_nodes
 from holdfast.model.quoting import quote_regclass
 
+_WRITTEN_TABLE: Final = re.compile(r'\b(?:update|delete\s+from|merge\s+into)\s+(?:only\s+)?(?:\S+\.)?(\w+|"[^"]+")')
 _RELATIONS: Final = """
-SELECT c.oid, coalesce(indrelid, c.oid), relfilenode, pg_stat_get_xact_numscans(c.oid), nspname, relname, indisunique
+SELECT c.oid, coalesce(indrelid, c.oid), relfilenode, pg_stat_get_xact_numscans(c.oid), nspname, relname,
+       CASE WHEN indisunique THEN indnkeyatts END
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace LEFT JOIN pg_index ON indexrelid = c.oid
 WHERE coalesce(indrelid, c.oid) = ANY (%s::oid[])
 """
@@ -63,6 +65,9 @@ async def observe(
     catalog = await _read_catalog(session, target)
     before = {row[0]: row for row in await session.read_catalog(_RELATIONS, watched)}
     scanned = await _explain(session, statement, before) if is_query else set()
+    if statement.kind == "DoStmt":  # without rows, its loops and joins end early
+        written = {name.strip('"') for name in _WRITTEN_TABLE.findall(statement.text.lower())}
+        scanned = {table for _, table, _, _, _, name, _ in before.values() if name.lower() in written}
     await run()
     rewritten = set()
     for oid, table, filenode, scans, *_ in await session.read_catalog(_RELATIONS, watched):
@@ -85,6 +90,18 @@ async def read_locks(session: MigrationSession) -> tuple[tuple[int, str], ...]:
     return tuple(await session.read_catalog(_LOCKS))
 
 
+async def find_filled_table(session: MigrationSession, statement: Statement) -> int:
+    """Return the OID of the table into which the statement has inserted rows, or else 0."""
+    relations = [node.relation for node in find_nodes(statement.node, "InsertStmt")]
+    relations += [node.rel for node in find_nodes(statement.node, "IntoClause") if not node.skip_data]
+    return await _find_relation(session, [relations[0].schemaname, relations[0].relname]) if relations else 0
+
+
+async def _find_relation(session: MigrationSession, names: list[str]) -> int:
+    ((oid,),) = await session.fetch(f"SELECT pg_catalog.to_regclass({quote_regclass(*filter(None, names))})::oid")
+    return int(oid or 0)
+
+
 async def _find_target(session: MigrationSession, statement: Statement) -> int:
     """Return the OID of the table that the statement alters, or whose index it creates or drops, or else 0."""
     node = statement.node
@@ -94,7 +111,7 @@ async def _find_target(session: MigrationSession, statement: Statement) -> int:
         names = [item.string.sval for item in node.objects[0].list.items]
     else:
         return 0
-    ((oid,),) = await session.fetch(f"SELECT pg_catalog.to_regclass({quote_regclass(*filter(None, names))})::oid")
+    oid = await _find_relation(session, names)
     if oid and statement.kind == "DropStmt":
         ((oid,),) = await session.read_catalog("SELECT max(indrelid) FROM pg_index WHERE indexrelid = %s", [oid])
     return int(oid or 0)
@@ -117,13 +134,13 @@ async def _explain(session: MigrationSession, statement: Statement, relations: M
             ((plans,),) = await session.fetch(f"EXPLAIN (FORMAT JSON, VERBOSE) {statement.text}")
     except psycopg.Error:  # the statement itself reports it
         return set()
-    by_name = {(schema, name): (table, is_unique) for _, table, _, _, schema, name, is_unique in relations.values()}
+    by_name = {(schema, name): (table, key_count) for _, table, _, _, schema, name, key_count in relations.values()}
     scanned = set()
     for node in _walk([plan["Plan"] for plan in plans if isinstance(plan, dict)]):
         table, _ = by_name.get((node.get("Schema"), node.get("Relation Name")), (0, None))
         lookup = node["Plans"][-1] if node["Node Type"] == "Bitmap Heap Scan" else node
-        _, is_unique = by_name.get((node.get("Schema"), lookup.get("Index Name")), (0, False))
-        is_by_key = is_unique and re.fullmatch("[^<>]+=[^<>]+", lookup.get("Index Cond", ""))
+        _, key_count = by_name.get((node.get("Schema"), lookup.get("Index Name")), (0, None))
+        is_by_key = lookup.get("Index Cond", "").count(" = ") == key_count
         if node["Node Type"] != "ModifyTable" and not is_by_key:
             scanned.add(table)
     return scanned

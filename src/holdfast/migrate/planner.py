@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,7 +19,7 @@ import psycopg
 from holdfast.api.client import ClusterClient
 from holdfast.config.timeouts import MIGRATION_REHEARSAL_TIMEOUT_MS
 from holdfast.migrate.backfill import find_batch_key
-from holdfast.migrate.effects import observe, read_locks, read_tables
+from holdfast.migrate.effects import find_filled_table, observe, read_locks, read_tables
 from holdfast.migrate.execution import run_in_place, validate
 from holdfast.migrate.forms import Effect, PlannedTransaction, Table
 from holdfast.migrate.pacing import Pacer
@@ -45,10 +46,15 @@ from holdfast.model.quoting import quote_literal
 REFUSAL_FACTOR: Final = 8
 """Without an online form, a table of up to this many times ``large_table_bytes`` is changed under its lock."""
 _SIZES: Final = """
-SELECT nspname, relname, pg_relation_size(c.oid) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0)
-FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-WHERE relkind IN ('r', 'm') AND nspname !~ '^(pg_|information_schema$)'
+SELECT nspname, relname, size, sum(size) OVER (PARTITION BY root) FROM (
+    SELECT nspname, relname, coalesce(pg_partition_root(c.oid)::oid, c.oid) AS root,
+           coalesce(pg_relation_size(c.oid), 0) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0) AS size
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relkind IN ('r', 'm') AND nspname !~ '^(pg_|information_schema$)') AS sizes
 """
+"""The bytes of each table, and of all partitions to which it belongs."""
+_UNBOUNDED: Final = re.compile(r"\b(generate_series|pg_sleep|loop|recursive|copy)\b", re.IGNORECASE)
+"""Work that can be slow although it reads no large table."""
 _COPIED_SETTINGS: Final = (
     "search_path",
     "DateStyle",
@@ -123,6 +129,7 @@ class _Planner:
         self.copy = MigrationSession(dsn, source.limits, lambda _: None)
         self._settings: list[str] = []
         self._original: dict[int, Table] = {}
+        self._names: dict[int, Table] = {}
         self._large_bytes: dict[int, int] = {}
         self._extensions: set[Statement] = set()
 
@@ -136,9 +143,12 @@ class _Planner:
         await self._open(self.copy)
         await remove_preparations(self.copy)
         self._original = await read_tables(self.copy)
-        sizes = {(schema, name): size for schema, name, size in await self._source.read_catalog(_SIZES)}
+        self._names = dict(self._original)
+        rows = await self._source.read_catalog(_SIZES)
+        limit_bytes = self._source.limits.large_table_bytes
+        sizes = {(schema, name): size for schema, name, size, total in rows if total > limit_bytes}
         for oid, table in self._original.items():
-            if (size_bytes := sizes.get((table.schema, table.name)) or 0) > self._source.limits.large_table_bytes:
+            if size_bytes := sizes.get((table.schema, table.name)):
                 self._large_bytes[oid] = size_bytes
 
     async def _open(self, session: MigrationSession) -> None:
@@ -169,7 +179,8 @@ class _Planner:
         effects, locks = await self._run(transaction)
         lockable = [(tables[oid], mode) for oid, mode in locks if oid in tables and tables[oid].kind in "rp"]
         is_concurrent = first.kind == "IndexStmt" and first.node.concurrent
-        slow = find_blocking(effects, {oid: table for oid, table in tables.items() if oid in self._original})
+        known = set(self._original.values())  # clients also use a new table that has taken an old name
+        slow = find_blocking(effects, {oid: t for oid, t in tables.items() if oid in self._original or t in known})
         if slow and DIRECT not in transaction.directives:
             try:
                 online = await self._plan_online(transaction, effects, slow, tables)
@@ -180,11 +191,13 @@ class _Planner:
                 online.locks = lockable if len(transaction.statements) > 1 else []
                 return online
         await self.copy.end(transaction.end)
-        scanned = ", ".join(sorted({str(self._original[oid]) for effect in effects for oid in effect.scanned}))
+        scanned = ", ".join(sorted({str(self._names[oid]) for effect in effects for oid in effect.scanned}))
         if slow and not is_concurrent:
             plan.warning = f"clients wait while it reads {scanned}"
         elif plan.method is not Method.BATCHES and any(e.scanned and e.statement.runs_code for e in effects):
             plan.warning = f"it may read all of {scanned}, and the rows that it changes stay locked until it commits"
+        elif scanned or _UNBOUNDED.search(transaction.text):
+            plan.locks = []  # taken at the start, they would block clients during the slow statements
         elif any(statement.kind == "InsertStmt" for statement in transaction.statements):
             plan.locks = lockable  # an attempt that is rolled back after an INSERT would leave a gap in a sequence
         return plan
@@ -192,11 +205,13 @@ class _Planner:
     def _check_size(self, slow: Sequence[Effect], reason: str) -> None:
         for effect in slow:
             oid = max(effect.scanned, key=self._large_bytes.__getitem__)
-            if self._large_bytes[oid] > REFUSAL_FACTOR * self._source.limits.large_table_bytes:
+            size_bytes = sum(self._large_bytes[table] for table in effect.scanned)
+            others = " and other tables" if len(effect.scanned) > 1 else ""
+            if size_bytes > REFUSAL_FACTOR * self._source.limits.large_table_bytes:
                 raise refuse_line(
                     effect.statement.line,
-                    f"it would block clients while it reads {self._original[oid]} "
-                    f"({self._large_bytes[oid] / 2**20:,.1f} MB), and this cannot be done beforehand: {reason}. "
+                    f"it would block clients while it reads {self._names[oid]}{others} "
+                    f"({size_bytes / 2**20:,.1f} MB), and this cannot be done beforehand: {reason}. "
                     f"{_suggest_split(effect.statement)}. To accept the lock, put `-- holdfast: direct` before it",
                 )
 
@@ -207,12 +222,20 @@ class _Planner:
         try:
             for statement in transaction.statements:
                 effects.append(await self._run_statement(self.copy, statement, transaction))
+                await self._record_growth(effects[-1])
         except psycopg.Error as error:
             if transaction.is_block or error.sqlstate not in _NEEDS_AUTOCOMMIT:
                 raise
             await self.copy.end("ROLLBACK")
             effects = [await self._run_statement(self.copy, transaction.statements[0], None)]
         return effects, await read_locks(self.copy)
+
+    async def _record_growth(self, effect: Effect) -> None:
+        """Assume that a table which is filled from a large one becomes as large."""
+        oid = await find_filled_table(self.copy, effect.statement) if effect.scanned else 0
+        if oid:
+            self._large_bytes[oid] = max(self._large_bytes.get(table, 0) for table in (oid, *effect.scanned))
+            self._names[oid] = (await read_tables(self.copy)).get(oid, Table("pg_temp", "*"))
 
     async def _run_statement(
         self, session: MigrationSession, statement: Statement, transaction: Transaction | None

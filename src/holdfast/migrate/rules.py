@@ -54,7 +54,7 @@ _INTEGER_NAMES: Final = ("int2", "int4", "int8")
 
 def find_blocking(effects: Sequence[Effect], tables: Mapping[int, Table]) -> list[Effect]:
     """Return the statements that read a large table while clients of one of ``tables`` are blocked."""
-    return [e for e in effects if e.scanned and (e.rewritten or any(oid in tables for oid, _ in e.locks))]
+    return [e for e in effects if e.scanned and any(oid in tables for oid in (*e.rewritten, *dict(e.locks)))]
 
 
 def derive_form(
