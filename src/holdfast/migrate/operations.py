@@ -7,7 +7,7 @@ import contextlib
 import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from pathlib import Path
 from typing import Final
@@ -25,7 +25,7 @@ from holdfast.migrate.planner import plan_as_written, plan_transactions
 from holdfast.migrate.preparation import remove_preparations
 from holdfast.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.migrate.session import MigrationSession, describe_error, is_connection_lost
-from holdfast.migrate.statements import BATCH, CONTRACT, Transaction, list_settings, read_transactions
+from holdfast.migrate.statements import BATCH, CONTRACT, DIRECT, Transaction, list_settings, read_transactions
 from holdfast.migrate.types import (
     FinishedMigration,
     MigrationError,
@@ -273,7 +273,9 @@ class Migration:
         for number in range(first, count):
             transaction = self._transactions[number]
             if transaction not in self._plans:
-                await self._plan(self._transactions[number:])
+                # Those that keep their plans are not judged again, because the file may have enlarged their tables.
+                rest = self._transactions[number:]
+                await self._plan([replace(t, directives=frozenset({DIRECT})) if t in self._plans else t for t in rest])
             plan = self._plans[transaction]
             if number == first and not plan.is_online:
                 await remove_preparations(self.session)

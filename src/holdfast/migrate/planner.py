@@ -106,9 +106,11 @@ async def plan_transactions(
 
 def _without_roles(transaction: Transaction) -> Transaction:
     """Return a transaction without its changes of role, because one role owns all objects of a copy."""
-    names = ("role", "session_authorization")
-    kept = (s for s in transaction.statements if not (s.kind == "VariableSetStmt" and s.node.name in names))
-    return replace(transaction, statements=tuple(kept))
+    return replace(transaction, statements=tuple(s for s in transaction.statements if not _changes_role(s)))
+
+
+def _changes_role(statement: Statement) -> bool:
+    return statement.kind == "VariableSetStmt" and statement.node.name in ("role", "session_authorization")
 
 
 def _is_inconclusive(statement: Statement, error: psycopg.Error) -> bool:
@@ -131,6 +133,7 @@ class _Planner:
         self._original: dict[int, Table] = {}
         self._names: dict[int, Table] = {}
         self._large_bytes: dict[int, int] = {}
+        self._role_changes: list[Statement] = []
         self._extensions: set[Statement] = set()
 
     async def start(self, done: Sequence[Transaction]) -> None:
@@ -168,6 +171,7 @@ class _Planner:
                 f"because the copy has no rows and no superuser's objects, {SKIP_HINT}"
             ) from error
         self._settings += list_settings([_without_roles(transaction)])
+        self._role_changes += [s for s in transaction.statements if _changes_role(s) and not s.node.is_local]
         return plan
 
     async def _plan(self, transaction: Transaction) -> PlannedTransaction:
@@ -287,8 +291,13 @@ class _Planner:
         await check_event_triggers(self._source)
         shadowed = [shadow.table for shadow in plan.shadows]
         originals = [table for oid, table in self._original.items() if tables.get(oid) in shadowed]
-        for table in originals:
-            await check_table(self._source, table)
+        async with self._source.connection.transaction(force_rollback=True):
+            for statement in self._role_changes:
+                with contextlib.suppress(psycopg.DataError, psycopg.ProgrammingError):  # the file creates the role
+                    async with self._source.connection.transaction():
+                        await self._source.execute(statement.text)
+            for table in originals:
+                await check_table(self._source, table)
         await check_space(self._cluster, self._source, originals)
         await self.copy.end("ROLLBACK")
         async with self._clone() as trial:

@@ -138,6 +138,9 @@ class _Derivation:
         self._plan.shadows = list(self._shadows.values())
         unswapped = dict(self._shadows)
         for effect in self._effects:
+            is_revoke = effect.statement.kind == "GrantStmt" and not effect.statement.node.is_grant
+            if is_revoke and unswapped:  # the copy of the schema has no privileges, so it would not show this
+                raise NoOnlineFormError(f"line {effect.statement.line} revokes a privilege before the rewrite")
             if shadow := unswapped.get(effect.target):
                 self._plan.replacements[effect.statement] = list(self._move(effect, shadow))
                 if shadow.swap_at is effect.statement:

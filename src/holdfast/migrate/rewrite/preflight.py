@@ -49,6 +49,16 @@ WHERE NOT pg_has_role(relowner, (SELECT oid FROM pg_roles WHERE rolname = sessio
   AND (refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass) OR refclassid = 'pg_type'::regclass
        AND refobjid NOT IN (SELECT oid FROM pg_type WHERE typtype = 'e'))
   AND (refclassid, refobjid) NOT IN (SELECT classid, objid FROM pg_depend WHERE deptype = 'e')
+UNION SELECT format('function %s may depend on the search path; use ALTER FUNCTION ... SET search_path',
+                    p.oid::regprocedure)
+FROM part JOIN pg_depend ON (classid, objid, refclassid) = (catalog, part.oid, 'pg_proc'::regclass)
+     JOIN pg_proc p ON p.oid = refobjid JOIN pg_language l ON l.oid = prolang
+WHERE lanname NOT IN ('c', 'internal') AND prosqlbody IS NULL AND coalesce(proconfig::text, '') !~ 'search_path='
+UNION SELECT format('constraint %I is not immutable, so old rows may no longer satisfy it', conname)
+FROM t JOIN pg_constraint ON conrelid = t.oid AND convalidated
+WHERE conbin::text ~ 'SQLVALUEFUNCTION' OR EXISTS (
+    SELECT FROM regexp_matches(conbin::text, ':funcid ([0-9]+)', 'g') AS m JOIN pg_proc p ON p.oid = m[1]::oid
+    WHERE provolatile <> 'i')
 """
 _PROPERTIES: Final = """
 SELECT oid::regclass || ' is partitioned or a partition' FROM related WHERE relkind = 'p' OR relispartition
@@ -88,6 +98,8 @@ WHERE NOT pg_has_role(owner, 'USAGE')
 UNION SELECT format('role %I lacks %s on it', current_user, privilege)
       FROM t, unnest('{SELECT,INSERT,DELETE,TRUNCATE,TRIGGER}'::text[]) privilege
       WHERE pg_has_role(relowner, 'USAGE') AND NOT has_table_privilege(oid, privilege)
+UNION SELECT format('role %I lacks CREATE on the database', current_user)
+      WHERE NOT has_database_privilege(current_database(), 'CREATE')
 UNION SELECT format('role %I lacks REFERENCES on %s', current_user, confrelid::regclass)
       FROM t JOIN pg_constraint ON conrelid = t.oid, unnest(confkey) k
       WHERE NOT has_column_privilege(confrelid, k, 'REFERENCES')
