@@ -26,8 +26,8 @@ _SETTINGS: Final = """
 SELECT name, setting, current_user FROM pg_catalog.pg_settings
 WHERE source OPERATOR(pg_catalog.=) 'session' AND name OPERATOR(pg_catalog.<>) 'lock_timeout'
 """
-_SETS_PLACEHOLDER: Final = re.compile(r"set_config|\bset\s+\w+\.\w+", re.IGNORECASE)
-"""Custom settings are not in pg_settings."""
+_SETS_PLACEHOLDER: Final = re.compile(r"advisory_lock|set_config|\bset\s+\w+\.\w+", re.IGNORECASE)
+"""Advisory locks and custom settings are not in pg_settings."""
 _TEMPORARY: Final = """
 SELECT EXISTS (SELECT FROM pg_catalog.pg_depend WHERE refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema()
                AND refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass)
@@ -103,7 +103,10 @@ class Executor:
                 raise
         has_changed = end.has_changed_settings or await self._has_changed_settings(statement, settings)
         ((has_temporary,),) = await self._session.fetch(_TEMPORARY)
-        await self._journal.record(replace(end, has_changed_settings=has_changed, has_temporary_objects=has_temporary))
+        position = replace(end, has_changed_settings=has_changed, has_temporary_objects=has_temporary)
+        # The outcome of a later transaction shows whether the statement has survived a failover.
+        await self._session.own_transaction(lambda: self._journal.register(position))
+        self._journal.confirm()
 
     async def _has_changed_settings(self, statement: Statement, before: list[Row]) -> bool:
         return bool(_SETS_PLACEHOLDER.search(statement.text)) or before != await self._session.fetch(_SETTINGS)

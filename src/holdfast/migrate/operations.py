@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -44,6 +45,14 @@ from holdfast.procedure.runner import Procedure, open_procedure
 from holdfast.procedure.types import ProcedureKind, ProcedureRecord, Progress
 
 _LOGIN: Final = "SELECT datname, oid, current_user FROM pg_database WHERE datname = current_database()"
+_DEFAULTS: Final = """
+SELECT name, pg_catalog.current_setting(name)
+FROM (VALUES ('search_path'), ('TimeZone'), ('DateStyle'), ('IntervalStyle')) AS settings (name)
+"""
+"""The settings that give SQL its meaning. The file itself may change their defaults for later sessions."""
+_EMPTY_UNLOGGED: Final = """
+SELECT relname FROM pg_class WHERE CASE WHEN (relkind, relpersistence) = ('r', 'u') THEN pg_relation_size(oid) = 0 END
+"""
 _REPEATABLE_KINDS: Final = ("VacuumStmt", "ClusterStmt", "DropStmt", "AlterSystemStmt")
 _MAX_LOSSES: Final = 5
 """Lost connections without progress after which the command stops. The statement itself may crash the server."""
@@ -112,6 +121,8 @@ class Migration:
         self._transactions: list[Transaction] = []
         self._plans: dict[Transaction, PlannedTransaction] = {}
         self._is_direct = False
+        self._defaults: dict[str, str] = {}
+        self._options_checksum = compute_checksum(session.connection.info.options)
 
     async def run(
         self, name: str, script: str, *, contract: bool = False, again: bool = False, direct: bool = False,
@@ -127,7 +138,9 @@ class Migration:
         self._is_direct = direct
         if procedure.is_new and not self._transactions:
             return MigrationResult(self.database, MigrationState.NOTHING_TO_DO, name)
-        if procedure.is_new and not again and await self._is_applied(name, checksum):
+        self._defaults = procedure.data.get("defaults") or dict(await self.session.fetch(_DEFAULTS))
+        schemas = procedure.data.get("schemas", await self._read_schemas())
+        if procedure.is_new and not again and await self._is_applied(name, checksum, schemas):
             return MigrationResult(self.database, MigrationState.ALREADY_APPLIED, name)
         self._check_identity(name)
         await self._resume(again=again)
@@ -136,8 +149,9 @@ class Migration:
             return MigrationResult(self.database, MigrationState.PLANNED, name, steps)
         options = " --contract" * contract + " --direct" * direct + " --single-transaction" * single_transaction
         command = f"holdfast migrate run {shlex.quote(path or '-')} --name {shlex.quote(name)} {self._option}{options}"
-        data = {"name": name, "path": path, "checksum": checksum, "oid": self._oid, "role": self._role}
-        data |= {"direct": direct, "single_transaction": single_transaction}
+        data: dict[str, object] = {"name": name, "path": path, "checksum": checksum, "oid": self._oid}
+        data |= {"role": self._role, "direct": direct, "single_transaction": single_transaction}
+        data |= {"defaults": self._defaults, "schemas": schemas, "options": self._options_checksum}
         await procedure.update(data=procedure.data | data, resume_command=command, error=None, is_waiting=False)
         await self._journal.record(self._journal.position)
         count = sum(contract or CONTRACT not in transaction.directives for transaction in self._transactions)
@@ -148,8 +162,9 @@ class Migration:
         if self._journal.position.done < len(self._transactions):
             await procedure.wait_for_operator(f"{name} waits for contract", f"holdfast migrate contract {self._option}")
             return MigrationResult(self.database, MigrationState.AWAITING_CONTRACT, name, steps)
-        finished = FinishedMigration(self.database, self._oid, name, checksum, time.time())
-        key = f"{DcsKeys(self._target.cluster.name).migrations}{self._oid}/{compute_checksum(f'{checksum} {name}')}"
+        finished = FinishedMigration(self.database, self._oid, name, checksum, time.time(), self._role, schemas)
+        identity = compute_checksum(f"{checksum} {name} {schemas}")
+        key = f"{DcsKeys(self._target.cluster.name).migrations}{self._oid}/{identity}"
         await self._target.cluster.dcs().put(key, finished.to_json())
         await procedure.finish()
         return MigrationResult(self.database, MigrationState.FINISHED, name, steps)
@@ -187,9 +202,21 @@ class Migration:
         await procedure.abort(())
         return MigrationResult(self.database, MigrationState.ABORTED if name else MigrationState.NOTHING_TO_DO, name)
 
-    async def _is_applied(self, name: str, checksum: str) -> bool:
+    async def _read_schemas(self) -> str:
+        """Return `FinishedMigration.schemas`, by which one file is applied to the schemas of several tenants."""
+        if "search_path" in self.session.connection.info.options:
+            return self._defaults["search_path"]
+        return self._role if await self.session.fetch("SELECT current_schema") == [(self._role,)] else ""
+
+    async def _is_applied(self, name: str, checksum: str, schemas: str) -> bool:
         finished = await list_finished(self._target.cluster)
-        names = [m.name for m in finished if (m.database_oid, m.checksum) == (self._oid, checksum)]
+        same = [m for m in finished if (m.database_oid, m.checksum) == (self._oid, checksum)]
+        own = {"", self._role}  # the role may have got its schema since then
+        names = [m.name for m in same if m.schemas == schemas or (m.role == self._role and {m.schemas, schemas} == own)]
+        if same and not names:
+            raise MigrationRefusedError(
+                f"cannot run {name}: it has been applied with another search path. Use --again to apply it here too"
+            )
         if names and name not in names:
             raise MigrationRefusedError(
                 f"cannot run {name}: the same SQL has been applied as {names[-1]}. Use --again to repeat it"
@@ -211,16 +238,23 @@ class Migration:
                 f"`{self._procedure.record.resume_command}`, or give it up with `holdfast migrate abort {self._option}`"
             )
         self._check_role()
+        if data.get("options", self._options_checksum) != self._options_checksum:
+            raise MigrationRefusedError(
+                f"cannot continue {name}: it began with other connection options. Use the same PGOPTIONS and --dbname"
+            )
 
     async def _resume(self, *, again: bool = False) -> None:
         """Find the position in the file, and give the new session the state that it had there."""
         await self._journal.recover()
         position = self._journal.position
-        if problem := _find_obstacle(position, self._transactions, again=again):
+        emptied = [name for (name,) in await self.session.read_catalog(_EMPTY_UNLOGGED)] if position.done else []
+        if problem := _find_obstacle(position, self._transactions, emptied, again=again):
             raise MigrationRefusedError(
                 f"cannot continue the migration: {problem}. Or run `holdfast migrate abort {self._option}`, and put "
                 "the rest in a new file"
             )
+        for setting in self._defaults.items() - set(await self.session.fetch(_DEFAULTS)):
+            await self.session.fetch("SELECT pg_catalog.set_config(%s, %s, false)", setting)
         for statement in list_settings(self._transactions[: position.done]):
             await self.session.execute(statement)
 
@@ -289,6 +323,7 @@ class Migration:
             self.session.report(f"{activity}; {plan.warning}" if plan.warning else activity)
             await self._procedure.update(activity=activity)
             await executor.run(plan)
+        await self.session.confirm_commit()  # the file may have turned synchronous_commit off
 
     async def _handle_failure(self, name: str, error: psycopg.Error | MigrationError) -> MigrationError:
         """Remove the preparations, and end a migration that has changed nothing. Return the error with a hint."""
@@ -332,8 +367,11 @@ def _describe(plan: PlannedTransaction) -> MigrationStep:
     return MigrationStep(transaction.line, transaction.describe(), plan.method, is_contract, plan.warning)
 
 
-def _find_obstacle(position: Position, transactions: Sequence[Transaction], *, again: bool) -> str:
-    """Return why a new session cannot continue at ``position``, with a hint, or an empty string."""
+def _find_obstacle(position: Position, transactions: Sequence[Transaction], emptied: list[str], *, again: bool) -> str:
+    """Return why a new session cannot continue at ``position``, with a hint, or an empty string.
+
+    ``emptied`` names the unlogged tables without rows.
+    """
     if reduce(extend_checksum, transactions[: position.done], "") != position.checksum:
         return "the part of the file that has been applied has changed. Restore it"
     if position.done == len(transactions):
@@ -344,9 +382,16 @@ def _find_obstacle(position: Position, transactions: Sequence[Transaction], *, a
         return "a statement has changed after some of its batches were committed. Restore it"
     if again:
         return ""
+    for name in emptied:
+        pattern = re.compile(rf"\b{re.escape(name)}\b", re.IGNORECASE)
+        if any(pattern.search(transaction.text) for transaction in transactions[position.done :]):
+            return (
+                f"unlogged table {name} is empty, perhaps because of a crash or a change of primary. "
+                "If the rest of the file does not need its rows, use --again"
+            )
     if position.has_changed_settings or position.has_temporary_objects:
         return (
-            f"temporary objects or settings from before line {following.line} were lost with the session. "
+            f"temporary objects, settings or locks from before line {following.line} were lost with the session. "
             "If the rest of the file does not need them, use --again"
         )
     if is_started and position.batch is None and following.statements[0].kind not in _REPEATABLE_KINDS:

@@ -104,3 +104,6 @@ class FinishedMigration(JsonRecord):
     name: str
     checksum: str
     finished_at_s: float
+    role: str = ""
+    schemas: str = ""
+    """The search path that the connection options or a schema named after the role have selected, if any."""
