@@ -1,0 +1,133 @@
+"""Files whose hazard shows neither on empty tables nor in an uninterrupted session."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import psycopg
+import pytest
+
+from holdfast.migrate.types import MigrationError, MigrationRefusedError, MigrationState
+from tests.support.migrate.database import Database, db, scratch, server
+from tests.support.proxy.fixtures import bin_dir, template, with_oldest_and_newest
+
+__all__ = ["bin_dir", "db", "scratch", "server", "template"]
+pytestmark = [pytest.mark.live, with_oldest_and_newest]
+
+TABLES = """
+CREATE TABLE t (tenant int, id int, a bool, b bool, PRIMARY KEY (tenant, id));
+INSERT INTO t SELECT 1, generate_series(1, 50), true, false;
+CREATE TABLE small (id int);
+"""
+WIDEN = "ALTER TABLE t ALTER id TYPE bigint"
+CONTRACT = "\n-- holdfast: contract\n"
+REFUSED = {
+    "batch-parentheses": ("", "-- holdfast: batch\nDELETE FROM t WHERE (a OR b) IS NULL", "parser"),
+    "using-parentheses": ("", "ALTER TABLE t ALTER a TYPE text USING (a OR b) IS NULL", "parser"),
+    "key-prefix": ("", "BEGIN; ALTER TABLE t ADD c int; UPDATE t SET c = 1 WHERE tenant = 1; COMMIT", "reads public.t"),
+    "loop": (
+        "",
+        "DO $$ DECLARE i int; BEGIN LOCK t; FOR i IN TABLE small LOOP UPDATE public.t SET a = b; END LOOP; END $$",
+        "reads public.t",
+    ),
+    "filled-table": (
+        "",
+        "BEGIN; CREATE TABLE u AS TABLE t; DROP TABLE t; ALTER TABLE u RENAME TO t; CREATE INDEX ON t (a); COMMIT",
+        "reads public.u",
+    ),
+    "check-with-clock": ("ALTER TABLE t ADD at timestamptz CHECK (at > now())", WIDEN, "t_at_check"),
+    "check-with-search-path": (
+        """CREATE FUNCTION g() RETURNS bool RETURN true;
+        CREATE FUNCTION f(bool) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN g(); END';
+        ALTER TABLE t ADD CHECK (f(a))""",
+        WIDEN,
+        "SET search_path",
+    ),
+    "role": (
+        "CREATE SCHEMA s AUTHORIZATION other; ALTER TABLE t SET SCHEMA s; ALTER TABLE s.t OWNER TO other",
+        "SET ROLE other; ALTER TABLE s.t ALTER id TYPE bigint",
+        "other lacks CREATE on the database",
+    ),
+    "revoke": ("GRANT SELECT ON t TO other", f"BEGIN; REVOKE SELECT ON t FROM other; {WIDEN}; COMMIT", "privilege"),
+}
+
+
+@pytest.fixture(autouse=True)
+def _create_tables(db: Database) -> None:
+    db.query(TABLES)
+
+
+@pytest.mark.parametrize(("setup", "script", "message"), REFUSED.values(), ids=REFUSED)
+async def test_file_is_refused_before_its_first_statement(db: Database, setup: str, script: str, message: str) -> None:
+    db.query(setup)
+    with pytest.raises(MigrationRefusedError, match=message):
+        await db.run(f"DROP TABLE small; CREATE TABLE small ();\n{script}")
+    assert db.query("SELECT id FROM small") == []
+
+
+async def test_small_partitions_count_together(db: Database) -> None:
+    db.limits = replace(db.limits, large_table_bytes=8192)
+    partitions = "".join(f"CREATE TABLE p{n} PARTITION OF p FOR VALUES IN ({n});" for n in range(9))
+    db.query(f"CREATE TABLE p (k int, v int) PARTITION BY LIST (k); {partitions}")
+    db.query("INSERT INTO p SELECT generate_series(0, 8)")
+    with pytest.raises(MigrationRefusedError, match="would block clients"):
+        await db.run("ALTER TABLE p ALTER v TYPE bigint")
+
+
+async def test_lock_is_not_taken_before_slow_statements_that_precede_it(db: Database) -> None:
+    db.query(
+        """CREATE FUNCTION is_unlocked() RETURNS bool RETURN NOT EXISTS (
+            SELECT FROM pg_locks WHERE relation = 't'::regclass AND mode = 'AccessExclusiveLock');
+        ALTER TABLE t ADD CONSTRAINT c CHECK (is_unlocked()) NOT VALID"""
+    )
+    await db.run(
+        """BEGIN; ALTER TABLE t VALIDATE CONSTRAINT c; ALTER TABLE t ADD c int; INSERT INTO small VALUES (1); COMMIT;
+        BEGIN; INSERT INTO small SELECT generate_series(2, 2) WHERE is_unlocked(); ALTER TABLE t DROP c; COMMIT"""
+    )
+    assert db.query("TABLE small") == [(1,), (2,)]
+
+
+async def test_accepted_file_is_not_refused_because_it_has_filled_a_table(db: Database) -> None:
+    await db.run(
+        """DO $$ BEGIN INSERT INTO small SELECT id FROM t LIMIT 1; END $$; CREATE INDEX ON t (a);
+        ALTER TABLE small ADD FOREIGN KEY (id, id) REFERENCES t ON DELETE CASCADE"""
+    )
+    assert db.query("SELECT convalidated FROM pg_constraint WHERE contype = 'f'") == [(True,)]
+
+
+async def test_new_table_is_filled_and_indexed_beside_the_old_one(db: Database) -> None:
+    await db.run("BEGIN; CREATE TABLE u AS TABLE t; ALTER TABLE u ADD n serial PRIMARY KEY; DROP TABLE t; COMMIT")
+    assert db.query("SELECT max(n) FROM u") == [(50,)]
+
+
+async def test_file_stops_if_a_crash_has_emptied_its_unlogged_table(db: Database) -> None:
+    def crash() -> None:
+        db.query("TRUNCATE staging")
+        raise psycopg.OperationalError("lost")
+
+    db.hooks["line 2"] = crash
+    script = "CREATE UNLOGGED TABLE staging AS TABLE t;\nDELETE FROM t; INSERT INTO t TABLE staging"
+    with pytest.raises(MigrationError, match="unlogged table staging"):
+        await db.run(script, direct=True)
+    assert db.query("SELECT count(*) FROM t") == [(50,)]
+
+
+async def test_file_stops_if_its_advisory_lock_is_lost(db: Database) -> None:
+    db.hooks["line 2"] = mock.Mock(side_effect=psycopg.OperationalError("lost"))
+    with pytest.raises(MigrationError, match="lost with the session"):
+        await db.run("SELECT pg_advisory_lock(1);\nDELETE FROM t", direct=True)
+
+
+async def test_file_stays_with_the_schema_in_which_it_began(db: Database) -> None:
+    db.query("CREATE SCHEMA s CREATE TABLE t (a bool)")
+    script = f"ALTER DATABASE {db.name} SET search_path = s; {CONTRACT} ALTER TABLE t DROP a"
+    other_schema = mock.patch.dict("os.environ", PGOPTIONS="-c search_path=s")
+    await db.run(script, direct=True)
+    with other_schema, pytest.raises(MigrationRefusedError, match="PGOPTIONS"):
+        await db.run(script, direct=True, contract=True)
+    await db.run(script, direct=True, contract=True)
+    assert db.query("SELECT a FROM s.t") == []
+    assert (await db.run(script)).state is MigrationState.ALREADY_APPLIED
+    with other_schema, pytest.raises(MigrationRefusedError, match="another search path"):
+        await db.run(script)
