@@ -50,14 +50,14 @@ class Queue:
 
     @contextlib.asynccontextmanager
     async def working(self, **options: Any) -> AsyncIterator[None]:
-        options = {"stalled_after": 600, "shutdown_timeout": 0, "fetch_job_polling_interval": 0.02, **options}
+        options = {"stalled_after": 600, "fetch_job_polling_interval": 0.02, **options}
         running = asyncio.create_task(run_worker(self.app, stop=self.stop, **options))
         try:
             yield
         finally:
             self.stop.set()
+            self.released.set()
             await running
-            self.stop.clear()
 
 
 @pytest.fixture(scope="module")
@@ -112,7 +112,7 @@ async def test_result_is_recorded_after_database_errors_without_second_run(
         await queue.started.get()
         queue.sql("alter table procrastinate_jobs rename to hidden")
         queue.released.set()
-        while not ("could not record" in caplog.text and "could not fetch" in caplog.text):  # noqa: ASYNC110
+        while "could not record" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         queue.sql("alter table hidden rename to procrastinate_jobs")
         await queue.until_states("succeeded")
@@ -135,18 +135,18 @@ async def test_worker_survives_crash_of_server(queue: Queue) -> None:
 async def test_stalled_jobs_are_retried_superseded_or_failed(queue: Queue) -> None:
     queue.released.set()
     queue.sql(
-        """insert into procrastinate_workers overriding system value values (-1, '2000-01-01'), (-2, 'infinity');
+        """insert into procrastinate_workers overriding system value values (-1, now());
         insert into procrastinate_jobs (queue_name, task_name, args, status, worker_id, attempts, queueing_lock,
                                         scheduled_at)
         select 'default', task, '{"number": 1}', status::procrastinate_job_status, worker, attempts, lock, at
         from (values ('work', 'doing', -1, 0, null, null), ('work', 'doing', null, 0, null, null),
-                     ('work', 'doing', -2, 0, null, null), ('work', 'doing', -1, 5, null, null),
+                     ('work', 'doing', -1, 5, null, null),
                      ('patient', 'doing', -1, 5, null, null), ('work', 'doing', -1, 0, 'a', null),
                      ('work', 'todo', null, 0, 'a', now() + '1 day')
              ) as job (task, status, worker, attempts, lock, at)"""
     )
     async with queue.working(stalled_after=0.5):
-        await queue.until_states("succeeded", "succeeded", "doing", "failed", "succeeded", "aborted", "todo")
+        await queue.until_states("succeeded", "succeeded", "failed", "succeeded", "aborted", "todo")
 
 
 @pytest.mark.extended
@@ -167,7 +167,7 @@ async def test_job_whose_fetch_was_not_answered_is_retried_but_running_job_is_no
         await queue.started.get()
         queue.sql(
             "insert into procrastinate_jobs (queue_name, task_name, args, status, worker_id) "
-            """select 'default', 'work', '{"number": 2}', 'doing', id from procrastinate_workers"""
+            """select 'default', 'work', '{"number": 2}', 'doing', worker_id from procrastinate_jobs"""
         )
         assert await queue.started.get() == 2
         assert queue.sql("select attempts from procrastinate_jobs order by id") == [(0,), (1,)]
@@ -175,11 +175,45 @@ async def test_job_whose_fetch_was_not_answered_is_retried_but_running_job_is_no
 
 async def test_late_result_does_not_finish_reassigned_job(queue: Queue) -> None:
     await queue.task.defer_async(number=1)
-    async with queue.working(shutdown_timeout=60):
+    async with queue.working(concurrency=2):
         await queue.started.get()
         queue.sql("update procrastinate_jobs set attempts = 1")
         queue.released.set()
-    assert queue.sql("select status from procrastinate_jobs") == [("doing",)]
+        await queue.task.defer_async(number=2)
+        await queue.until_states("doing", "succeeded")
+        queue.sql("update procrastinate_jobs set status = 'failed' where status = 'doing'")
+    await queue.until_states("failed", "succeeded")
+
+
+async def test_long_job_continues_and_delays_no_other_after_its_worker_has_failed(
+    queue: Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "procrastinate")
+    await queue.task.defer_async(number=1)
+    async with queue.working(concurrency=2, stalled_after=2):
+        await queue.started.get()
+        queue.sql("alter table procrastinate_jobs rename to hidden")
+        while "Waiting for job to finish" not in caplog.text:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        queue.sql("alter table hidden rename to procrastinate_jobs")
+        await queue.task.defer_async(number=2)
+        assert await queue.started.get() == 2
+        await queue.until_states("doing", "doing")
+
+
+@pytest.mark.extended
+async def test_job_of_another_live_worker_is_not_queued_again(queue: Queue) -> None:
+    await queue.task.defer_async(number=1)
+    async with queue.working(stalled_after=2, queues=["default"]):
+        await queue.started.get()
+        queue.sql(
+            "insert into procrastinate_jobs (queue_name, task_name, args, status) "
+            """values ('other', 'work', '{"number": 2}', 'doing')"""
+        )
+        other = asyncio.create_task(run_worker(queue.app, stop=queue.stop, stalled_after=2))
+        assert await queue.started.get() == 2
+        assert queue.sql("select attempts from procrastinate_jobs order by id") == [(0,), (1,)]
+    await other
 
 
 async def test_cancelled_job_and_error_during_an_abort_do_not_stop_worker(queue: Queue) -> None:
@@ -200,17 +234,14 @@ async def test_cancelled_job_and_error_during_an_abort_do_not_stop_worker(queue:
         await queue.until_states("aborted", "failed", "succeeded")
 
 
-async def test_shutdown_waits_for_job_with_heartbeats_or_queues_it_again(queue: Queue) -> None:
+async def test_shutdown_waits_for_job_with_heartbeats(queue: Queue) -> None:
     await queue.task.defer_async(number=1)
-    async with queue.working(shutdown_timeout=0):
-        await queue.started.get()
-    assert queue.sql("select status from procrastinate_jobs") == [("todo",)]
-    async with queue.working(shutdown_timeout=120, stalled_after=0.2):
+    async with queue.working(stalled_after=0.2):
         await queue.started.get()
         queue.stop.set()
         for _ in range(2):
             queue.sql("update procrastinate_workers set last_heartbeat = '2000-01-01'")
-            while queue.sql("select 1 from procrastinate_workers where last_heartbeat < '2001-01-01'"):  # noqa: ASYNC110
+            while not queue.sql("select 1 from procrastinate_workers where last_heartbeat > '2001-01-01'"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         queue.released.set()
     assert queue.sql("select status from procrastinate_jobs") == [("succeeded",)]
@@ -224,12 +255,10 @@ async def test_error_of_periodic_task_does_not_stop_worker(queue: Queue, caplog:
     queue.app.periodic(cron="* * * * * *")(queue.app.task(name="tick")(tick))
     queue.sql("alter table procrastinate_periodic_defers rename to hidden")
     async with queue.working():
-        while "will be repeated" not in caplog.text:  # noqa: ASYNC110
+        while "deferrer failed" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        workers = queue.sql("select id from procrastinate_workers")
         queue.sql("alter table hidden rename to procrastinate_periodic_defers")
         await queue.started.get()
-        assert queue.sql("select id from procrastinate_workers") == workers
 
 
 async def test_missing_schema_is_an_error(queue: Queue) -> None:
