@@ -15,7 +15,7 @@ import time
 import uuid
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
-from contextvars import Context
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
@@ -131,6 +131,41 @@ class _SharedCache:
             return result
 
 
+class _LoadSlot:
+    """A loader's share of `max_loads`. It is given up while the loader waits for other loads, which may need it."""
+
+    def __init__(self, slots: asyncio.Semaphore) -> None:
+        self._slots = slots
+        self._suspensions = 1
+        self._is_held = False
+
+    def suspend(self) -> None:
+        self._suspensions += 1
+        if self._is_held:
+            self._is_held = False
+            self._slots.release()
+
+    async def resume(self) -> None:
+        self._suspensions -= 1
+        if not self._suspensions:
+            await self._slots.acquire()
+            if self._suspensions or self._is_held:  # another task of the loader has intervened
+                self._slots.release()
+            else:
+                self._is_held = True
+
+
+_current_slot: ContextVar[_LoadSlot | None] = ContextVar("holdfast_load_slot", default=None)
+
+
+async def _wait_for_fetch(result: asyncio.Future[_Entry]) -> _Entry:
+    if slot := _current_slot.get():
+        slot.suspend()
+        await asyncio.wait([result])
+        await slot.resume()
+    return await asyncio.shield(result)
+
+
 class Cache:
     """A read-through cache of JSON values for one event loop. All durations are in seconds.
 
@@ -187,11 +222,11 @@ class Cache:
             self._local.move_to_end(key)
         elif key in self._pending:
             self.stats.coalesced += 1
-            entry = await asyncio.shield(self._pending[key])
-        elif len(self._pending) < self._max_pending:
+            entry = await _wait_for_fetch(self._pending[key])
+        elif len(self._pending) < self._max_pending or _current_slot.get():
             result = self._pending[key] = asyncio.get_running_loop().create_future()
             self._start(self._fetch(key, loader, entry, result)).add_done_callback(partial(self._finish_fetch, result))
-            entry = await asyncio.shield(result)
+            entry = await _wait_for_fetch(result)
         elif not usable:
             self.stats.rejected += 1
             raise Overloaded(f"the cache is already fetching {self._max_pending} keys")
@@ -223,8 +258,7 @@ class Cache:
         await self._shared.backend.close()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        # The work serves many requests, so it must not inherit the context of one.
-        task = asyncio.create_task(work, context=Context())
+        task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -298,16 +332,22 @@ class Cache:
         return loaded._replace(refresh_at=0.0, expires_at=0.0) if published is False else loaded
 
     async def _load(self, loader: Loader, previous: _Entry) -> _Entry:
-        # A lagging standby could return the value that was just invalidated.
+        # The value serves many requests, so the position of one does not apply. After an invalidation, even a loader
+        # that accepts stale data must not return the old value.
         current_request.set(RequestContext(position=PRIMARY if previous == _INVALIDATED else None))
+        slot = _LoadSlot(self._loads)
+        _current_slot.set(slot)
         try:
-            async with asyncio.timeout(self._load_timeout) as timeout, self._loads:
+            async with asyncio.timeout(self._load_timeout) as timeout:
+                await slot.resume()
                 self.stats.loads += 1
                 value = await loader()
         except TimeoutError:
             if timeout.expired():
                 raise Overloaded(f"a cached value was not loaded within {self._load_timeout} s") from None
             raise
+        finally:
+            slot.suspend()
         text, now = json.dumps(value, separators=(",", ":")), time.time()
         if value is None:
             return _Entry(text, now + self._negative_ttl, now + self._negative_ttl)

@@ -7,6 +7,8 @@ import pickle
 import subprocess
 import time
 from collections.abc import AsyncIterator, Callable
+from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -272,3 +274,25 @@ class Exploit:
 async def test_foreign_data_on_server_is_a_miss(valkey: Valkey, raw: bytes) -> None:
     await valkey.client.set("t:value:k", raw)
     assert await valkey.cache().get("k", Source()) == "old"
+
+
+async def test_nested_loads_do_not_exhaust_the_limits(valkey: Valkey) -> None:
+    cache = valkey.cache(max_loads=1, max_pending=3)
+
+    async def count(depth: int) -> int:
+        if not depth:
+            return 1
+        return sum(await asyncio.gather(*(cache.get(f"{side}{depth}", partial(count, depth - 1)) for side in "ab")))
+
+    calls = [cache.get(f"a{depth + 1}", partial(count, depth)) for depth in (3, 2, 1)]
+    assert await asyncio.gather(*calls) == [8, 4, 2]
+
+
+async def test_loader_sees_the_context_of_its_caller(valkey: Valkey) -> None:
+    tenant = ContextVar("tenant", default="all")
+
+    async def load() -> str:
+        return tenant.get()
+
+    tenant.set("a")
+    assert await valkey.cache().get("a", load) == await load()
