@@ -90,7 +90,7 @@ def build_calls(driver: str, source: Any, begin: Callable[[], Any], statements: 
 
     is_async = driver.endswith("async")
     keyed = AsyncDatabase(source).transaction()(work_async) if is_async else Database(source).transaction()(work)
-    return [bare_async if is_async else bare, lambda: keyed.run(key=uuid.uuid4().hex)]
+    return [bare_async if is_async else bare, lambda: keyed.run(key=uuid.uuid4().hex, scope="bench")]
 
 
 async def measure_tps(

@@ -18,11 +18,11 @@ from holdfast_client.errors import (
 from holdfast_client.leases import FencingToken, Lease
 from holdfast_client.outcomes import Outcome, OutcomeApi
 from holdfast_client.queries import SCHEMA_SQL
-from holdfast_client.rules import PRIMARY, RetryPolicy
+from holdfast_client.rules import PRIMARY, STALE_OK, RetryPolicy
 from holdfast_client.runner import Stats
 
 __all__ = [
-    "PRIMARY", "SCHEMA_SQL", "AsyncDatabase", "AsyncDone", "AsyncTransaction", "ClientError", "Database",
+    "PRIMARY", "SCHEMA_SQL", "STALE_OK", "AsyncDatabase", "AsyncDone", "AsyncTransaction", "ClientError", "Database",
     "DeadlineExceeded", "Done", "FencingToken", "InvalidKey", "KeyReused", "Lease", "LeaseHeld", "LeaseLost", "Outcome",
     "OutcomeApi", "OutcomeUnknown", "Overloaded", "RequestContext", "RetryPolicy", "SchemaMissing", "Stats",
     "Transaction", "Unavailable", "UsageError", "current_request",

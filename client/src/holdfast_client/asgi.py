@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
 from holdfast_client.context import RequestContext, current_request
-from holdfast_client.http import Headers, Middleware, Problem, problem_for
+from holdfast_client.http import Headers, Middleware, Problem, hash_request, problem_for
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -37,16 +37,21 @@ class ASGIMiddleware(Middleware[Application]):
             if len(body) > self._rules.max_body_bytes:
                 return await _send_problem(send, self._rules.too_large, [])
             more = message.get("more_body", False)
+        context = RequestContext(key=checked[0], position=checked[1])
+        if context.key is not None:
+            query = scope.get("query_string", b"").decode("latin-1")
+            content_type = headers.get("content-type", "")
+            context.fingerprint = hash_request(scope["method"], scope["path"], query, content_type, bytes(body))
         unread = [{"type": "http.request", "body": bytes(body), "more_body": False}]
         body.clear()
 
         async def replay() -> Message:
             return unread.pop() if unread else await receive()
 
-        return await self._call(scope, replay, send, *checked)
+        return await self._call(scope, replay, send, context)
 
-    async def _call(self, scope: Message, receive: Receive, send: Send, key: str | None, position: str | None) -> None:
-        context = RequestContext(key=key, position=position)
+    async def _call(self, scope: Message, receive: Receive, send: Send, context: RequestContext) -> None:
+        position = context.position
         started = replaced = False
 
         def cookie() -> Headers:

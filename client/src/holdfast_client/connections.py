@@ -10,7 +10,7 @@ import inspect
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, NoReturn
@@ -18,13 +18,14 @@ from typing import Any, NoReturn
 import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
+from psycopg.sql import quote
 
 from holdfast_client.errors import SchemaMissing, UsageError
-from holdfast_client.rules import PRIMARY, Cause
+from holdfast_client.rules import PRIMARY, STALE_OK, Cause
 
 CANCEL_TIMEOUT_S = 1.0
-_DJANGO_SETTINGS = "holdfast_read_settings"
 _SURVIVABLE_ERRORS = "holdfast.survivable_errors"
+_MODE_OPTIONS = ("isolation_level", "postgresql_readonly", "postgresql_deferrable")
 _opted_in: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -34,7 +35,7 @@ async def resolve(value: Any) -> Any:
 
 
 class Connection:
-    """The driver-independent part. The order of calls is `open`, `begin` or `begin_read`, `reset` and `release`."""
+    """A connection of a psycopg pool. The order of calls is `open`, `begin` or `begin_read`, `reset` and `release`."""
 
     errors: tuple[type[Exception], ...] = (psycopg.Error,)
     """The base classes of the driver's errors."""
@@ -45,12 +46,13 @@ class Connection:
         self.is_interrupted = False
         self.is_reusable = False
         self.is_running_hooks = False
-        """True once the commit has succeeded, so that a later error comes from one of Django's `on_commit` hooks."""
+        """True once the commit has succeeded, so that a later error comes from one of the framework's commit hooks."""
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
-        self._was_autocommit: bool | None = None
-        self._settings: dict[str, str] = {}
-        self._outer_settings: dict[str, str] = {}
+        self._former_attributes: dict[str, Any] = {}
+        self._resets: list[str] = []
+        self._blocks = AsyncExitStack()
+        """The driver's own ``with`` blocks, so that a transaction begins and ends as it does without the library."""
 
     async def open(self, timeout_s: float) -> None:
         """Check out a connection, skipping those that the server closed while they were idle."""
@@ -95,11 +97,11 @@ class Connection:
         except psycopg.Error as error:
             self._raise_as_driver(error, sql)
 
-    async def set_autocommit(self, value: bool) -> None:
-        if self.raw.autocommit != value:
-            if self._was_autocommit is None:
-                self._was_autocommit = not value
-            await resolve(self.raw.set_autocommit(value))
+    async def set_attribute(self, name: str, value: bool) -> None:
+        """Set psycopg's `autocommit` or `read_only` until `reset`."""
+        if bool(getattr(self.raw, name)) != value:
+            self._former_attributes.setdefault(name, getattr(self.raw, name))
+            await resolve(getattr(self.raw, f"set_{name}")(value))
 
     async def request_survivable_errors(self) -> None:
         """Ask the proxy, once for each connection, to report a failure without ending the session.
@@ -112,29 +114,34 @@ class Connection:
         if self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
             return
         was_autocommit = self.raw.autocommit
-        await self.set_autocommit(True)
+        await self.set_attribute("autocommit", True)
         await self.execute(f"SET {_SURVIVABLE_ERRORS} = 'pid:{self.raw.info.backend_pid}'")
-        await self.set_autocommit(was_autocommit)
+        await self.set_attribute("autocommit", was_autocommit)
         _opted_in.add(self.raw)
 
-    async def begin(self) -> Any:
-        """Begin a transaction, and return the object that the caller uses."""
-        await self.request_survivable_errors()
-        return await self._begin()
-
-    async def begin_read(self, after: str | None) -> Any:
-        """Route statements to a server that has replayed `after`, and return the object that the caller uses."""
-        await self.set_autocommit(True)
-        route = "primary" if after == PRIMARY else "auto"
-        if self._outer_settings or f"holdfast.route={route}" not in self.raw.info.options:
-            self._settings["route"] = route
-        if after not in (None, PRIMARY):
-            self._settings["wait_for"] = str(after)
-        if self._settings:  # SET needs the primary, which a read without settings must not wait for
+    async def begin_read(self, after: str) -> None:
+        """Begin a read-only transaction on a server that has replayed `after`."""
+        # A checkout event may have begun the transaction, which is then too late to route.
+        is_idle = self.raw.pgconn.transaction_status == TransactionStatus.IDLE
+        if after == PRIMARY or not is_idle:
             await self.request_survivable_errors()
-        for name, value in self._settings.items():
-            await self.execute(f"SET holdfast.{name} = '{value}'")
-        return self._get_handle()
+            await self.set_attribute("read_only", False)  # the proxy routes by the text of BEGIN
+            await self.begin(["SET TRANSACTION READ ONLY"])
+            return
+        await self.set_attribute("autocommit", True)
+        if "holdfast.route=auto" not in self.raw.info.options:
+            (route,) = await self.execute("SELECT current_setting('holdfast.route', true)")
+            await self._set("route", "auto", route)
+        if after != STALE_OK:
+            await self._set("wait_for", after, None)
+        await self.set_attribute("read_only", True)
+        await self.begin()
+
+    async def _set(self, name: str, value: str, former: str | None) -> None:
+        # SET needs the primary, so a read that changes no setting does not send this request either.
+        await self.request_survivable_errors()
+        self._resets.append(f"SET holdfast.{name} = {quote(former)}" if former else f"RESET holdfast.{name}")
+        await self.execute(f"SET holdfast.{name} = {quote(value)}")
 
     async def flush(self) -> None:
         """Send pending changes, and raise an error if COMMIT would silently roll back."""
@@ -147,11 +154,12 @@ class Connection:
             return
         with suppress(*self.errors):
             await self._roll_back()
-            for name in self._settings:
-                outer = self._outer_settings.get(name)
-                await self.execute(f"SET holdfast.{name} = '{outer}'" if outer else f"RESET holdfast.{name}")
-            if self._was_autocommit is not None:
-                await resolve(self.raw.set_autocommit(self._was_autocommit))
+            while self._resets:
+                await self.set_attribute("autocommit", True)
+                await self.execute(self._resets.pop())
+            while self._former_attributes:
+                name, value = self._former_attributes.popitem()
+                await resolve(getattr(self.raw, f"set_{name}")(value))
             self.is_reusable = self.raw.pgconn.transaction_status == TransactionStatus.IDLE
 
     async def release(self) -> None:
@@ -161,6 +169,7 @@ class Connection:
                 self._socket.close()
             raw, self.raw, self._socket = self.raw, None, None
             is_reusable = self.is_reusable and not self.is_interrupted
+            self.is_reusable = False
         if raw is not None:
             if not is_reusable:
                 raw.pgconn.finish()
@@ -176,66 +185,46 @@ class Connection:
     def end_thread(self) -> None:
         """Free what the driver keeps for the current thread."""
 
-    async def commit(self) -> None:
-        raise NotImplementedError
+    def has_requested_mode(self) -> bool:
+        """Return whether the caller has asked the driver for an isolation level or another transaction mode."""
+        return False
 
-    async def _begin(self) -> Any:
-        raise NotImplementedError
+    async def begin(self, prologue: Sequence[str] = ()) -> None:
+        """Begin a transaction. The statements of `prologue` precede the caller's, and must take no snapshot."""
+        await self._enter(self._create_transaction())
+        for statement in prologue:
+            await self.execute(statement)
 
-    def _get_handle(self) -> Any:
+    async def create_handle(self, *, is_read: bool = False) -> Any:
+        """Return the object that the caller uses."""
         return self.raw
+
+    async def commit(self) -> None:
+        await self._blocks.aclose()
+
+    async def _roll_back(self) -> None:
+        await self._blocks.__aexit__(UsageError, UsageError("rolled back"), None)
+
+    async def _enter(self, block: Any) -> Any:
+        if hasattr(block, "__aenter__"):
+            return await self._blocks.enter_async_context(block)
+        return self._blocks.enter_context(block)
+
+    def _create_transaction(self) -> Any:
+        return self.raw.transaction()
 
     def _raise_as_driver(self, error: psycopg.Error, sql: str) -> NoReturn:
         raise error
 
     async def _check_out(self, timeout_s: float) -> None:
-        raise NotImplementedError
-
-    async def _roll_back(self) -> None:
-        raise NotImplementedError
-
-    async def _check_in(self, raw: Any, is_reusable: bool) -> None:
-        raise NotImplementedError
-
-
-class _BlockConnection(Connection):
-    """A connection whose driver has a context manager for transactions, which also forbids an early commit."""
-
-    _block: AsyncExitStack | None = None
-
-    async def _enter(self, block: Any) -> None:
-        stack = AsyncExitStack()
-        if hasattr(block, "__aenter__"):
-            await stack.enter_async_context(block)
-        else:
-            stack.enter_context(block)
-        self._block = stack
-
-    async def commit(self) -> None:
-        block, self._block = self._block, None
-        assert block is not None
-        await block.aclose()
-
-    async def _roll_back(self) -> None:
-        block, self._block = self._block, None
-        if block is not None:
-            await block.__aexit__(UsageError, UsageError("rolled back"), None)
-
-
-class _PsycopgConnection(_BlockConnection):
-    async def _check_out(self, timeout_s: float) -> None:
         self.raw = await resolve(self._source.getconn(min(timeout_s, self._source.timeout)))
-
-    async def _begin(self) -> Any:
-        await self._enter(self.raw.transaction())
-        return self.raw
 
     async def _check_in(self, raw: Any, is_reusable: bool) -> None:
         await self._roll_back()
         await resolve(self._source.putconn(raw))
 
 
-class _DjangoConnection(_BlockConnection):
+class _DjangoConnection(Connection):
     def __init__(self, source: Any) -> None:
         from django import db
 
@@ -249,18 +238,15 @@ class _DjangoConnection(_BlockConnection):
         if not self._wrapper.get_autocommit():
             raise UsageError(
                 f"database {self._source!r} has an open transaction, so its work could not be repeated. "
-                "Call this outside atomic(), and exempt the view from ATOMIC_REQUESTS with non_atomic_requests."
+                "Call this outside atomic() and read(), and exempt the view from ATOMIC_REQUESTS. "
+                "To make a function part of the open transaction, call its __wrapped__ attribute."
             )
         self.raw = self._wrapper.connection
-        # All blocks of one thread share a connection, so an inner block must restore the outer block's settings.
-        self._outer_settings = getattr(self._wrapper, _DJANGO_SETTINGS, {})
 
-    async def _begin(self) -> Any:
+    def _create_transaction(self) -> Any:
         from django.db import transaction
 
-        await self._enter(transaction.atomic(using=self._source))
-        self._wrapper.on_commit(partial(setattr, self, "is_running_hooks", True))
-        return self._wrapper
+        return transaction.atomic(using=self._source)
 
     async def flush(self) -> None:
         self._wrapper.validate_no_broken_transaction()
@@ -269,8 +255,8 @@ class _DjangoConnection(_BlockConnection):
     def end_thread(self) -> None:
         self._wrapper.close()
 
-    def _get_handle(self) -> Any:
-        setattr(self._wrapper, _DJANGO_SETTINGS, self._outer_settings | self._settings)
+    async def create_handle(self, *, is_read: bool = False) -> Any:
+        self._wrapper.on_commit(partial(setattr, self, "is_running_hooks", True))
         return self._wrapper
 
     def _raise_as_driver(self, error: psycopg.Error, sql: str) -> NoReturn:
@@ -279,21 +265,14 @@ class _DjangoConnection(_BlockConnection):
         raise AssertionError
 
     async def _check_in(self, raw: Any, is_reusable: bool) -> None:
-        setattr(self._wrapper, _DJANGO_SETTINGS, self._outer_settings)
         if not is_reusable:
             with suppress(*self.errors):
                 await self._roll_back()
             self._wrapper.close()
 
 
-def _restore_django_settings(connection: Any, **_: Any) -> None:
-    """Keep the position of an open read block if Django reconnects during it."""
-    for name, value in getattr(connection, _DJANGO_SETTINGS, {}).items():
-        connection.connection.execute(f"SET holdfast.{name} = '{value}'", prepare=False)
-
-
 class _SqlAlchemyConnection(Connection):
-    _session: Any = None
+    """A connection whose session begins on first use, so that the caller can configure it until then."""
 
     def __init__(self, source: Any) -> None:
         from sqlalchemy.exc import SQLAlchemyError
@@ -303,23 +282,65 @@ class _SqlAlchemyConnection(Connection):
 
     async def _check_out(self, timeout_s: float) -> None:
         self._connection = await resolve(self._source.kw["bind"].connect())
-        self.raw = getattr(self._connection, "sync_connection", self._connection).connection.driver_connection
+        self._sync_connection = getattr(self._connection, "sync_connection", self._connection)
+        self._initial_options = self._sync_connection.get_execution_options()
+        self.raw = self._sync_connection.connection.driver_connection
 
-    async def _begin(self) -> Any:
-        await self.set_autocommit(False)
-        session = self._get_handle()
-        await resolve(session.connection())
-        self._overrides = vars(getattr(session, "sync_session", session))
-        self._overrides.update(dict.fromkeys(("commit", "rollback", "close"), _refuse_transaction_control))
-        return session
+    async def begin(self, prologue: Sequence[str] = ()) -> None:
+        await self.set_attribute("autocommit", False)
+        self._prologue = prologue
+        self._has_begun = False
+        self._may_commit = False
+
+    async def create_handle(self, *, is_read: bool = False) -> Any:
+        self._session = await self._enter(self._source(bind=self._connection))
+        getattr(self._session, "sync_session", self._session).holdfast_connection = self
+        self._may_commit = is_read
+        if not is_read:
+            await self._enter(self._session.begin())
+        return self._session
+
+    def has_requested_mode(self) -> bool:
+        options = self._sync_connection.get_execution_options()
+        return options is not self._initial_options and any(name in options for name in _MODE_OPTIONS)
+
+    @staticmethod
+    def after_begin(session: Any, transaction: Any, connection: Any) -> None:
+        owner = getattr(session, "holdfast_connection", None)
+        if owner is None or transaction.nested:
+            return
+        if connection is not owner._sync_connection:
+            raise UsageError("the session chose another connection than the library's. Use one Database per engine.")
+        if owner.raw.autocommit:
+            raise UsageError("work in AUTOCOMMIT mode cannot be repeated. Run it without the library.")
+        owner._has_begun = True
+        owner.is_running_hooks = False
+        for statement in owner._prologue:
+            connection.exec_driver_sql(statement)
+
+    @staticmethod
+    def before_commit(session: Any) -> None:
+        owner = getattr(session, "holdfast_connection", None)
+        if owner is not None and not owner._may_commit and not session.in_nested_transaction():
+            raise UsageError("a transaction function must not commit. Return to commit, or raise to roll back.")
+
+    @staticmethod
+    def after_commit(session: Any) -> None:
+        if owner := getattr(session, "holdfast_connection", None):
+            owner.is_running_hooks = owner.raw.pgconn.transaction_status == TransactionStatus.IDLE
 
     async def flush(self) -> None:
         await resolve(self._session.flush())
+        if not self._has_begun:
+            for statement in self._prologue:
+                await self.execute(statement)
         await super().flush()
 
     async def commit(self) -> None:
-        self._allow_transaction_control()
-        await resolve(self._session.commit())
+        self._may_commit = True
+        await super().commit()
+        if self.raw.pgconn.transaction_status != TransactionStatus.IDLE:  # the session has not used the connection
+            await self.execute("COMMIT")
 
     def explain(self, error: BaseException) -> psycopg.Error | Cause:
         from sqlalchemy import exc
@@ -329,34 +350,22 @@ class _SqlAlchemyConnection(Connection):
             return Cause.CONFLICT
         return Cause.POOL_EXHAUSTED if isinstance(error, exc.TimeoutError) else super().explain(error)
 
-    def _get_handle(self) -> Any:
-        self._session = self._source(bind=self._connection, expire_on_commit=False)
-        return self._session
-
-    def _allow_transaction_control(self) -> None:
-        for name in ("commit", "rollback", "close"):
-            getattr(self, "_overrides", {}).pop(name, None)
-
     def _raise_as_driver(self, error: psycopg.Error, sql: str) -> NoReturn:
         from sqlalchemy.exc import DBAPIError
 
         raise DBAPIError.instance(sql, None, error, psycopg.Error, connection_invalidated=self.raw.closed) from error
 
     async def _roll_back(self) -> None:
-        self._allow_transaction_control()
-        if self._session is not None:
-            await resolve(self._session.close())
+        await super()._roll_back()
         await resolve(self._connection.rollback())
+        if self.raw is not None:
+            await resolve(self.raw.rollback())
 
     async def _check_in(self, raw: Any, is_reusable: bool) -> None:
         if not is_reusable:
             await resolve(self._connection.invalidate())
             await self._roll_back()
         await resolve(self._connection.close())
-
-
-def _refuse_transaction_control() -> NoReturn:
-    raise UsageError("a transaction function must not end its transaction. Return to commit, or raise to roll back.")
 
 
 def adapt(source: Any, *, is_async: bool) -> Callable[[], Connection]:
@@ -366,15 +375,19 @@ def adapt(source: Any, *, is_async: bool) -> Callable[[], Connection]:
         kind, is_source_async = _DjangoConnection, False
         if not source or any(mark in source for mark in "=:"):
             raise TypeError("a string must be an alias in Django's DATABASES. For a DSN, pass ConnectionPool(dsn).")
-        from django.db.backends.signals import connection_created
-
-        connection_created.connect(_restore_django_settings)
     elif hasattr(source, "getconn") and hasattr(source, "timeout"):
-        kind, is_source_async = _PsycopgConnection, inspect.iscoroutinefunction(source.getconn)
+        kind, is_source_async = Connection, inspect.iscoroutinefunction(source.getconn)
     elif hasattr(source, "class_") and hasattr(source, "kw"):
         engine = source.kw.get("bind")
         if not hasattr(engine, "pool") or source.kw.get("binds") or engine.dialect.driver != "psycopg":
             raise TypeError("the sessionmaker must be bound to one engine, whose URL starts with postgresql+psycopg.")
+        if source.kw.get("twophase"):
+            raise TypeError("two-phase commit is not supported. Use a sessionmaker without twophase.")
+        from sqlalchemy import event, orm
+
+        for name in ("after_begin", "before_commit", "after_commit"):
+            if not event.contains(orm.Session, name, getattr(_SqlAlchemyConnection, name)):
+                event.listen(orm.Session, name, getattr(_SqlAlchemyConnection, name), insert=True)
         kind, is_source_async = _SqlAlchemyConnection, hasattr(engine, "sync_engine")
     else:
         raise TypeError(f"cannot use {type(source).__name__}. Pass a psycopg pool, a sessionmaker or a Django alias.")

@@ -10,7 +10,7 @@ import json
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 from holdfast_client import queries, rules
 from holdfast_client.connections import Connection, adapt, resolve
@@ -28,62 +28,53 @@ from holdfast_client.runner import (
     complete,
     validate_duration,
 )
-from holdfast_client.transactions import Commit, Definition, Scope, check_repeatable, fetch_position, resolve_scope
+from holdfast_client.transactions import Commit, Definition, Invocation, Scope, is_method, locate_key
 
 R = TypeVar("R")
 DEFAULT_KEY_TTL_S: Final = 24 * 3600.0
 
 
-class _Result(Generic[R]):
-    def __init__(self, runner: Runner, commit: Commit) -> None:
-        self._runner, self._commit = runner, commit
-        self.value: R = commit.value
-        """The function's result, after conversion to JSON and back."""
-        self.repeated = commit.repeated
-        """True if the key was already committed, by another call or by an attempt whose response was lost."""
-        self.key = commit.key
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}(value={self.value!r}, repeated={self.repeated})"
-
-    async def _get_position(self) -> str:
-        self._commit.position = self._commit.position or await fetch_position(self._runner)
-        return self._commit.position
-
-
-class Done(_Result[R]):
+class Done(Commit[R]):
     """The result of a committed transaction."""
 
     @property
     def position(self) -> str:
         """A position that covers the commit, for `Database.read`. The first use may query the primary."""
-        return complete(self._get_position())
+        return complete(self._fetch_position())
 
 
-class AsyncDone(_Result[R]):
+class AsyncDone(Commit[R]):
     """The result of a committed transaction."""
 
     @property
     def position(self) -> Awaitable[str]:
         """A position that covers the commit, for `AsyncDatabase.read`. The first use may query the primary."""
-        return self._get_position()
+        return self._fetch_position()
 
 
-class Transaction(Generic[R]):
-    """A function that `Database.transaction` has decorated. Calling it returns the value of `run`."""
+class _Decorated:
+    __call__: Callable[..., Any]
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: Definition, *receiver: object) -> None:
         functools.update_wrapper(self, definition.function)
         self._definition = definition
+        self._run = functools.partial(definition.run, *receiver)
 
-    def run(
-        self, *args: Any, key: str | None = None, scope: Scope = None, fence: Lease | None = None, **kwargs: Any
-    ) -> Done[R]:
-        """Commit the function's work, unless `key` is already committed in `scope`, and only while `fence` is held.
+    def __get__(self, instance: object, owner: type | None = None) -> Self:
+        is_bound = instance is not None and is_method(inspect.signature(self._definition.function))
+        return type(self)(self._definition, instance) if is_bound else self
 
+
+class Transaction(_Decorated, Generic[R]):
+    """A function or method that `Database.transaction` has decorated. Calling it returns the value of `run`."""
+
+    def run(self, *args: Any, **kwargs: Any) -> Done[R]:
+        """Commit the function's work, unless its `step` of `key` is committed in `scope`, and while `fence` is held.
+
+        Those four keywords are not passed on. `key` requires `scope`, and the key of a request also requires `step`.
         Raise `KeyReused`, `LeaseLost`, `Unavailable`, `OutcomeUnknown` or the function's own exception.
         """
-        return Done(self._definition.runner, complete(self._definition.run(args, kwargs, key, scope, fence)))
+        return Done(**vars(complete(self._run(*args, **kwargs))))
 
     async def arun(self, *args: Any, **kwargs: Any) -> Done[R]:
         """Call `run` from an asynchronous Django view, in the request's thread. The position is fetched there too."""
@@ -100,18 +91,12 @@ class Transaction(Generic[R]):
         return self.run(*args, **kwargs).value
 
 
-class AsyncTransaction(Generic[R]):
+class AsyncTransaction(_Decorated, Generic[R]):
     """A function that `AsyncDatabase.transaction` has decorated. Calling it returns the value of `run`."""
 
-    def __init__(self, definition: Definition) -> None:
-        functools.update_wrapper(self, definition.function)
-        self._definition = definition
-
-    async def run(
-        self, *args: Any, key: str | None = None, scope: Scope = None, fence: Lease | None = None, **kwargs: Any
-    ) -> AsyncDone[R]:
+    async def run(self, *args: Any, **kwargs: Any) -> AsyncDone[R]:
         """Commit the function's work; see `Transaction.run`. After a cancellation, the outcome is unknown."""
-        return AsyncDone(self._definition.runner, await self._definition.run(args, kwargs, key, scope, fence))
+        return AsyncDone(**vars(await self._run(*args, **kwargs)))
 
     async def __call__(self, *args: Any, **kwargs: Any) -> R:
         return (await self.run(*args, **kwargs)).value
@@ -149,20 +134,27 @@ class _Operations:
     def _define(
         self, function: Callable[..., Any], deadline: float, name: str | None, ignore: Collection[str], idempotent: bool
     ) -> Definition:
-        self._check_function(function, deadline, ("key", "scope", "fence"))
+        self._check_function(function, deadline, ("key", "scope", "step", "fence"))
         name = name or f"{function.__module__}.{function.__qualname__}"
         return Definition(self._runner, function, name, deadline, self._key_ttl_s, ignore, idempotent)
 
     async def _read(self, after: Any, deadline: float, function: Callable[[Any], Any] | None) -> Any:
         """Return the result of `function`, or without one the connection, which must be closed, and its handle."""
         request = current_request.get()
-        position = await resolve(after) if after is not None else request.position if request else None
-        if position is not None and not rules.is_position(position):
+        position = await resolve(after)
+        if position in (None, rules.STALE_OK):
+            position = (request and request.position) or position or rules.PRIMARY
+        if not rules.is_position(position):
             raise ValueError(f"invalid position {position!r}. Use the position of a transaction, or PRIMARY.")
 
         async def work(connection: Connection) -> Any:
-            handle = await connection.begin_read(position)
-            return (connection, handle) if function is None else await resolve(function(handle))
+            await connection.begin_read(position)
+            handle = await connection.create_handle(is_read=True)
+            if function is None:
+                return connection, handle
+            value = await function(handle)
+            await connection.commit()
+            return value
 
         return await self._runner.run(Call(validate_duration("deadline", deadline)), work, keep=function is None)
 
@@ -183,8 +175,8 @@ class _Operations:
             total += count
         return total
 
-    async def _outcome(self, key: str, scope: Scope, epoch: int | None) -> Outcome:
-        parameters = {"key": rules.validate_key(key), "scope": resolve_scope(scope)}
+    async def _outcome(self, key: str, scope: Scope, step: str | None, epoch: int | None) -> Outcome:
+        parameters = locate_key(rules.validate_key(key), scope, step)
         result, token = await self._runner.run_statement(queries.CONFIRM_KEY, parameters, DEFAULT_DEADLINE_S)
         if result is not None:
             return Outcome("committed", "the key is in the database", json.loads(result))
@@ -226,8 +218,7 @@ class Database(_Operations):
 
             @functools.wraps(function)
             def run(*args: Any, after: str | None = None, **kwargs: Any) -> Any:
-                check_repeatable(args, kwargs)
-                return complete(self._read(after, deadline, lambda handle: function(handle, *args, **kwargs)))
+                return complete(self._read(after, deadline, Invocation(function, args, kwargs).call))
 
             return run
 
@@ -235,13 +226,15 @@ class Database(_Operations):
 
     @contextmanager
     def read(self, *, after: str | None = None, deadline: float = DEFAULT_DEADLINE_S) -> Iterator[Any]:
-        """Yield a connection or session in autocommit mode, whose reads see all commits up to `after`.
+        """Yield a connection or session in a read-only transaction that sees all commits up to `after`.
 
+        Without `after` or a position of the current request, the primary answers.
         The deadline and the retries cover only obtaining the connection, because the block cannot be repeated.
         """
         connection, handle = complete(self._read(after, deadline, None))
         try:
             yield handle
+            complete(connection.commit())
         finally:
             complete(self._runner.close(connection, deadline))
 
@@ -270,9 +263,9 @@ class Database(_Operations):
             complete(lease.release())
             renewal.join(CLEANUP_TIMEOUT_S)
 
-    def outcome(self, key: str, *, scope: Scope = None, epoch: int | None = None) -> Outcome:
+    def outcome(self, key: str, *, scope: Scope = None, step: str | None = None, epoch: int | None = None) -> Outcome:
         """Return the outcome of a key without running its transaction, which ran in `epoch` if that is given."""
-        return complete(self._outcome(key, scope, epoch))
+        return complete(self._outcome(key, scope, step, epoch))
 
     def install(self) -> None:
         """Create the library's tables if they are missing."""
@@ -309,8 +302,7 @@ class AsyncDatabase(_Operations):
 
             @functools.wraps(function)
             async def run(*args: Any, after: str | Awaitable[str] | None = None, **kwargs: Any) -> Any:
-                check_repeatable(args, kwargs)
-                return await self._read(after, deadline, lambda handle: function(handle, *args, **kwargs))
+                return await self._read(after, deadline, Invocation(function, args, kwargs).call)
 
             return run
 
@@ -324,6 +316,7 @@ class AsyncDatabase(_Operations):
         connection, handle = await self._read(after, deadline, None)
         try:
             yield handle
+            await connection.commit()
         except asyncio.CancelledError:
             connection.is_interrupted = True  # close it rather than keep the canceled task waiting for a reset
             raise
@@ -343,9 +336,11 @@ class AsyncDatabase(_Operations):
             await asyncio.shield(lease.release())
             await asyncio.wait([renewal])
 
-    async def outcome(self, key: str, *, scope: Scope = None, epoch: int | None = None) -> Outcome:
+    async def outcome(
+        self, key: str, *, scope: Scope = None, step: str | None = None, epoch: int | None = None
+    ) -> Outcome:
         """Return the outcome of a key; see `Database.outcome`."""
-        return await self._outcome(key, scope, epoch)
+        return await self._outcome(key, scope, step, epoch)
 
     async def install(self) -> None:
         """Create the library's tables if they are missing."""

@@ -3,19 +3,33 @@
 from __future__ import annotations
 
 import dataclasses
-import datetime
 import hashlib
 import json
+from collections import OrderedDict
 from collections.abc import Mapping
-from decimal import Decimal
+from contextlib import suppress
 from enum import Enum
 from typing import Any
-from uuid import UUID
+
+_TEXT_MODULES = {"datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid", "zoneinfo"}
+_PYDANTIC_TEXT_CLASSES = {"_BaseUrl", "_BaseMultiHostUrl", "Url", "MultiHostUrl", "NameEmail"}
 
 
 def hash_call(name: str, arguments: Mapping[str, Any]) -> bytes:
     """Return a hash that is the same in every process. Raise TypeError for a value that has no stable form."""
     return hashlib.sha256(json.dumps([name, _normalize(arguments)]).encode()).digest()
+
+
+def capture_state(arguments: Mapping[str, Any]) -> dict[str, str]:
+    """Return the content of those arguments, and of those of their attributes, that have a stable form."""
+    state = {}
+    for name, argument in arguments.items():
+        for attribute, value in getattr(argument, "__dict__", {}).copy().items():
+            with suppress(TypeError, RecursionError):
+                state[f"{name}.{attribute}"] = repr(_normalize(value))
+        with suppress(TypeError, RecursionError):
+            state[name] = repr(_normalize(argument))
+    return state
 
 
 def _normalize(value: Any) -> Any:
@@ -25,15 +39,23 @@ def _normalize(value: Any) -> Any:
         return value
     if isinstance(value, tuple) and hasattr(value, "_fields"):
         return _normalize_object(value, list(value))
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | range):
         return [_normalize(item) for item in value]
     if isinstance(value, Mapping):
+        # The items of a form or a query string omit all values of a repeated name but one.
+        get_all = getattr(value, "getlist", None) or getattr(value, "getall", None)
+        if get_all or isinstance(value, OrderedDict):
+            return _normalize_object(value, [(key, get_all(key) if get_all else value[key]) for key in value])
         return {"map": sorted((json.dumps(_normalize(key)), _normalize(item)) for key, item in value.items())}
     if isinstance(value, set | frozenset):
         return {"set": sorted(json.dumps(_normalize(item)) for item in value)}
     if isinstance(value, bytes | bytearray | memoryview):
         return {"bytes": hashlib.sha256(value).hexdigest()}
-    if isinstance(value, UUID | Decimal | datetime.date | datetime.time | datetime.timedelta):
+    if isinstance(value, type):
+        return {"type": f"{value.__module__}.{value.__qualname__}"}
+    if hasattr(value, "get_secret_value"):  # its text is the same for all secrets
+        return _normalize(value.get_secret_value())
+    if any(map(_has_complete_text, type(value).__mro__)):
         return str(value)
     if dataclasses.is_dataclass(value):
         return _normalize_object(value, {field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
@@ -43,6 +65,11 @@ def _normalize(value: Any) -> Any:
         f"could not hash an argument of type {type(value).__name__}. "
         "Pass plain data such as an identifier, or name the parameter in transaction(ignore=...)."
     )
+
+
+def _has_complete_text(kind: type) -> bool:
+    package = kind.__module__.partition(".")[0]
+    return kind.__name__ in _PYDANTIC_TEXT_CLASSES if package.startswith("pydantic") else package in _TEXT_MODULES
 
 
 def _normalize_object(value: object, content: Any) -> Any:

@@ -38,7 +38,8 @@ class OutcomeUnknown(ClientError):
         self.key, self.retry_after = key, retry_after
 
     def __str__(self) -> str:
-        return f"could not determine whether the transaction was committed. Run it again with key={self.key!r}."
+        hint = f"Run it again with key={self.key!r} and the same scope and step."
+        return f"could not determine whether the transaction was committed. {hint}"
 
 
 class Unavailable(ClientError):

@@ -154,5 +154,10 @@ class Middleware(Generic[App]):
         self._rules = RequestRules(secret, max_body_bytes, require_key)
 
 
+def hash_request(method: str, path: str, query: str, content_type: str, body: bytes) -> bytes:
+    """Return the fingerprint of a request as it was sent, because parsing can make different requests equal."""
+    return hashlib.sha256(json.dumps([method, path, query, content_type]).encode() + body).digest()
+
+
 def _sign(secret: bytes, position: str) -> bytes:
     return hmac.new(secret, f"{COOKIE}={position}".encode(), hashlib.sha256).hexdigest()[:32].encode()

@@ -39,9 +39,13 @@ _KEY_HASH: Final = "encode(sha256(convert_to(concat_ws(chr(10), current_database
 # KEY SHARE blocks a takeover but not a renewal. The timeout ends the transaction of a frozen holder.
 _FENCE: Final = """EXISTS (
     SELECT FROM holdfast_client.leases
-    WHERE name = %(name)s AND holder = %(holder)s AND expires_at > clock_timestamp() FOR KEY SHARE
+    WHERE name = %(name)s AND holder = %(holder)s AND expires_at > now() FOR KEY SHARE
 ) AND set_config('idle_in_transaction_session_timeout', %(ttl_ms)s, true) IS NOT NULL"""
-FENCE: Final = f"SELECT {_FENCE}"
+_MODE: Final = "current_setting('transaction_isolation'), current_setting('role')"
+FENCE: Final = f"SELECT {_MODE}, {_FENCE}"
+
+MARK: Final = "SET LOCAL holdfast_client.open = on"
+READ_MARK: Final = "SELECT current_setting('holdfast_client.open', true) = 'on', current_setting('role')"
 
 # A duplicate updates the row, so that its commit waits for the synchronous standbys like the original's.
 CLAIM: Final = f"""INSERT INTO holdfast_client.keys AS k (scope, key, fingerprint, expires_at)
@@ -50,7 +54,7 @@ ON CONFLICT (scope, key) DO UPDATE SET
     repeats = CASE WHEN k.expires_at > now() THEN k.repeats + 1 ELSE 0 END,
     fingerprint = CASE WHEN k.expires_at > now() THEN k.fingerprint ELSE excluded.fingerprint END,
     expires_at = CASE WHEN k.expires_at > now() THEN k.expires_at ELSE excluded.expires_at END
-RETURNING repeats > 0, fingerprint, result::text,
+RETURNING {_MODE}, repeats > 0, fingerprint, result::text,
     CASE WHEN repeats = 0 THEN pg_logical_emit_message(true, 'holdfast', {_KEY_HASH.format("scope", "key")}) END"""
 CLAIM_FENCED: Final = f"{CLAIM}, {_FENCE}"
 

@@ -14,6 +14,8 @@ from holdfast_client.errors import InvalidKey
 
 PRIMARY: Final = "primary"
 """The position that only the primary satisfies."""
+STALE_OK: Final = "stale-ok"
+"""The position that any standby satisfies. The position of the current request takes precedence."""
 KEY_LENGTH_MAX: Final = 255
 BACKOFF_FIRST_S: Final = 0.02
 BACKOFF_MAX_S: Final = 1.0
@@ -21,7 +23,6 @@ BUDGET_PERIOD_S: Final = 10.0
 BUDGET_RETRIES_MIN: Final = 3
 
 _HINT: Final = re.compile(r"\bretry_after_ms=(\d+)")
-_KEY_NUMBER: Final = re.compile(r"\t[0-9]{1,9}\Z")  # see RequestContext.take_key
 _POSITION: Final = re.compile(r"([0-9]{1,10}):([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
 # libpq reports no SQLSTATE for a failed login. A message in another language is treated as a lost server.
 _LOGIN_OVERLOAD: Final = re.compile(r"too many (clients|connections)|connection slots|max_client_conn|retry_after_ms")
@@ -179,15 +180,14 @@ class RetryBudget:
 
 def validate_key(key: str, name: str = "idempotency key") -> str:
     """Return `key`, or raise `InvalidKey` unless it is a string of 1 to 255 printable characters."""
-    text = _KEY_NUMBER.sub("", key) if isinstance(key, str) else ""
-    if not 0 < len(text) <= KEY_LENGTH_MAX or not text.isprintable():
+    if not isinstance(key, str) or not 0 < len(key) <= KEY_LENGTH_MAX or not key.isprintable():
         raise InvalidKey(f"invalid {name}. Use a string of 1 to {KEY_LENGTH_MAX} printable characters.")
     return key
 
 
 def is_position(text: object) -> bool:
-    """Return whether `text` is an LSN token such as ``7:0/3000148``, or `PRIMARY`."""
-    return isinstance(text, str) and (text == PRIMARY or _POSITION.fullmatch(text) is not None)
+    """Return whether `text` is an LSN token such as ``7:0/3000148``, `PRIMARY` or `STALE_OK`."""
+    return isinstance(text, str) and (text in (PRIMARY, STALE_OK) or _POSITION.fullmatch(text) is not None)
 
 
 def advance_position(old: str | None, new: str) -> str:

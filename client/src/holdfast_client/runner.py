@@ -134,7 +134,7 @@ class Runner:
         """Run a statement that is harmless to repeat, in its own transaction, and return its first row."""
 
         async def work(connection: Connection) -> Any:
-            await connection.set_autocommit(True)
+            await connection.set_attribute("autocommit", True)
             await connection.request_survivable_errors()
             return await connection.execute(sql, parameters)
 

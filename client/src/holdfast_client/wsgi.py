@@ -9,6 +9,7 @@ from http import HTTPStatus
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
+from holdfast_client import http
 from holdfast_client.context import RequestContext, current_request
 from holdfast_client.http import INVALID_LENGTH, LENGTH_REQUIRED, Headers, Middleware, Problem, problem_for
 
@@ -49,6 +50,12 @@ class WSGIMiddleware(Middleware[WSGIApplication]):
         self, environ: WSGIEnvironment, start_response: StartResponse, key: str | None, position: str | None
     ) -> Iterator[bytes]:
         context = RequestContext(key=key, position=position)
+        if key is not None:
+            path = environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")
+            query = environ.get("QUERY_STRING", "")
+            content_type = environ.get("CONTENT_TYPE", "")
+            body = environ["wsgi.input"].getvalue()
+            context.fingerprint = http.hash_request(environ["REQUEST_METHOD"], path, query, content_type, body)
 
         def start(status: str, headers: Headers, exc_info: Any = None, /) -> Callable[[bytes], object]:
             cookie = self._rules.cookie_headers(position, context.position, environ["wsgi.url_scheme"] == "https")

@@ -8,6 +8,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from holdfast_client import STALE_OK
 from shop.context import browsing_db, counters
 from shop.models import Product
 
@@ -33,7 +34,7 @@ async def load_listing(session: AsyncSession, first_id: int) -> list[dict[str, A
 
 async def show_listing(request: Request) -> Response:
     """List the products from an id onward. The listing is not cached, because it shows the current stock."""
-    return JSONResponse(await load_listing(min(request.path_params["first_id"], MAX_ID)))
+    return JSONResponse(await load_listing(min(request.path_params["first_id"], MAX_ID), after=STALE_OK))
 
 
 routes = [Route("/listing/{first_id:int}", show_listing)]

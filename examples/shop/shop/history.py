@@ -8,7 +8,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from holdfast_client import current_request
+from holdfast_client import STALE_OK, current_request
 from shop.checkout import customer_of
 from shop.context import browsing_db
 from shop.models import Order
@@ -28,6 +28,7 @@ async def read_history(session: AsyncSession, customer: str) -> list[dict[str, A
 async def show_history(request: Request) -> Response:
     if not enabled("read_your_writes"):
         current_request.set(None)
+        return JSONResponse(await read_history(customer_of(request), after=STALE_OK))
     return JSONResponse(await read_history(customer_of(request)))
 
 

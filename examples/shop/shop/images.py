@@ -91,7 +91,7 @@ async def add_image(session: AsyncSession, encoded: str) -> str:
 
 async def upload_image(request: Request) -> Response:
     encoded = base64.b64encode(await request.body()).decode()
-    return JSONResponse({"image_id": (await add_image.run(encoded, scope=customer_of(request))).value}, 202)
+    return JSONResponse({"image_id": await add_image(encoded, scope=customer_of(request), step="image")}, 202)
 
 
 async def show_progress(request: Request) -> Response:

@@ -71,7 +71,7 @@ async def _parse(request: Request, model: type[Body]) -> Body:
 
 async def receive_delivery(request: Request) -> Response:
     delivery = await _parse(request, Cart)
-    await add_delivery([(item.product_id, item.quantity) for item in delivery.items])
+    await add_delivery([(item.product_id, item.quantity) for item in delivery.items], scope="staff", step="delivery")
     return Response(status_code=204)
 
 
@@ -80,7 +80,7 @@ async def handle_stock(request: Request) -> Response:
         raise HTTPException(404, "unknown_product")
     if request.method != "PUT":
         return JSONResponse(await read_stock(product_id, after=PRIMARY))  # An old version would only cause a conflict.
-    await correct_stock(product_id, await _parse(request, Correction))
+    await correct_stock(product_id, await _parse(request, Correction), scope="staff", step="correction")
     return Response(status_code=204)
 
 

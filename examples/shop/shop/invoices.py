@@ -36,7 +36,7 @@ async def queue_invoice(session: AsyncSession, customer: str) -> str:
 async def request_invoice(request: Request) -> Response:
     await reject_if_behind("bulk")
     customer = customer_of(request)
-    return JSONResponse({"invoice_id": (await queue_invoice.run(customer, scope=customer)).value}, 202)
+    return JSONResponse({"invoice_id": await queue_invoice(customer, scope=customer, step="invoice")}, 202)
 
 
 routes = [Route("/invoices", request_invoice, methods=["POST"])]

@@ -8,6 +8,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
+from holdfast_client import STALE_OK
 from holdfast_client.cache import Cache
 from shop.catalogue import load_product
 from shop.context import valkey
@@ -32,7 +33,7 @@ async def get_product(product_id: int) -> dict[str, Any] | None:
     """Return a product, or None if it did not exist a few seconds ago."""
     if not enabled("product_cache"):
         return await _get_without_protection(product_id)
-    return await cache.get(str(product_id), lambda: load_product(product_id))
+    return await cache.get(str(product_id), lambda: load_product(product_id, after=STALE_OK))
 
 
 async def invalidate_product(product_id: int) -> None:
@@ -47,7 +48,7 @@ async def _get_without_protection(product_id: int) -> dict[str, Any] | None:
     with contextlib.suppress(RedisError):
         if cached := await valkey.get(f"product:{product_id}"):
             return dict(json.loads(cached))
-    if product := await load_product(product_id):
+    if product := await load_product(product_id, after=STALE_OK):
         with contextlib.suppress(RedisError):
             await valkey.set(f"product:{product_id}", json.dumps(product), ex=TTL_S)
     return product

@@ -70,7 +70,7 @@ async def put_product(request: Request) -> Response:
         listing = Listing.model_validate_json(await request.body())
     except ValidationError:
         raise HTTPException(400, "invalid_listing") from None
-    await save_product(product_id, listing)
+    await save_product(product_id, listing, scope="staff", step="product")
     await invalidate_product(product_id)
     return Response(status_code=204)
 

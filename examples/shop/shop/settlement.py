@@ -57,7 +57,7 @@ async def write_settlement(session: AsyncSession, day: date, report: Report) -> 
 
 async def record(day: date, report: Report, lease: Lease) -> None:
     """Write the report to the database, or raise `LeaseLost`. The lease is checked in the same transaction."""
-    await write_settlement.run(day, report, fence=lease if enabled("fencing") else None)
+    await write_settlement.run(day, report, scope="staff", step="settle", fence=lease if enabled("fencing") else None)
 
 
 async def publish(day: date, report: Report, lease: Lease) -> None:

@@ -51,7 +51,7 @@ def _create_client(database: Any, insert: Callable[..., Any]) -> Client:
     run = database.transaction(deadline=_DEADLINE_S, idempotent=not has_keys)(insert).run
 
     async def place(key: str, lock: int) -> Any:
-        options = {"key": key} if has_keys else {}
+        options = {"key": key, "scope": "orders"} if has_keys else {}
         if isinstance(database, AsyncDatabase):
             return (await run(key, lock, **options)).value
         return (await asyncio.to_thread(run, key, lock, **options)).value

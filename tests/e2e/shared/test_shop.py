@@ -51,13 +51,13 @@ async def check_rejections(trial: Trial) -> None:
     before = await trial.shop.query(CONTENTS)
 
     async def send(key: str, quantity: int = 1, padding: int = 0, cookie: str = "") -> tuple[int, object]:
-        body = {"items": [{"product_id": 2, "quantity": quantity}], "note": " " * padding}
+        body = {"items": [{"product_id": 2, "quantity": quantity}], **({"note": " " * padding} if padding else {})}
         headers = {"Idempotency-Key": key, "X-Customer": "ada", "Cookie": cookie}
         reply = await trial.request("POST", "/checkout", json=body, headers=headers, timeout_s=TIMEOUT_S)
         return reply.status, reply.json().get("code", reply.json())
 
     assert await send("first") == await send('"first"') == (202, first.json())
-    assert await send("first", quantity=2) == (422, "idempotency_key_reused")
+    assert await send("first", quantity=2) == await send("first", padding=1) == (422, "idempotency_key_reused")
     assert await send("second", cookie=f"holdfast_position=1:0/0.{'0' * 32}") == (400, "invalid_position_cookie")
     assert await send("third", padding=MAX_BODY_BYTES) == (413, "body_too_large")
     assert await trial.shop.query(CONTENTS) == before

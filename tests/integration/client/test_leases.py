@@ -17,6 +17,7 @@ from tests.support.client.fixtures import (
     both_runners,
     every_driver,
     execute,
+    open_app,
 )
 from tests.support.proxy.cluster import until
 
@@ -29,7 +30,7 @@ EXPIRE = "UPDATE holdfast_client.leases SET expires_at = now()"
 async def test_expired_lease_changes_nothing_and_its_successor_has_a_greater_token(app: App, sql: Observer) -> None:
     order = app.transaction()
     async with app.lease("job", ttl=PATIENT_S) as first:
-        await app.call(order, "tea", key="before", fence=first)
+        await app.call(order, "tea", key="before", scope=1, fence=first)
         with pytest.raises(LeaseHeld):
             async with app.lease("job", wait=0):
                 pass
@@ -37,7 +38,7 @@ async def test_expired_lease_changes_nothing_and_its_successor_has_a_greater_tok
         with pytest.raises(LeaseLost, match="'job' has expired"):
             await app.call(order, "tea", fence=first)
         assert first.lost
-        assert (await app.call(order.run, "tea", key="before", fence=first)).repeated
+        assert (await app.call(order.run, "tea", key="before", scope=1, fence=first)).repeated
         async with app.lease("job", ttl=PATIENT_S, wait=0) as second:
             await app.call(app.transaction(idempotent=True), "tea", fence=second)
             sql("UPDATE holdfast_client.leases SET holder = 'other'")
@@ -102,3 +103,18 @@ async def test_renewal_survives_an_error_and_reports_the_loss(app: App, sql: Obs
             await until(lambda: bool(lease.lost))
         ttl_s *= 2
         assert ttl_s < 60
+
+
+async def test_serializable_transaction_fails_if_its_lease_is_taken_over_meanwhile(dsn: str, sql: Observer) -> None:
+    async def work(tx: Any) -> None:
+        await execute(tx, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        assert await execute(tx, "SHOW idle_in_transaction_session_timeout") == "5min"
+        await execute(tx, "INSERT INTO orders DEFAULT VALUES")
+        sql(EXPIRE)
+        async with app.lease("job", ttl=PATIENT_S, wait=0):
+            pass
+
+    async with open_app("psycopg-async", dsn) as app, app.lease("job", ttl=PATIENT_S) as lease:
+        with pytest.raises(LeaseLost):
+            await app.transaction(work)(fence=lease)
+    assert sql.orders == 0

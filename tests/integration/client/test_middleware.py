@@ -81,6 +81,15 @@ def test_repeated_key_returns_first_result_and_changed_body_gets_422(site: Site)
     assert site.notes() == ["a", "a"]
 
 
+def test_key_is_bound_to_the_raw_request_although_the_arguments_are_equal(site: Site) -> None:
+    key = str(uuid.uuid4())
+    body = b"item=a&item=z"
+    assert site.post("note", body, idempotency_key=key)[0] == 200
+    for action, other in (("note", b"item=b&item=z"), ("note?gift=1", body), ("other", body)):
+        assert site.post(action, other, idempotency_key=key)[:2] == (422, "idempotency_key_reused")
+    assert site.notes() == ["item=z"]
+
+
 def test_cookie_carries_position_and_forged_one_is_reset(site: Site) -> None:
     cookie = site.post("note", b"a")[2]["set-cookie"].split(";")[0]
     _, position, headers = site.post("position", cookie=cookie)

@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.config.policy import Policy
 from holdfast.model.cluster_state import NodeState
-from holdfast_client import PRIMARY, Overloaded, RequestContext, current_request
+from holdfast_client import PRIMARY, STALE_OK, Overloaded, RequestContext, UsageError, current_request
 from holdfast_client.runner import AsyncRunner
 from tests.support.client.fixtures import (
     DRIVERS,
@@ -39,19 +39,23 @@ async def show_settings(handle: Any) -> Any:
 async def test_read_sets_its_position_and_restores_the_session(driver: str, dsn: str, sql: Observer) -> None:
     async def fail(handle: Any) -> None:
         await insert(handle, "tea")
-        await execute(handle, "SELECT 1 / 0")
 
     async with open_app(driver, dsn, size=1) as app:
         assert await app.within(app.db.read(after="1:0/10"), show_settings) == "auto,1:0/10"
-        assert await app.within(app.db.read(after=PRIMARY), show_settings) == "primary,"
-        with pytest.raises(app.errors.DataError):
-            await app.within(app.db.read(after="1:0/10"), fail)
-        assert sql.orders == 1, "reads run in autocommit mode"
+        assert await app.within(app.db.read(after=PRIMARY), show_settings) == ","
+        for after in (None, "1:0/10"):
+            with pytest.raises(app.errors.InternalError, match="read-only"):
+                await app.within(app.db.read(after=after), fail)
+        assert sql.orders == 0
         assert await app.call(app.transaction(show_settings)) == ","
         with pytest.raises(ValueError, match="invalid position"):
             await app.within(app.db.read(after="1:0/1'; DROP TABLE orders; --"), show_settings)
         current_request.set(RequestContext(position="2:0/20"))
         assert await app.call(app.query(show_settings)) == "auto,2:0/20"
+        await app.call(app.transaction(execute), "SET holdfast.route = 'primary'")
+        current_request.set(RequestContext(position="2:0/20"))
+        assert await app.call(app.query(show_settings), after=STALE_OK) == "auto,2:0/20"
+        assert await app.call(app.transaction(show_settings)) == "primary,"
 
 
 @both_runners
@@ -60,22 +64,20 @@ async def test_query_is_retried_and_skips_connections_that_died_in_the_pool(
 ) -> None:
     query = app.query(show_settings)
     relay.add("SELECT concat")
-    assert await app.call(query) == "auto,"
+    assert await app.call(query) == ","
     assert app.db.stats.attempts == 2
     async with open_app(app.driver, sql.connection.info.dsn, size=1) as direct:
         pid = await direct.call(direct.query(execute), "SELECT pg_backend_pid()")
         sql(f"SELECT pg_terminate_backend({pid}, 60000)")
-        assert await direct.within(direct.db.read(), show_settings) == "auto,"
+        assert await direct.within(direct.db.read(), show_settings) == ","
         assert direct.db.stats.attempts == 2
 
 
 @pytest.mark.parametrize("driver", ["django"])
-@pytest.mark.parametrize("is_cut", [False, True])
-async def test_inner_django_read_restores_the_outer_position(app: App, relay: FaultyRelay, is_cut: bool) -> None:
+async def test_inner_django_read_is_refused_and_keeps_the_outer_position(app: App) -> None:
     def outer(handle: Any) -> Any:
-        if is_cut:
-            relay.add("SELECT concat")
-        assert app.query(show_settings)(after="2:0/20") == "auto,2:0/20"
+        with pytest.raises(UsageError, match="__wrapped__"):
+            app.query(show_settings)(after="2:0/20")
         return show_settings(handle)
 
     assert await app.within(app.db.read(after="1:0/10", deadline=PATIENT_S), outer) == "auto,1:0/10"
@@ -119,10 +121,11 @@ async def check_read_your_writes(pair: Pair, writer: App, reader: App) -> None:
                 return value
             await asyncio.sleep(0.01)
 
-    await read_on_standby(None)
+    await read_on_standby(STALE_OK)
     await asyncio.to_thread(pair.n2.query, "SELECT pg_wal_replay_pause()")
     await asyncio.to_thread(pair.n2.wait_for, "SELECT pg_get_wal_replay_pause_state() = 'paused'")
     done = await writer.call(writer.transaction(deposit).run)
+    assert await reader.call(query, "SELECT balance FROM ledger") == done.value, "as in a job, which has no position"
     position = await writer.call(lambda: done.position)
     assert await reader.call(query, "SELECT balance FROM ledger", after=position) == done.value
     await asyncio.to_thread(pair.n2.query, "SELECT pg_wal_replay_resume()")
@@ -132,7 +135,8 @@ async def check_read_your_writes(pair: Pair, writer: App, reader: App) -> None:
 async def test_positions_hints_and_tokens_work_through_the_proxy(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     dsn = pair.cluster.dsn()
     for driver in DRIVERS:
-        async with open_app(driver, dsn, size=1) as writer, open_app(driver, dsn, size=1) as reader:
+        reader_dsn = pair.cluster.dsn(options="-c holdfast.route=auto") if driver.endswith("async") else dsn
+        async with open_app(driver, dsn, size=1) as writer, open_app(driver, reader_dsn, size=1) as reader:
             await writer.call(writer.db.install)
             await check_read_your_writes(pair, writer, reader)
 

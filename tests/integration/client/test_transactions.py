@@ -71,7 +71,7 @@ async def test_key_commits_once_per_scope_and_is_bound_to_function_and_arguments
     assert await app.call(order, "tea") != await app.call(order, "tea")
     outcome = await app.call(app.db.outcome, "k", scope=1)
     assert (outcome.status, outcome.value) == ("committed", {"id": 1})
-    assert (await app.call(app.db.outcome, "k")).status == "unknown"
+    assert (await app.call(app.db.outcome, "k", scope=3)).status == "unknown"
 
 
 @pytest.mark.parametrize("driver", ["psycopg-async"])
@@ -83,10 +83,10 @@ async def test_functions_with_the_same_name_do_not_share_a_result(app: App) -> N
         create.__module__, create.__qualname__ = module, qualified_name
         return app.transaction(create)
 
-    assert [await define("orders", "create")(key="k") for _ in range(2)] == ["orders"] * 2
+    assert [await define("orders", "create")(key="k", scope="") for _ in range(2)] == ["orders"] * 2
     for other in (define("refunds", "create"), define("orders", "Refund.create")):
         with pytest.raises(KeyReused):
-            await other(key="k")
+            await other(key="k", scope="")
 
 
 @every_driver
@@ -123,10 +123,10 @@ async def test_retry_and_duplicate_wait_for_a_commit_that_is_still_running(
 ) -> None:
     sql(BLOCK_COMMITS)
     order = app.transaction()
-    first = asyncio.create_task(app.call(order.run, "tea", key="k"))
+    first = asyncio.create_task(app.call(order.run, "tea", key="k", scope=""))
     await sql.wait_for_locks(1)
     relay.sever()
-    duplicate = asyncio.create_task(app.call(order.run, "tea", key="k"))
+    duplicate = asyncio.create_task(app.call(order.run, "tea", key="k", scope=""))
     await sql.wait_for_locks(3)
     sql("SELECT pg_advisory_unlock(1)")
     assert [(done.value, done.repeated) for done in (await first, await duplicate)] == [({"id": 1}, True)] * 2
@@ -152,7 +152,7 @@ async def test_errors_keep_their_class_and_leave_no_key(app: App, sql: Observer,
     expected = {"application": TimeoutError, "result": TypeError, "driver": app.errors.DataError}
     for how, error in (expected | {"hidden": app.errors.InternalError}).items():
         with pytest.raises(error):
-            await app.call(app.transaction(fail), how, key="k")
+            await app.call(app.transaction(fail), how, key="k", scope="")
     with pytest.raises(app.errors.InternalError):
         await app.call(app.transaction(fail, idempotent=True), "hidden")
     assert (sql.orders, sql("SELECT count(*) FROM holdfast_client.keys"), app.db.stats.attempts) == (0, 0, 5)
@@ -173,9 +173,9 @@ async def test_function_cannot_end_its_transaction_or_begin_another(app: App, sq
 
     for how in ("commit", "nest", "sql"):
         with pytest.raises((UsageError, app.errors.ProgrammingError)):
-            await app.call(app.transaction(misbehave), how, key="k")
+            await app.call(app.transaction(misbehave), how, key="k", scope="")
     assert sql.orders == 0
-    assert not (await app.call(order.run, "tea", key="k")).repeated
+    assert not (await app.call(order.run, "tea", key="k", scope="")).repeated
 
 
 @both_runners
@@ -192,7 +192,7 @@ async def test_deadline_ends_a_blocked_attempt_and_says_whether_it_may_have_comm
             await app.call(app.transaction(deadline=deadline_s), "tea")
         error, deadline_s = raised.value, 2 * deadline_s
     sql("SELECT pg_advisory_unlock(1)")
-    await app.call(order, "tea", key=error.key)
+    await app.call(order, "tea", key=error.key, scope="")
     assert sql.orders == 1
 
 
@@ -203,7 +203,7 @@ async def test_deadline_holds_if_the_server_never_answers(app: App, sql: Observe
     relay.add("COMMIT", "hang", is_delivered=True)
     with pytest.raises(OutcomeUnknown) as raised:
         await app.call(app.transaction(deadline=2), "tea")
-    assert (await app.call(app.transaction().run, "tea", key=raised.value.key)).repeated
+    assert (await app.call(app.transaction().run, "tea", key=raised.value.key, scope="")).repeated
 
 
 @both_runners
@@ -249,12 +249,12 @@ async def test_cancellation_at_any_point_leaks_no_connection_and_duplicates_noth
         steps = [0, 1, 2, 3, 5, 8, 13, 21, 34, 55, 89, 144]
         for count in steps:
             await order("connect")
-            task = asyncio.create_task(order("tea", key=str(count)))
+            task = asyncio.create_task(order("tea", key=str(count), scope=""))
             for _ in range(count):
                 await asyncio.sleep(0)
             while task.cancel():  # noqa: ASYNC110  # repeatedly, like a cancel scope of AnyIO
                 await asyncio.sleep(0)
-            await order("tea", key=str(count))
+            await order("tea", key=str(count), scope="")
         assert sql("SELECT count(*) FROM orders WHERE item = 'tea'") == len(steps)
 
 
@@ -268,7 +268,7 @@ async def test_keyed_transaction_adds_two_statements(
     async with open_app(driver, f"{dsn} options=-clog_statement=all", size=1) as app:
         async with app.lease("job", ttl=PATIENT_S) as lease:
             offset = log.stat().st_size
-            await app.call(app.transaction(), "tea", key="k", fence=lease)
+            await app.call(app.transaction(), "tea", key="k", scope="", fence=lease)
             statements = re.findall(r"LOG:  (?:statement|execute [^:]+): (\w+)", log.read_bytes()[offset:].decode())
         assert statements == ["BEGIN", "INSERT", "INSERT", "WITH", "COMMIT"]
 
@@ -279,13 +279,13 @@ async def test_expired_keys_can_be_reused_and_are_deleted(
 ) -> None:
     monkeypatch.setattr(transactions, "PURGE_PROBABILITY", 0)
     order = app.transaction()
-    await app.call(order, "tea", key="k")
+    await app.call(order, "tea", key="k", scope="")
     sql("INSERT INTO holdfast_client.keys SELECT '', n, '', '1', 0, now() FROM generate_series(1, 600) n")
     sql("UPDATE holdfast_client.keys SET expires_at = now()")
     monkeypatch.setattr(transactions, "PURGE_PROBABILITY", 1)
-    assert await app.call(order, "coffee", key="k") == {"id": 2}
+    assert await app.call(order, "coffee", key="k", scope="") == {"id": 2}
     assert await app.call(app.db.clean_up) == 600 - 256
-    assert await app.call(order, "coffee", key="k") == {"id": 2}
+    assert await app.call(order, "coffee", key="k", scope="") == {"id": 2}
 
 
 @both_runners
@@ -298,7 +298,7 @@ async def test_empty_results_are_stored_like_any_other(app: App) -> None:
     function = app.transaction(pick, ignore=["now"])
     for index, value in enumerate(values):
         for is_repeated in (False, True):
-            done = await app.call(function.run, index, object(), key=str(index))
+            done = await app.call(function.run, index, object(), key=str(index), scope="")
             assert (repr(done.value), done.repeated) == (repr(value), is_repeated)
 
 
@@ -332,7 +332,7 @@ async def test_missing_schema_is_named_and_can_be_installed_concurrently(app: Ap
 
 
 @both_runners
-async def test_request_supplies_a_key_for_each_transaction(app: App, sql: Observer, relay: FaultyRelay) -> None:
+async def test_request_supplies_a_key_for_each_step(app: App, sql: Observer, relay: FaultyRelay) -> None:
     app.configure(retry=RetryPolicy(max_attempts=1))
     order = app.transaction()
     relay.add("COMMIT", is_delivered=True)
@@ -340,10 +340,24 @@ async def test_request_supplies_a_key_for_each_transaction(app: App, sql: Observ
         current_request.set(request := RequestContext("k", "customer"))
         if is_first:
             with pytest.raises(OutcomeUnknown):
-                await app.call(order, "tea")
-        assert [await app.call(order, "tea"), await app.call(order, "tea")] == [{"id": 1}, {"id": 2}]
+                await app.call(order, "tea", step="a")
+            assert request.position == "primary"
+        assert [await app.call(order, "tea", step=step) for step in "ab"] == [{"id": 1}, {"id": 2}]
         assert request.repeated
         assert str(request.position).startswith("1:")
+    assert sql.orders == 2
+
+
+@both_runners
+async def test_repeated_request_that_skips_a_step_does_not_repeat_another(app: App, sql: Observer) -> None:
+    order = app.transaction()
+    for steps in (["account", "charge"], ["charge"], ["charge", "account"]):
+        current_request.set(RequestContext("k"))
+        for step in steps:
+            await app.call(order, step, scope="customer", step=step)
+    for missing, options in (("step", {"scope": "customer"}), ("scope", {"step": "a"}), ("scope", {"key": "own"})):
+        with pytest.raises(UsageError, match=f"has no {missing}"):
+            await app.call(order, "charge", **options)
     assert sql.orders == 2
 
 
@@ -366,7 +380,7 @@ async def test_connection_factories_do_not_affect_the_library(app: App) -> None:
         tx.row_factory, tx.cursor_factory = dict_row, psycopg.AsyncRawCursor
 
     for _ in range(3):
-        await app.transaction(customize)(key="k")
+        await app.transaction(customize)(key="k", scope="")
 
 
 class Base(DeclarativeBase):
@@ -408,7 +422,7 @@ async def test_django_runs_from_async_code_but_not_inside_atomic(app: App, sql: 
     order = app.transaction(place)
     relay.add("COMMIT")
     try:
-        done = await order.arun(key="k")
+        done = await order.arun(key="k", scope="")
     finally:
         await sync_to_async(django.db.connections.close_all)()
     assert (done.position[:2], sql.orders, hooks) == ("1:", 1, [1])

@@ -48,7 +48,7 @@ def handle(action: str, body: bytes) -> bytes:
     if action == "position":
         request = holdfast_client.current_request.get()
         return json.dumps(request and request.position).encode()
-    note = insert(body.decode())
+    note = insert(body.decode().rpartition("&")[2], scope="user", step="note")
     if action in ERRORS:
         raise ERRORS[action]()
     return json.dumps(note).encode()

@@ -6,11 +6,15 @@ import re
 from dataclasses import dataclass, make_dataclass, replace
 from decimal import Decimal
 from enum import IntEnum
+from pathlib import Path
 from typing import Any, NamedTuple
 
+import pydantic
 import pytest
+from django.utils.datastructures import MultiValueDict
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from pydantic import BaseModel, Field, create_model
+from starlette.datastructures import QueryParams
 
 from holdfast_client import PRIMARY, AsyncDatabase, Database, FencingToken, InvalidKey, RetryPolicy, rules
 from holdfast_client.encoding import hash_call
@@ -193,6 +197,25 @@ def test_hash_covers_fields_that_a_model_does_not_serialize() -> None:
 
     methods = [Method(), Method(keys=1), Card(number=1), Card(number=2)]
     assert len({hash_call("f", {"a": Payment(method=method)}) for method in methods}) == len(methods)
+
+
+@pytest.mark.parametrize(
+    ("kind", "template"),
+    [
+        (pydantic.HttpUrl, "https://user:{}@example.org"),
+        (pydantic.PostgresDsn, "postgresql://user:{}@a,b/db"),
+        (pydantic.SecretStr, "{}"),
+        (pydantic.IPvAnyAddress, "127.0.0.{}"),
+        (pydantic.AwareDatetime, "2020-01-0{}T00:00Z"),
+        (Path, "{}"),
+        (QueryParams, "item={}&item=z"),
+        (lambda text: MultiValueDict({"item": [text, "z"]}), "{}"),
+    ],
+)
+def test_hash_covers_the_whole_content_of_ordinary_arguments(kind: Any, template: str) -> None:
+    parse = pydantic.TypeAdapter(kind).validate_python if kind.__module__.startswith("pydantic") else kind
+    first, same, other = (hash_call("f", {"a": parse(template.format(number))}) for number in (1, 1, 2))
+    assert first == same != other
 
 
 def test_mistakes_in_the_setup_name_their_fix() -> None:
