@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass
@@ -18,6 +18,8 @@ class RequestContext:
     """The hash of the raw request, to which `key` is bound."""
     repeated: bool = False
     """True once a transaction has returned the stored result of an earlier call."""
+    steps: set[tuple[str, str]] = field(default_factory=set, repr=False)
+    """The stored scope and key of each step that is running or has succeeded."""
 
 
 current_request: ContextVar[RequestContext | None] = ContextVar("holdfast_request", default=None)

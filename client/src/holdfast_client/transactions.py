@@ -136,10 +136,16 @@ class Definition:
         elif key is not None:
             raise UsageError(f"{self.name} is declared idempotent and stores no key. Omit key or idempotent=True.")
         request = current_request.get()
+        steps = request.steps if request is not None and key and step else set()
+        identity = (parameters.get("scope", ""), parameters.get("key", ""))
+        if identity in steps:
+            raise UsageError(f"this request has already run step {step!r}. Give each transaction its own step.")
+        steps.add(identity)
         call = Call(self.deadline_s, key)
         try:
             commit = await self.runner.run(call, _Attempt(self, call, invocation, parameters, fence).run)
         except BaseException:
+            steps.discard(identity)
             if request is not None and (call.is_in_doubt or call.phase is Phase.COMMIT):
                 request.position = rules.PRIMARY
             raise

@@ -355,6 +355,8 @@ async def test_repeated_request_that_skips_a_step_does_not_repeat_another(app: A
         current_request.set(RequestContext("k"))
         for step in steps:
             await app.call(order, step, scope="customer", step=step)
+    with pytest.raises(UsageError, match="already run step"):
+        await app.call(order, "charge", scope="customer", step="charge")
     for missing, options in (("step", {"scope": "customer"}), ("scope", {"step": "a"}), ("scope", {"key": "own"})):
         with pytest.raises(UsageError, match=f"has no {missing}"):
             await app.call(order, "charge", **options)
