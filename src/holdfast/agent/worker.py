@@ -25,7 +25,6 @@ from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.tuning.advisor.fact_reader import FactReader
-from holdfast.tuning.advisor.index_builder import IndexBuilder
 from holdfast.upgrade.inspection import CopySource
 from holdfast.upgrade.queries import ReplicatedDatabases
 
@@ -33,6 +32,7 @@ _FACT_METHODS: Final = (
     FactReader.read_server,
     FactReader.sample_writers,
     FactReader.list_tables,
+    FactReader.describe_table,
     FactReader.list_indexes,
     FactReader.list_sequences,
     FactReader.count_scans,
@@ -63,13 +63,6 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         CopySource.end_copy,
     ),
     FactReader: (*_FACT_METHODS, FactReader.read_statement_texts),
-    IndexBuilder: (
-        IndexBuilder.list_databases,
-        IndexBuilder.describe_table,
-        IndexBuilder.list_invalid_indexes,
-        IndexBuilder.build,
-        IndexBuilder.drop_invalid,
-    ),
     ReplicatedDatabases: (
         ReplicatedDatabases.find_refusals,
         ReplicatedDatabases.prepare,
@@ -101,7 +94,6 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
 READ_ONLY_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
     CatalogReader: (CatalogReader.list_databases, CatalogReader.find_relation_names),
     FactReader: _FACT_METHODS,
-    IndexBuilder: (IndexBuilder.list_databases, IndexBuilder.describe_table, IndexBuilder.list_invalid_indexes),
     StoredCapture: (StoredCapture.verify,),
 }
 """The subset that a holder of the read-only token can run. These methods change nothing and return no table data."""
@@ -152,8 +144,6 @@ class _Dispatcher:
             values = {key: types.arguments[key].validate_python(value) for key, value in arguments.items()}
         except (KeyError, ValidationError) as error:
             raise ConfigurationError(f"the agent refused the arguments of {name}. {_VERSION_HINT}") from error
-        if types.callback is not None:
-            values[types.callback] = lambda value: _send({"progress": types.progress.dump_python(value, mode="json")})
         return types.result.dump_python(await method(self._object, **values), mode="json")
 
     def _check_right(self, name: str, *, is_read_only: bool) -> None:

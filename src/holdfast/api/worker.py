@@ -5,9 +5,8 @@ The command and the worker exchange JSON lines, which the agent relays over a We
     {"open": CLASS, "arguments": [TARGET, ...]}    open an object, and close the previous one
     {"call": METHOD, "arguments": {NAME: VALUE}}   call one of its methods
 
-The worker answers each with any number of ``{"progress": ...}`` lines, and then ``{"result": ...}`` or
-``{"error": ...}``. Values are converted according to the method's type annotations. `holdfast.agent.worker` lists the
-classes and methods that can be used.
+The worker answers each with ``{"result": ...}`` or ``{"error": ...}``. Values are converted according to the method's
+type annotations. `holdfast.agent.worker` lists the classes and methods that can be used.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, TypeVar, cast, get_type_hints
 
 from pydantic import TypeAdapter
 
@@ -31,22 +30,18 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class MethodTypes:
-    """Converters for the values of a method. ``callback`` names its progress callback parameter, if it has one."""
+    """Converters for the values of a method."""
 
     arguments: dict[str, TypeAdapter[Any]]
     result: TypeAdapter[Any]
-    callback: str | None
-    progress: TypeAdapter[Any]
 
 
 @cache
 def get_method_types(method: Callable[..., Any]) -> MethodTypes:
     hints = get_type_hints(method)
     result = hints.pop("return")
-    callback = next((name for name, hint in hints.items() if get_origin(hint) is Callable), None)
-    progress: Any = None if callback is None else get_args(hints.pop(callback))[0][0]
     arguments = {name: TypeAdapter(hint) for name, hint in hints.items()}
-    return MethodTypes(arguments, TypeAdapter(result), callback, TypeAdapter(progress))
+    return MethodTypes(arguments, TypeAdapter(result))
 
 
 def encode_error(error: HoldfastError) -> dict[str, Any]:
@@ -83,7 +78,7 @@ class Worker:
         ``target`` is a database or a capture. The object that was opened before is closed.
         """
         self._current = None
-        await self._exchange({"open": cls.__name__, "arguments": [target, *arguments]}, lambda _: None)
+        await self._exchange({"open": cls.__name__, "arguments": [target, *arguments]})
         self._current = _RemoteObject(cls, self._call)
         return cast(T, self._current)
 
@@ -91,17 +86,13 @@ class Worker:
         assert target is self._current, "the object has been closed"
         types, values = get_method_types(method), inspect.signature(method).bind(None, *args, **kwargs).arguments
         arguments = {n: t.dump_python(values[n], mode="json") for n, t in types.arguments.items() if n in values}
-        result = await self._exchange(
-            {"call": method.__name__, "arguments": arguments},
-            lambda progress: values[types.callback or ""](types.progress.validate_python(progress)),
-        )
+        result = await self._exchange({"call": method.__name__, "arguments": arguments})
         return types.result.validate_python(result)
 
-    async def _exchange(self, request: dict[str, Any], on_progress: Callable[[Any], None]) -> Any:
+    async def _exchange(self, request: dict[str, Any]) -> Any:
         try:
             await self._channel.write_line(json.dumps(request).encode())
-            while "progress" in (message := json.loads(await self._channel.read_line())):
-                on_progress(message["progress"])
+            message = json.loads(await self._channel.read_line())
         except AgentUnavailableError as error:
             raise AgentUnavailableError(
                 f"lost the connection to the agent of {self._node}: {error}. See `holdfast status` and the agent's log"

@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 PRIMARY_REGION_COMMANDS = frozenset({
     "advise", "backup create", "backup expire", "backup mark", "check consistency", "config edit", "config set",
-    "config unset", "game-day run", "index build", "index drop-invalid", "migrate abort", "migrate check",
+    "config unset", "game-day run", "index migration", "migrate abort", "migrate check",
     "migrate contract", "migrate run", "outcome", "rescue", "slots",
 })  # fmt: skip
 """The commands that a standby or fenced region refuses before they begin. Agents refuse requests themselves."""

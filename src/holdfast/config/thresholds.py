@@ -14,7 +14,7 @@ class Thresholds(Section):
     disk_full_bytes: int = Field(32 * 1024 * 1024, ge=0)
     """Free space below which a data or WAL file system is considered full."""
     disk_low_bytes: int = Field(DEFAULT_DISK_LOW_BYTES, ge=0)
-    """Free space below which `holdfast status` and `holdfast check failover` warn, and index builds are refused."""
+    """Free space below which `holdfast status` and `holdfast check failover` warn."""
     disk_reserve_bytes: int = Field(512 * 1024 * 1024, ge=0)
     """Free space beyond `disk_full_bytes` that writes may not take; at most a tenth of the file system."""
     overload_sessions_percent: int = Field(95, ge=1, le=100)

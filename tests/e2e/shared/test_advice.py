@@ -81,4 +81,4 @@ async def test_advise_lists_the_index_for_a_repeatedly_canceled_statement(cluste
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
     (advice,) = [item for item in (await advise(cluster)).advice if item.check is Check.MISSING_INDEX]
-    assert (advice.subject, advice.commands[0][:21]) == ("public.sold (i)", "holdfast index build ")
+    assert (advice.subject, advice.commands[0][:25]) == ("public.sold (i)", "holdfast index migration ")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -165,7 +166,7 @@ async def test_deadlock_event_names_both_sessions(cluster: LocalCluster) -> None
 
 
 async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_built(
-    cluster: LocalCluster,
+    cluster: LocalCluster, tmp_path: Path
 ) -> None:
     def suggested(events: tuple[Event, ...]) -> list[Event]:
         return [e for e in events[seen:] if e.kind == "index.suggested"]
@@ -198,10 +199,12 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
     shown = run_index(cluster, "list").stdout
     assert f"{key}  missing" in shown
     assert "app: public.sold (customer), " in shown
-    assert run_index_json(cluster, "build", key)["name"] == "holdfast_sold_customer"
+    file = tmp_path / "index.sql"
+    file.write_text(run_index(cluster, "migration", key).stdout)
+    done = holdfast("migrate", "run", file, "--dbname", "app", "--dir", cluster.layout.root)
+    assert done.returncode == 0, done.stderr
     assert find_suggestion(key)["status"] == "exists"
-    assert "already exists" in run_index(cluster, "build", key).stderr
-    assert run_index_json(cluster, "drop-invalid") == {"dropped": []}
+    assert "already exists" in run_index(cluster, "migration", key).stderr
 
 
 def run_index(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:

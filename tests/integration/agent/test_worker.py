@@ -21,10 +21,10 @@ from holdfast.forensics.reconcile.queries import KeyedTable
 from holdfast.model.errors import ConfigurationError, PostgresError
 from holdfast.postgres.as_owner import OwnerFunction
 from holdfast.postgres.catalog import CatalogReader
-from holdfast.tuning.advisor.build_rules import build_index_name
-from holdfast.tuning.advisor.index_builder import IndexBuilder, InvalidIndex
+from holdfast.system.tasks import cancel_and_wait
+from holdfast.tuning.advisor.fact_reader import FactReader
 from holdfast.tuning.advisor.proposal import is_covered
-from holdfast.tuning.advisor.types import IndexProposal
+from holdfast.upgrade.inspection import CopySource
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
@@ -35,8 +35,6 @@ __all__ = ["installation", "lab", "template"]  # fixtures
 pytestmark = pytest.mark.live
 
 ROWS = 5000
-PROPOSAL = IndexProposal("postgres", "public", "orders", ("note",), 100, 1, 0)
-NAME = build_index_name(PROPOSAL)
 
 
 @pytest.fixture
@@ -58,14 +56,14 @@ def list_workers() -> list[psutil.Process]:
     return [p for p in children if p.info["ppid"] == own_id and "holdfast.agent.worker" in (p.info["cmdline"] or ())]
 
 
-async def test_read_only_worker_neither_reads_rows_nor_builds_indexes(cluster: ClusterClient) -> None:
+async def test_read_only_worker_reads_neither_rows_nor_statements(cluster: ClusterClient) -> None:
     async with start_worker(cluster, NODE, read_only=True) as worker:
         with pytest.raises(ConfigurationError, match="KeyedTable needs the operator right"):
             await worker.open(KeyedTable, "postgres", "public", "orders")
-        builder = await worker.open(IndexBuilder, "postgres")
-        assert not await builder.list_invalid_indexes()
-        with pytest.raises(ConfigurationError, match="build needs the operator right"):
-            await builder.build(PROPOSAL, NAME, lambda progress: None)
+        reader = await worker.open(FactReader, "postgres")
+        assert await reader.describe_table("public", "none") is None
+        with pytest.raises(ConfigurationError, match="read_statement_texts needs the operator right"):
+            await reader.read_statement_texts([])
 
 
 async def test_values_and_errors_keep_their_types(cluster: ClusterClient, lab: Lab) -> None:
@@ -84,12 +82,10 @@ async def test_values_and_errors_keep_their_types(cluster: ClusterClient, lab: L
         table = await worker.open(KeyedTable, "postgres", "public.orders")
         notes = [("é" * 50 + str(number),) for number in range(1, ROWS + 1)]  # many chunks in each direction
         assert {(row["note"],) for row in await table.fetch_rows(["note"], notes)} == set(notes)
-        builder = await worker.open(IndexBuilder, "postgres")
-        await builder.build(PROPOSAL, NAME, lambda progress: None)
-        await builder.drop_invalid(InvalidIndex("public", NAME, "orders"))  # it is valid, so it must be kept
-        stats = await builder.describe_table("public", "orders")
+        reader = await worker.open(FactReader, "postgres")
+        stats = await reader.describe_table("public", "orders")
         assert stats is not None
-        assert is_covered(stats, PROPOSAL.columns)
+        assert is_covered(stats, ("id",))
 
 
 async def test_worker_refuses_unlisted_classes_methods_and_functions(cluster: ClusterClient) -> None:
@@ -110,27 +106,18 @@ async def test_worker_refuses_unlisted_classes_methods_and_functions(cluster: Cl
             await reader.compute_checksum(table, chunk, forged)
 
 
-async def test_disconnect_cancels_the_build_and_drops_its_index(cluster: ClusterClient, lab: Lab) -> None:
-    async def is_building() -> bool:
-        return bool(await lab.execute("a", "SELECT FROM pg_stat_progress_create_index"))
-
-    async def build() -> None:
+async def test_disconnect_cancels_the_running_statement(cluster: ClusterClient, lab: Lab) -> None:
+    async def mark_wal() -> None:
         async with start_worker(cluster, NODE) as worker:
-            builder = await worker.open(IndexBuilder, "postgres")
-            await builder.build(PROPOSAL, NAME, lambda progress: phases.append(progress.phase))
+            source = await worker.open(CopySource, "postgres")
+            await source.mark_wal()
 
-    phases: list[str] = []
-    writer = await lab.connect("a")
-    await writer.execute("BEGIN; INSERT INTO orders VALUES (0, '')")
-    building = asyncio.create_task(build())
-    await until(lambda: any("waiting for writers" in phase for phase in phases))
-    building.cancel()
-    await asyncio.gather(building, return_exceptions=True)
-    while await is_building():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-    await writer.execute("COMMIT")
-    await until(lambda: not list_workers())
-    assert await lab.execute("a", f"SELECT FROM pg_class WHERE relname = '{NAME}'") == []
+    await lab.servers[0].set_quorum(None)  # commits wait indefinitely
+    waiting = "SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    call = asyncio.create_task(mark_wal())
+    await lab.until_rows("a", waiting)
+    await cancel_and_wait(call)
+    await lab.until_rows("a", waiting, present=False)
 
 
 async def test_worker_limit_and_killed_worker_are_reported(

@@ -31,8 +31,8 @@ from holdfast.postgres.server import Server
 from holdfast.postgres.session import connect
 from holdfast.postgres.startup_errors import ServerLogCursor
 from holdfast.postgres.wal.control_file import WalEndFinder
-from holdfast.tuning.advisor.build_rules import build_index_name
-from holdfast.tuning.advisor.index_builder import IndexBuilder
+from holdfast.tuning.advisor.fact_reader import FactReader
+from holdfast.tuning.advisor.index_rules import build_migration
 from holdfast.tuning.advisor.queries import suggest_index
 from holdfast.tuning.prewarm.queries import BufferCache
 from holdfast.tuning.workload.deadlock_log import DeadlockLogReader
@@ -268,7 +268,7 @@ async def test_end_of_wal_ignores_a_record_forged_in_a_logical_message(setup: Se
     assert last.compute_end(segment_bytes) == limit
 
 
-async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup: Setup) -> None:
+async def test_index_advice_and_prewarming_do_not_elevate_user_code(setup: Setup) -> None:
     await setup.as_owner("""
         CREATE TABLE {schema}."big%s" WITH (parallel_workers = 0)
             AS SELECT i AS {column}, repeat('x', 60) FROM generate_series(1, 100000) i;
@@ -279,9 +279,13 @@ async def test_index_advice_build_and_prewarming_do_not_elevate_user_code(setup:
     proposal = await suggest_index(setup.primary.instance, DATABASE, OWNER, query)
     assert proposal is not None
     assert (proposal.schema, proposal.table, proposal.columns) == (SCHEMA, "big%s", (COLUMN,))
-    async with IndexBuilder.open(setup.dsn("a")) as builder:
-        await builder.build(proposal, build_index_name(proposal), lambda progress: None)
-        table = await builder.describe_table(SCHEMA, "big%s")
+    await setup.owner.execute(build_migration(proposal).encode())
+    async with FactReader.open(setup.dsn("a")) as reader:
+        assert TABLE in [table.name for table in await reader.list_tables()]
+        assert await reader.list_indexes()
+        assert await reader.count_scans()
+        await reader.list_sequences()
+        table = await reader.describe_table(SCHEMA, "big%s")
     assert table is not None
     assert ((COLUMN,), True) in [(index.columns, index.is_valid) for index in table.indexes]
 

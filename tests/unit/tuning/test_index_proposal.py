@@ -7,10 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.model.node_health import DiskSpace, NodeHealth
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
-from holdfast.tuning.advisor.build_rules import build_index_name, check_free_space
+from holdfast.tuning.advisor.index_rules import build_migration
 from holdfast.tuning.advisor.plan_conditions import ColumnPredicate, PredicateKind, ScanFilter, parse_filter
 from holdfast.tuning.advisor.proposal import find_seq_scans, propose_index
 from holdfast.tuning.advisor.slow_statements import STATEMENTS_MAX, StoppedStatementTracker
@@ -158,34 +155,11 @@ def test_parallel_scan_rows_are_summed_over_workers() -> None:
     assert [round(result.rows) for result in find_seq_scans(gather)] == [24]
 
 
-def test_index_name_is_deterministic_and_fits_identifier_limit() -> None:
-    proposal = IndexProposal("shop", "public", "Größe", ("customer no", "at"), 100, 1, 0)
-    assert build_index_name(proposal) == "holdfast_Größe_customer no_at"
-    long = replace(proposal, columns=("ä" * 30, "b"))
-    assert len(build_index_name(long).encode()) in (62, 63)
-    assert build_index_name(long) != build_index_name(replace(long, columns=("ä" * 30, "c")))
-
-
-def report(data: DiskSpace, wal: DiskSpace) -> NodeReport:
-    return NodeReport(
-        "n", None, None, 0, ServerStatus.STANDBY, "", "", "", None, None, (), None, True, None, (), 0, True, None, None,
-        "", health=NodeHealth(data_space=data, wal_space=wal), disk_low_bytes=1024**2,
-    )  # fmt: skip
-
-
-def test_build_is_rejected_if_any_node_lacks_free_space() -> None:
-    megabyte = 1024**2
-
-    def missing(primary_mb: int, standby_mb: int, standby_disk: str = "b") -> str | None:
-        a, b = (DiskSpace(mb * megabyte, 0, disk) for mb, disk in ((primary_mb, "a"), (standby_mb, standby_disk)))
-        reports = {"n1": report(a, a), "n2": report(b, b), "n3": None}
-        return check_free_space(100 * megabyte, reports, "n1")
-
-    assert missing(301, 201) is None
-    assert "n1 has 300 MB free, and the build needs up to 300 MB there" in str(missing(300, 201))
-    assert "n2 has 200 MB free" in str(missing(301, 200))
-    assert missing(501, 501, standby_disk="a") is None
-    assert "n1 has 500 MB" in str(missing(500, 500, standby_disk="a"))
+def test_migration_quotes_names_and_keeps_its_comment_on_one_line() -> None:
+    proposal = IndexProposal("shop\nDROP TABLE t;", "public", "Größe", ('customer "no', "at"), 100, 1, 0)
+    comment, statement = build_migration(proposal).splitlines()
+    assert comment.startswith("-- ")
+    assert statement == 'CREATE INDEX CONCURRENTLY ON "public"."Größe" ("customer ""no", "at");'
 
 
 def test_plan_is_analyzed_on_second_stop_and_at_most_hourly() -> None:

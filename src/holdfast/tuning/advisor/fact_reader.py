@@ -27,7 +27,8 @@ from holdfast.tuning.advisor.facts import (
     XminHolder,
 )
 from holdfast.tuning.advisor.proposal import TABLE_BYTES_MIN
-from holdfast.tuning.advisor.queries import find_index
+from holdfast.tuning.advisor.queries import find_index, read_table
+from holdfast.tuning.advisor.types import TableStats
 from holdfast.tuning.statements.queries import find_extension, read_texts
 from holdfast.tuning.workload.activity import count_cpus
 
@@ -241,6 +242,9 @@ class FactReader:
 
     async def list_tables(self) -> list[Table]:
         return [Table(*row) for row in await self._session.fetch(_TABLES_QUERY)]
+
+    async def describe_table(self, schema: str, name: str) -> TableStats | None:
+        return await read_table(self._session.fetch, schema, name)
 
     async def list_indexes(self) -> list[Index]:
         return [Index(*map(_freeze, row)) for row in await self._session.fetch(_INDEXES_QUERY)]

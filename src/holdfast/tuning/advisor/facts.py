@@ -242,7 +242,7 @@ class ClusterFacts:
     databases: dict[str, DatabaseFacts] = field(default_factory=dict)
     samples: list[list[WriterSample]] = field(default_factory=list)
     suggestions: list[tuple[IndexProposal, str]] = field(default_factory=list)
-    """Missing indexes for statements that were canceled repeatedly, each with its ID for `holdfast index build`."""
+    """Missing indexes for statements that were canceled repeatedly, each with its ID in `holdfast index list`."""
     unchecked: list[Unchecked] = field(default_factory=list)
 
     @property

@@ -9,8 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from holdfast.model.formatting import format_bytes, format_period
-from holdfast.model.quoting import format_name, quote_identifier, quote_regclass
-from holdfast.tuning.advisor.build_rules import INDEX_NAME_PREFIX
+from holdfast.model.quoting import format_comment, format_name, quote_regclass
 from holdfast.tuning.advisor.facts import LOCK_TIMEOUT_SQL, Advice, Check, ClusterFacts, DatabaseFacts, Index, Unchecked
 from holdfast.tuning.advisor.types import IndexProposal
 
@@ -21,7 +20,7 @@ SCANNED_ROWS_MIN: Final = 100_000
 """Mean number of rows at which the sequential scans of a table count as large."""
 SCANS_MIN: Final = 1000
 
-_LEFTOVER: Final = re.compile(rf"\A{INDEX_NAME_PREFIX}|_cc(new|old)\d*\Z")
+_LEFTOVER: Final = re.compile(r"\Aholdfast_|_cc(new|old)\d*\Z")
 
 
 def check_invalid_indexes(facts: ClusterFacts) -> Iterator[Advice]:
@@ -35,7 +34,7 @@ def check_invalid_indexes(facts: ClusterFacts) -> Iterator[Advice]:
                 hint = "The query lists the attached ones. Build the others, and use ALTER INDEX ... ATTACH PARTITION."
                 sql = f"SELECT relid FROM pg_partition_tree({quote_regclass(index.schema, index.name)})"
             elif _LEFTOVER.search(index.name):
-                hint = "It remains from an interrupted REINDEX or `holdfast index build`."
+                hint = "It remains from an interrupted REINDEX or migration."
                 sql = f"DROP INDEX CONCURRENTLY {index.quoted}"
             yield Advice(Check.INVALID_INDEX, database.name, index.label, evidence, hint, (sql,))
 
@@ -164,7 +163,13 @@ def _advise_index(proposal: IndexProposal, statement: str, key: str) -> Advice:
         f"cheaper with this index ({basis})"
     )
     hint = f"The build blocks neither reads nor writes. The index needs about {format_bytes(proposal.size_bytes)}."
-    columns = ", ".join(map(quote_identifier, proposal.columns))
-    sql = f"CREATE INDEX CONCURRENTLY ON {quote_identifier(proposal.schema, proposal.table)} ({columns})"
-    remedy = ((), (f"holdfast index build {key}",)) if key else ((sql,), ())
+    hint += " Save the statement in a file, and apply that with `holdfast migrate run`."
+    remedy = ((), (f"holdfast index migration {key}",)) if key else ((proposal.build_statement(),), ())
     return Advice(Check.MISSING_INDEX, proposal.database, proposal.display_name, evidence, hint, *remedy)
+
+
+def build_migration(proposal: IndexProposal) -> str:
+    """Return the text of a file for ``holdfast migrate run`` that creates the index."""
+    size = format_bytes(proposal.size_bytes)
+    comment = format_comment(f"An index of about {size} for database {format_name(proposal.database)}")
+    return f"{comment}\n{proposal.build_statement()};\n"

@@ -1,21 +1,16 @@
-"""Listing and building of the indexes that the agents have suggested."""
+"""The indexes that the agents have suggested, and their current state."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
-from holdfast.api.requests import record_audit_event
 from holdfast.api.worker import Worker, start_worker
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.model.event import Event
-from holdfast.tuning.advisor.build_rules import IndexBuildProgress, build_index_name, check_free_space
-from holdfast.tuning.advisor.index_builder import IndexBuilder, InvalidIndex
+from holdfast.tuning.advisor.fact_reader import FactReader
 from holdfast.tuning.advisor.proposal import is_covered
 from holdfast.tuning.advisor.types import IndexProposal
 
@@ -45,14 +40,6 @@ class IndexSuggestion:
     status: SuggestionStatus = SuggestionStatus.UNKNOWN
 
 
-@dataclass(frozen=True, slots=True)
-class IndexReport:
-    """Suggestions, newest first, and the invalid indexes left by failed builds, by database."""
-
-    suggestions: tuple[IndexSuggestion, ...]
-    invalid_indexes: Mapping[str, tuple[InvalidIndex, ...]] = field(default_factory=dict)
-
-
 async def list_suggestions(cluster: ClusterClient) -> list[IndexSuggestion]:
     """Return the newest suggestion in the event log for each statement, without its status."""
     events, _ = await read_events(cluster)
@@ -60,69 +47,35 @@ async def list_suggestions(cluster: ClusterClient) -> list[IndexSuggestion]:
     return sorted(newest.values(), key=lambda suggestion: -suggestion.at_ms)
 
 
-async def read_indexes(cluster: ClusterClient) -> IndexReport:
+async def read_indexes(cluster: ClusterClient) -> list[IndexSuggestion]:
     """Return the suggestions in the event log with their current status. Raises `DcsUnavailableError`."""
     suggestions = await list_suggestions(cluster)
     try:
         async with start_worker(cluster, await find_primary(cluster), read_only=True) as worker:
-            invalid_indexes = await _find_invalid_indexes(worker)
-            checked = [replace(item, status=await check_status(worker, item.index)) for item in suggestions]
+            return [replace(item, status=await check_status(worker, item.index)) for item in suggestions]
     except ConfigurationError:
         raise
     except HoldfastError:
-        return IndexReport(tuple(suggestions))
-    return IndexReport(tuple(checked), invalid_indexes)
+        return suggestions
 
 
-async def build_index(
-    cluster: ClusterClient, key: str, on_progress: Callable[[IndexBuildProgress], None]
-) -> tuple[str, int]:
-    """Build the index suggested for the statement fingerprint ``key``. Return its name and the duration in ms.
+async def find_missing_index(cluster: ClusterClient, key: str) -> IndexProposal:
+    """Return the index suggested for the statement fingerprint ``key``.
 
-    Raises `ConfigurationError` if there is no suggestion and `HoldfastError` if the build fails.
+    Raises `ConfigurationError` if there is no suggestion, and `HoldfastError` unless the index is known to be missing.
     """
-    events, _ = await read_events(cluster)
-    suggestion = next((s for s in map(_parse_suggestion, reversed(events)) if s is not None and s.id == key), None)
-    if suggestion is None:
+    suggestions = {suggestion.id: suggestion for suggestion in await read_indexes(cluster)}
+    if key not in suggestions:
         raise ConfigurationError(f"no index is suggested for statement {key}. See `holdfast index list`")
-    proposal, name, primary = suggestion.index, build_index_name(suggestion.index), await find_primary(cluster)
-    started_s = time.monotonic()
-    try:
-        async with start_worker(cluster, primary) as worker:
-            builder = await worker.open(IndexBuilder, proposal.database)
-            await _prepare_build(cluster, primary, builder, proposal)
-            await builder.build(proposal, name, on_progress)
-    except (PostgresError, AgentUnavailableError) as error:
-        await record_audit_event(cluster, "index.failed", index=proposal.display_name, reason=str(error))
-        raise HoldfastError(
-            f"could not build the index on {proposal.display_name}: {error}. "
-            "Check `holdfast index list` for an invalid index"
-        ) from error
-    duration_ms = round(1000 * (time.monotonic() - started_s))
-    await record_audit_event(
-        cluster,
-        "index.built",
-        name=name,
-        index=proposal.display_name,
-        database=proposal.database,
-        duration_ms=duration_ms,
-    )
-    return name, duration_ms
-
-
-async def drop_invalid_indexes(cluster: ClusterClient) -> list[str]:
-    """Drop the invalid indexes left by failed builds and return their names. Raises `HoldfastError`."""
-    primary, dropped = await find_primary(cluster), []
-    try:
-        async with start_worker(cluster, primary) as worker:
-            for database, invalid_indexes in (await _find_invalid_indexes(worker)).items():
-                builder = await worker.open(IndexBuilder, database)
-                for invalid_index in invalid_indexes:
-                    await builder.drop_invalid(invalid_index)
-                    dropped.append(f"{database}.{invalid_index}")
-    except PostgresError as error:
-        raise HoldfastError(f"could not drop all invalid indexes: {error}. Try again later") from error
-    return dropped
+    suggestion = suggestions[key]
+    if suggestion.status is SuggestionStatus.MISSING:
+        return suggestion.index
+    reasons = {
+        SuggestionStatus.EXISTS: "an index that begins with these columns already exists",
+        SuggestionStatus.TABLE_DROPPED: "the table no longer exists",
+        SuggestionStatus.UNKNOWN: "its database could not be queried on the primary. See `holdfast status`",
+    }
+    raise HoldfastError(f"cannot write a migration for {suggestion.index.display_name}: {reasons[suggestion.status]}")
 
 
 def _parse_suggestion(event: Event) -> IndexSuggestion | None:
@@ -141,38 +94,15 @@ def _parse_suggestion(event: Event) -> IndexSuggestion | None:
     )
 
 
-async def _prepare_build(cluster: ClusterClient, primary: str, builder: IndexBuilder, proposal: IndexProposal) -> None:
-    """Check the build's preconditions and drop any invalid index left by an earlier attempt."""
-    table = await builder.describe_table(proposal.schema, proposal.table)
-    if table is None:
-        raise HoldfastError(f"table {proposal.schema}.{proposal.table} no longer exists in {proposal.database}")
-    if is_covered(table, proposal.columns):
-        raise HoldfastError(f"an index that begins with {', '.join(proposal.columns)} already exists")
-    shortfall = check_free_space(proposal.size_bytes, await cluster.fetch_required_reports(*cluster.nodes), primary)
-    if shortfall is not None:
-        raise HoldfastError(f"not enough disk space for the index: {shortfall}. Free some space and retry")
-    for invalid_index in await builder.list_invalid_indexes():
-        if (invalid_index.schema, invalid_index.name) == (proposal.schema, build_index_name(proposal)):
-            await builder.drop_invalid(invalid_index)
-
-
 async def check_status(worker: Worker, proposal: IndexProposal) -> SuggestionStatus:
     try:
-        builder = await worker.open(IndexBuilder, proposal.database)
-        table = await builder.describe_table(proposal.schema, proposal.table)
+        reader = await worker.open(FactReader, proposal.database)
+        table = await reader.describe_table(proposal.schema, proposal.table)
     except PostgresError:
         return SuggestionStatus.UNKNOWN
     if table is None:
         return SuggestionStatus.TABLE_DROPPED
     return SuggestionStatus.EXISTS if is_covered(table, proposal.columns) else SuggestionStatus.MISSING
-
-
-async def _find_invalid_indexes(worker: Worker) -> dict[str, tuple[InvalidIndex, ...]]:
-    by_database = {}
-    for database in await (await worker.open(IndexBuilder, "postgres")).list_databases():
-        builder = await worker.open(IndexBuilder, database)
-        by_database[database] = tuple(await builder.list_invalid_indexes())
-    return {database: invalid_indexes for database, invalid_indexes in by_database.items() if invalid_indexes}
 
 
 async def find_primary(cluster: ClusterClient) -> str:

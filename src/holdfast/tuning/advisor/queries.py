@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
-from psycopg import sql
-
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 from holdfast.tuning.advisor.explain import PLANNING_SETTINGS, PlanUnavailableError, make_plan
@@ -72,15 +70,6 @@ async def read_table(fetch: Fetch, schema: str, name: str) -> TableStats | None:
     )  # fmt: skip
 
 
-def build_create_index(proposal: IndexProposal, name: str | None = None) -> sql.Composed:
-    """Build CREATE INDEX CONCURRENTLY with ``name``, or without it the plain form that hypopg accepts."""
-    return sql.SQL("CREATE INDEX {}ON {} ({})").format(
-        sql.SQL("") if name is None else sql.SQL("CONCURRENTLY {} ").format(sql.Identifier(name)),
-        sql.Identifier(proposal.schema, proposal.table),
-        sql.SQL(", ").join(map(sql.Identifier, proposal.columns)),
-    )
-
-
 async def suggest_index(instance: Instance, database: str, user: str, text: str) -> IndexProposal | None:
     """Return an index that would make the statement much cheaper, or None. The statement is never executed.
 
@@ -115,6 +104,6 @@ async def find_index(
     if proposal is None:
         return None
     try:
-        return verify_proposal(proposal, await plan_of(build_create_index(proposal).as_string()))
+        return verify_proposal(proposal, await plan_of(proposal.build_statement(concurrently=False)))
     except PlanUnavailableError:
         return proposal

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
 from holdfast.model.errors import StoredStateError
-from holdfast.model.quoting import format_name
+from holdfast.model.quoting import format_name, quote_identifier
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +73,12 @@ class IndexProposal:
     def display_name(self) -> str:
         """Table and columns, as in ``public.orders (customer, state)``."""
         return f"{format_name(self.schema, self.table)} ({', '.join(map(format_name, self.columns))})"
+
+    def build_statement(self, *, concurrently: bool = True) -> str:
+        """Return CREATE INDEX, without a semicolon. PostgreSQL chooses the index's name."""
+        command = "CREATE INDEX CONCURRENTLY" if concurrently else "CREATE INDEX"
+        columns = ", ".join(map(quote_identifier, self.columns))
+        return f"{command} ON {quote_identifier(self.schema, self.table)} ({columns})"
 
     def to_detail(self) -> JsonValue:
         detail: JsonValue = _ADAPTER.dump_python(self, mode="json")
