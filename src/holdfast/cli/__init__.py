@@ -43,6 +43,7 @@ _COMMANDS = {
     "outcome": "holdfast.cli.outcome:outcome",
     "pause": "holdfast.cli.policy:pause",
     "policy": "holdfast.cli.policy:policy",
+    "procedure": "holdfast.cli.procedure:procedure",
     "proxy": "holdfast.cli.daemons:proxy",
     "quarantine": "holdfast.cli.quarantine:quarantine",
     "queries": "holdfast.cli.queries:queries",

@@ -280,6 +280,7 @@ _FAILOVER_TEMPLATES = {
     "restart.requested": "requested a restart of {node} ({method}){requested_by}",
     "procedure.started": "started {title}{requested_by}",
     "procedure.failed": "stopped {title} after an error in {step}",
+    "procedure.forgotten": "removed the record of {title}{requested_by}",
     "procedure.aborted": "aborted {title}{requested_by}",
     "procedure.finished": "completed {title}{requested_by}",
     "switchover.cancelled": "cancelled the switchover",

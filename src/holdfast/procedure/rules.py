@@ -16,6 +16,21 @@ _NEVER_RUNNING_TOGETHER: Final = (
     {ProcedureKind.CANARY, ProcedureKind.RESTART},  # a restart would distort the comparison
     {ProcedureKind.RESTART, ProcedureKind.UPGRADE},  # an upgrade may wait for days, and a restart is safe meanwhile
 )
+LEFT_BY_FORGETTING: Final = {
+    ProcedureKind.RESTART: "The next rolling restart includes all nodes.",
+    ProcedureKind.MIGRATION: (
+        "If the database exists, it keeps the committed transactions and any objects named holdfast_migrate_*. "
+        "Running the file again would repeat those transactions."
+    ),
+    ProcedureKind.UPGRADE: (
+        "Slots that retain WAL, and the objects named holdfast_upgrade that block schema changes, may remain. "
+        "See docs/admin/major-upgrade.md to remove them."
+    ),
+    ProcedureKind.CANARY: (
+        "The standby's agent rolls the change back. Pending values that the canary withdrew are not restored: "
+        "see `holdfast config history`."
+    ),
+}
 
 
 def excludes_runner(own: RunnerRecord, other: RunnerRecord) -> bool:

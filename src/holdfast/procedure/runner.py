@@ -22,6 +22,7 @@ from dataclasses import replace
 from typing import Any
 
 from holdfast.api.client import ClusterClient
+from holdfast.api.cluster_move import read_move
 from holdfast.api.requests import describe_requester, record_audit_event
 from holdfast.config.timeouts import ProcedureTimeouts
 from holdfast.dcs.interface import ABSENT_REVISION, DcsLease
@@ -83,6 +84,42 @@ async def open_procedure(
         await claim.release()
 
 
+async def forget_procedure(
+    cluster: ClusterClient, kind: ProcedureKind, name: str, progress: Progress, *, force: bool, dry_run: bool
+) -> None:
+    """Remove the record of a procedure, even an unreadable one. Nothing is undone, and no database is contacted.
+
+    Raises `ProcedureConflictError` while a command runs it. Raises `HoldfastError` if it has no record or, without
+    ``force``, if it is an upgrade that can still move the clients.
+    """
+    key = DcsKeys(cluster.name).procedure(kind, name)
+    title = f"the {kind} {name}".rstrip()
+    claim = _Claim(cluster, RunnerRecord(kind, name, title, describe_requester(), os.getpid()))
+    try:
+        if not dry_run:
+            await claim.acquire(progress)
+        if await cluster.dcs().get(key) is None:
+            raise HoldfastError(f"cannot forget {title}: it has no record. See `holdfast procedure list`")
+        if kind is ProcedureKind.UPGRADE and not force:
+            await _require_final_move(cluster)
+        if dry_run:
+            return
+        async with claim.keep():
+            await cluster.dcs().delete(key)
+    finally:
+        await claim.release()
+    await record_audit_event(cluster, "procedure.forgotten", procedure=kind, title=title)
+
+
+async def _require_final_move(cluster: ClusterClient) -> None:
+    move = await read_move(cluster)
+    if move is not None and not move.is_final:
+        raise HoldfastError(
+            f"cannot forget the upgrade: the choice between clusters {move.source} and {move.target} is not final, "
+            "and no command could make it afterwards. Run `holdfast upgrade major abort` or `finish`, or use --force"
+        )
+
+
 class Procedure:
     """A procedure that this process has claimed. Methods raise `DcsUnavailableError` and `ProcedureConflictError`."""
 
@@ -112,6 +149,7 @@ class Procedure:
             if rules.excludes_procedure(self.record.kind, other.kind):
                 raise ProcedureConflictError(
                     f"cannot start {self.record.title}: {other.title} is unfinished. {rules.describe_commands(other)}"
+                    ". If that is impossible, see `holdfast procedure forget --help`"
                 )
 
     async def save(self, **data: Any) -> None:

@@ -491,7 +491,7 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
     "command",
     [
         "status", "events", "check failover", "check consistency", "capture list", "incident list", "incident verify",
-        "incident export --everything", "index list", "lost show", "outcome 3", "policy show",
+        "incident export --everything", "index list", "procedure list", "lost show", "outcome 3", "policy show",
         "quarantine list", "ramp show", "resume", "slots", "switchover --dry-run", "up",
     ],
 )  # fmt: skip
@@ -512,7 +512,7 @@ def test_read_only_token_permits_exactly_the_commands_that_only_read(running: Ru
         done = holdfast(*command.split(), "--config", file, "--json")
         assert (done.returncode in (0, 1), "Error" in done.stderr) == (True, False), (command, done.stderr)
         assert isinstance(json.loads(done.stdout), dict | list)
-    for command in ("pause", "switchover", "check consistency"):
+    for command in ("pause", "switchover", "procedure forget restart", "check consistency"):
         assert_refused(holdfast(*command.split(), "--config", file), "needs the operator right")
 
 

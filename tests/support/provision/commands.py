@@ -39,6 +39,8 @@ ROUTINE = (
     ("queries", "recently slower"),
     ("index list", ""),
     ("! index migration 0123456789abcdef", "no index is suggested"),
+    ("procedure list", "no procedure is unfinished"),
+    ("! procedure forget migration shop", "it has no record"),
     ("quarantine list", ""),
     ("! quarantine keep 0123456789abcdef", "there is no quarantined query"),
     ("! quarantine release 0123456789abcdef", "there is no quarantined query"),

@@ -13,6 +13,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.config.timeouts import ProcedureTimeouts
 from holdfast.dcs.interface import DcsLease
 from holdfast.dcs.memory import MemoryBackend, MemoryDcs
+from holdfast.model.cluster_move import ClusterMove
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.procedure import runner
@@ -56,6 +57,9 @@ class Operator:
         self.failing.add(name)
         with pytest.raises(HoldfastError, match="broke"):
             await self.run()
+
+    async def forget(self, record: ProcedureRecord = MIGRATION, *, force: bool = False, dry_run: bool = False) -> None:
+        await runner.forget_procedure(self.cluster, record.kind, record.name, print, force=force, dry_run=dry_run)
 
     async def status(self) -> list[str]:
         return [describe_status(status) for status in await list_procedures(self.cluster)]
@@ -187,3 +191,36 @@ async def test_write_with_lost_response_is_repeated(operator: Operator, monkeypa
     assert operator.calls == ["a", "b", "c"]
     assert await read_procedure(operator.cluster, ProcedureKind.MIGRATION, "shop") is None
     assert [event.kind for event in await operator.cluster.events()] == ["procedure.started", "procedure.finished"]
+
+
+@pytest.mark.parametrize("kind", ProcedureKind)
+async def test_procedure_is_forgotten_only_while_no_command_runs_it(operator: Operator, kind: ProcedureKind) -> None:
+    record = replace(MIGRATION, kind=kind)
+    async with operator.open(record) as procedure:
+        await procedure.run([replace(operator.steps[0], is_irreversible=True)])
+        with pytest.raises(ProcedureConflictError):
+            await operator.forget(record, force=True)
+    await operator.forget(record, dry_run=True)
+    assert len(await operator.status()) == 1
+    await operator.forget(record)
+    assert await operator.status() == []
+    assert operator.calls == ["a"]
+    with pytest.raises(HoldfastError, match="has no record"):
+        await operator.forget(record)
+
+
+async def test_unreadable_record_can_be_forgotten(operator: Operator) -> None:
+    await operator.cluster.dcs().put(DcsKeys("main").procedure(MIGRATION.kind, MIGRATION.name), b"damaged")
+    await operator.forget()
+    assert await operator.status() == []
+
+
+async def test_upgrade_that_can_still_move_clients_is_forgotten_only_by_force(operator: Operator) -> None:
+    record = replace(MIGRATION, kind=ProcedureKind.UPGRADE)
+    async with operator.open(record) as procedure:
+        await procedure.run(operator.steps)
+    await operator.cluster.dcs().put(DcsKeys("main").cluster_move, ClusterMove("main", "next", "next").to_json())
+    with pytest.raises(HoldfastError, match="is not final"):
+        await operator.forget(record)
+    await operator.forget(record, force=True)
+    assert await operator.status() == []
