@@ -32,7 +32,9 @@ from holdfast.system.tasks import cancel_and_wait
 
 GLOBALS_FILE: Final = "globals.sql"
 _DIRECTORY: Final = "logical"
-_DATABASES_SQL: Final = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1"
+_DATABASES_SQL: Final = """
+SELECT datname, pg_encoding_to_char(encoding) FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1
+"""
 """A connection limit of -2 marks a database whose DROP was interrupted."""
 _LSN_SQL: Final = (
     "SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text"
@@ -88,7 +90,7 @@ async def dump_databases(
     """
     started_ms, session = round(time.time() * 1000), instance.new_session()
     try:
-        existing = [name for (name,) in await session.fetch(_DATABASES_SQL)]
+        existing = dict(await session.fetch(_DATABASES_SQL))
         lsn = Lsn.parse((await session.fetch(_LSN_SQL))[0][0])
     finally:
         await session.close()
@@ -100,11 +102,13 @@ async def dump_databases(
     server |= {"PGAPPNAME": APPLICATION_NAME, "PGOPTIONS": "-c role=none -c idle_session_timeout=0"}
     locate = instance.installation.get_program_path
     files = [await _dump(store, GLOBALS_FILE, None, [locate("pg_dumpall"), "--globals-only"], server)]
-    databases = list(dict.fromkeys(chosen)) or existing
+    databases = list(dict.fromkeys(chosen or existing))
     for number, database in enumerate(databases):
         progress(f"dumping {len(databases)} databases", number / len(databases))
         # PGDATABASE, unlike --dbname, is never taken for a connection string.
-        command, variables = [locate("pg_dump"), "--format=custom"], server | {"PGDATABASE": database}
+        variables = server | {"PGDATABASE": database}
+        # The database's owner can set a client_encoding that cannot represent its data.
+        command = [locate("pg_dump"), "--format=custom", f"--encoding={existing[database]}"]
         files.append(await _dump(store, f"{number}.dump", database, command, variables))
     size_bytes, now_ms = sum(file.size_bytes for file in files), round(time.time() * 1000)
     return BackupRecord(
