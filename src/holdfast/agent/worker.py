@@ -56,6 +56,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
     CopySource: (
         CopySource.read_server,
         CopySource.read_database,
+        CopySource.dump_roles,
         CopySource.dump_schema,
         CopySource.begin_copy,
         CopySource.follow_copy,
@@ -65,6 +66,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
     FactReader: (*_FACT_METHODS, FactReader.read_statement_texts),
     ReplicatedDatabases: (
         ReplicatedDatabases.find_refusals,
+        ReplicatedDatabases.find_untrusted_code,
         ReplicatedDatabases.prepare,
         ReplicatedDatabases.create_slots,
         ReplicatedDatabases.set_password,

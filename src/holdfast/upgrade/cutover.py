@@ -206,6 +206,8 @@ class _Switch:
         upgrade, force = self._upgrade, self._options.force
         if self._new is upgrade.target and (problems := await find_unready_proxies(upgrade.source)):
             raise _NotReadyError(format_names(problems))
+        if refusals := await link.publisher.find_untrusted_code():  # it is about to become the subscriber
+            raise _NotReadyError(format_names([str(refusal) for refusal in refusals]))
         await self._check_definitions(link, is_shared_only=False)
         await self._check_reverse_connection(link)
         if not force and (problems := await replication.list_slots_at_risk(upgrade, self._new)):

@@ -17,7 +17,8 @@ from holdfast.model.quoting import quote_literal
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect, format_error
-from holdfast.upgrade.types import DatabaseFacts, Locale, ServerFacts
+from holdfast.upgrade.types import DatabaseFacts, Locale, Refusal, ServerFacts
+from holdfast.upgrade.untrusted_code import UNTRUSTED_CODE
 
 COPY_ROLE: Final = "holdfast_upgrade_copy"
 _SLOT: Final = "upgrade_copy"
@@ -108,17 +109,33 @@ class CopySource:
         locales = tuple(Locale(*row) for row in await self._fetch(_LOCALES_QUERY))
         return DatabaseFacts(name, is_empty_template, locales=locales, **await self._list(_DATABASE_LISTS))
 
-    async def dump_schema(self) -> str:
-        """Return a psql script with the roles and the schemas of all databases, without passwords."""
+    async def dump_roles(self) -> str:
+        """Return a psql script that creates the roles, without passwords."""
+        return await self._dump("pg_dumpall", "--roles-only", "--no-role-passwords")
+
+    async def dump_schema(self) -> tuple[str, list[Refusal]]:
+        """Return a psql script that creates this database, or the reasons why a superuser must not run that.
+
+        The check and the dump share a snapshot, so that an object cannot be added between them.
+        """
+        await self._fetch("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+        try:
+            ((database, snapshot),) = await self._fetch("SELECT current_database(), pg_export_snapshot()")
+            if found := await self._fetch(UNTRUSTED_CODE):
+                return "", [Refusal(f"in database {database}, {problem}", fix) for problem, fix in found]
+            options = ["--schema-only", "--no-tablespaces", "--no-subscriptions", f"--snapshot={snapshot}"]
+            if database in ("postgres", "template1"):  # initdb creates these
+                return f"\\connect {database}\n" + await self._dump("pg_dump", *options), []
+            return await self._dump("pg_dump", "--create", *options), []
+        finally:
+            await self._fetch("ROLLBACK")
+
+    async def _dump(self, program: str, *options: str) -> str:
         ((bin_dir,),) = await self._fetch("SELECT setting FROM pg_config WHERE name = 'BINDIR'")
         keywords = conninfo_to_dict(self._dsn)
         variables = {"PGPASSWORD": str(keywords.pop("password", "")), "PGOPTIONS": "-c role=none"}
-        command = [f"{bin_dir}/pg_dumpall", "--schema-only", "--encoding=UTF8", "--no-role-passwords", "--no-password"]
-        command += [
-            "--no-tablespaces",
-            "--no-subscriptions",
-            f"--lock-wait-timeout={UpgradeCopyTimeouts.lock_timeout_ms}",
-        ]
+        command = [f"{bin_dir}/{program}", *options, "--encoding=UTF8", "--no-password"]
+        command.append(f"--lock-wait-timeout={UpgradeCopyTimeouts.lock_timeout_ms}")
         result = await run_executable(
             [*command, f"--dbname={make_conninfo('', **keywords)}"], None, variables=variables
         )

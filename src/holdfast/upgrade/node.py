@@ -20,11 +20,12 @@ from holdfast.config.settings import NodeSettings
 from holdfast.model.errors import HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import quote_literal
+from holdfast.model.session_options import SAFE_SEARCH_PATH
 from holdfast.postgres.config import REPLICATION_ROLE, quote_setting, read_secret
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.programs import run_program
+from holdfast.postgres.programs import ProgramResult, run_executable, run_program
 from holdfast.postgres.session import SUPERUSER_SETTINGS, format_error
 from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.postgres.tls import build_verification_options
@@ -36,9 +37,12 @@ from holdfast.system.threads import run_in_thread
 from holdfast.upgrade import rules
 from holdfast.upgrade.inspection import COPY_ROLE
 from holdfast.upgrade.types import ServerFacts
+from holdfast.upgrade.untrusted_code import UNTRUSTED_CODE
 
 _REQUIRED_PARAMETERS: Final = ("shared_preload_libraries", "dynamic_library_path", "max_locks_per_transaction")
 """With those of extensions, the only parameters under which the copy runs. Others can make pg_upgrade fail."""
+_RESTORE_OPTIONS: Final = f"-c role=none -c search_path={SAFE_SEARCH_PATH} -c default_transaction_read_only=off"
+"""Overrides what a database's owner can set with ALTER DATABASE."""
 _AUTO_CONF: Final = "postgresql.auto.conf"
 _REPORT_LINES: Final = 30
 _OUTDATED_QUERY: Final = "SELECT name FROM pg_available_extensions WHERE installed_version <> default_version"
@@ -132,6 +136,25 @@ class FirstNode:
                 await session.execute("SELECT gid, database FROM pg_prepared_xacts")
             ).fetchall():
                 await (await server.connect(database)).execute(f"ROLLBACK PREPARED {quote_literal(gid)}".encode())
+            await _require_trusted_code(server)
+
+    async def restore_schema(self, old: Installation, source: ServerFacts, script: str) -> None:
+        """Run the psql scripts of `CopySource` in the empty cluster in `old_dir`."""
+        async with self.run_server(old, self.old_dir) as server:
+            dsn = make_conninfo(server.build_dsn(), user=source.bootstrap_superuser)
+            restored = await self._run_restore(old, ["psql", "-Xq", f"--dbname={dsn}"], script)
+        expected = f'role "{source.bootstrap_superuser}" already exists'
+        if errors := [line for line in restored.stderr.splitlines() if "ERROR: " in line and expected not in line]:
+            raise PostgresError(f"install the source's extensions and locales for {old} on this host ({errors[0]})")
+        if restored.status != 0:
+            raise PostgresError(f"psql failed: {restored.stderr}")
+
+    async def _run_restore(
+        self, installation: Installation, command: Sequence[str], script: str | None = None
+    ) -> ProgramResult:
+        arguments = [installation.get_program_path(command[0]), *command[1:]]
+        variables = {"PGOPTIONS": _RESTORE_OPTIONS}
+        return await run_executable(arguments, self.user, stdin=script, working_dir=self.work_dir, variables=variables)
 
     async def convert(self, old: Installation, source: ServerFacts, parameters: Mapping[str, str]) -> None:
         """Run pg_upgrade from `old_dir` into the empty cluster in `new_dir`. A failure includes its reports."""
@@ -140,7 +163,7 @@ class FirstNode:
             command = ["pg_upgrade", "--link", f"--jobs={os.cpu_count() or 1}", f"--socketdir={server.socket_dir}"]
             command += ["-b", str(old.bin_dir), "-B", str(self.new.bin_dir), "-d", str(self.old_dir)]
             command += ["-D", str(self.new_dir), "--no-sync", f"--username={source.bootstrap_superuser}"]
-            result = await run_program(self.new, command, self.user, working_dir=self.work_dir)
+            result = await self._run_restore(self.new, command)
         if result.status != 0:
             raise PostgresError(f"pg_upgrade failed:\n{self._describe_failure(result.combined_output)}")
 
@@ -232,6 +255,17 @@ class FirstNode:
         result = await run_program(installation, command, self.user, working_dir=self.work_dir)
         if result.status != 0:
             raise PostgresError(f"{command[0]} failed: {result.stderr}")
+
+
+async def _require_trusted_code(copy: IsolatedServer) -> None:
+    """Check what pg_upgrade will restore, which includes templates and databases that are newer than the preflight."""
+    session = await copy.connect()
+    cursor = await session.execute("SELECT datname FROM pg_database WHERE datallowconn")
+    for (database,) in await cursor.fetchall():
+        async with await copy.connect(database) as session:
+            found = await (await session.execute(UNTRUSTED_CODE)).fetchone()
+        if found is not None:
+            raise PostgresError(f"in database {database}, {found[0]}: run `holdfast upgrade major abort`")
 
 
 def _render(parameters: Mapping[str, str]) -> str:

@@ -1,9 +1,10 @@
 """The SQL objects that an upgrade keeps in every database, and the catalog queries about a user's objects (pure).
 
-The sequence ``fence`` holds ``2 * generation``, plus 1 while writes are refused, and never decreases. A sequence is
-used because every transaction reads its newest value, whatever its snapshot. Each writing transaction holds a lock on
-the table ``marker``, so an exclusive lock on that table waits for all of them. Its one row is replicated, and shows how
-far a subscriber has got. See docs/internals/decisions/2026-12-26-upgrade-fence.md.
+The function ``read_fence`` returns ``2 * generation``, plus 1 while writes are refused, and never decreases. The value
+is in the function's text, because every transaction sees the newest definition, whatever its snapshot, and only a
+superuser can change it. Each writing transaction holds a lock on the table ``marker``, so an exclusive lock on that
+table waits for all of them. Its one row is replicated, and shows how far a subscriber has got.
+See docs/internals/decisions/2026-12-26-upgrade-fence.md.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final
 
 NAME: Final = "holdfast_upgrade"
 """The name of the schema, the role, the triggers, the publications and the subscriptions."""
-FENCE_VALUE: Final = f"pg_sequence_last_value('{NAME}.fence')"
+FENCE_VALUE: Final = f"{NAME}.read_fence()"
 LOCK_FENCE: Final = f"LOCK {NAME}.undo IN EXCLUSIVE MODE"
 """Serializes changes of the fence, and the statements that depend on its value."""
 SUBSCRIPTION: Final = f"""pg_subscription
@@ -22,16 +23,34 @@ SUBSCRIPTION: Final = f"""pg_subscription
 SLOT_PATTERN: Final = "^upgrade_.*_[0-9a-f]{8}$"
 """Matches the results of `get_slot_name`."""
 DDL_EVENTS: Final = ("ddl_command_start", "ddl_command_end", "sql_drop", "table_rewrite")
+_IS_SUPERUSER: Final = "(SELECT rolsuper FROM pg_roles WHERE rolname = current_user)"
 
 INSTALL: Final = rf"""
 CREATE SCHEMA {NAME};
-CREATE SEQUENCE {NAME}.fence MINVALUE 0;
-SELECT setval('{NAME}.fence', 0);
+CREATE FUNCTION {NAME}.write_fence(state bigint) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format('CREATE OR REPLACE FUNCTION {FENCE_VALUE} RETURNS bigint LANGUAGE plpgsql AS %L',
+                   format('BEGIN RETURN %s::bigint; END', state));
+END $$;
+SELECT {NAME}.write_fence(0);
 CREATE TABLE {NAME}.marker (number bigint PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
 INSERT INTO {NAME}.marker VALUES (0);
--- A superuser runs these statements, and members of pg_write_all_data may write to every table.
-CREATE TABLE {NAME}.undo (statement text PRIMARY KEY CHECK (current_setting('is_superuser')::bool))
-    USING heap WITH (autovacuum_enabled = off);
+CREATE TABLE {NAME}.undo (statement text PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
+
+-- Privileges do not suffice, because members of pg_write_all_data may write to every table.
+CREATE FUNCTION {NAME}.require_superuser() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF NOT {_IS_SUPERUSER} THEN
+        RAISE insufficient_privilege USING MESSAGE = format('permission denied for table %s', TG_RELID::regclass);
+    END IF;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER protect BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {NAME}.marker
+    EXECUTE FUNCTION {NAME}.require_superuser();
+CREATE TRIGGER protect BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {NAME}.undo
+    EXECUTE FUNCTION {NAME}.require_superuser();
+ALTER TABLE {NAME}.marker ENABLE ALWAYS TRIGGER protect;
+ALTER TABLE {NAME}.undo ENABLE ALWAYS TRIGGER protect;
 CREATE PUBLICATION {NAME} FOR TABLE {NAME}.marker;
 
 CREATE FUNCTION {NAME}.check_fence() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -65,6 +84,8 @@ DECLARE
 BEGIN
     IF TG_TAG = 'REINDEX' THEN
         RETURN;
+    ELSIF current_setting('session_replication_role') = 'replica' AND {_IS_SUPERUSER} THEN
+        RETURN;  -- other roles can be granted that parameter
     ELSIF TG_EVENT = 'ddl_command_start' THEN  -- a later error would not roll these back, or would come too late
         is_refused := TG_TAG ~ 'SUBSCRIPTION|REFRESH|DROP OWNED' OR current_query() ~* '\mconcurrently\M';
     ELSIF TG_EVENT = 'table_rewrite' THEN
@@ -82,6 +103,7 @@ BEGIN
     END IF;
 END $$;
 {" ".join(f"CREATE EVENT TRIGGER {NAME}_{e} ON {e} EXECUTE FUNCTION {NAME}.refuse_ddl();" for e in DDL_EVENTS)}
+{" ".join(f"ALTER EVENT TRIGGER {NAME}_{e} ENABLE ALWAYS;" for e in DDL_EVENTS)}
 
 CREATE FUNCTION {NAME}.settle(generation bigint, is_active boolean) RETURNS void LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp SET session_replication_role = replica AS $$
@@ -99,7 +121,11 @@ BEGIN
     ELSIF NOT is_active AND EXISTS (SELECT FROM {SUBSCRIPTION} AND NOT subenabled) THEN
         ALTER SUBSCRIPTION {NAME} ENABLE;
     END IF;
-    PERFORM setval('{NAME}.fence', state);
+    IF {FENCE_VALUE} < state THEN
+        PERFORM {NAME}.write_fence(state);
+    ELSE  -- the commit must still wait until the standbys have the earlier change
+        PERFORM pg_logical_emit_message(true, 'heartbeat.holdfast', '');
+    END IF;
 END $$;
 GRANT USAGE ON SCHEMA {NAME} TO {NAME};
 GRANT EXECUTE ON FUNCTION {NAME}.settle TO {NAME};
@@ -127,13 +153,13 @@ The trigger functions avoid the word EXECUTE, after which the proxy would check 
 """
 
 _RELATIONS: Final = f"""(
-SELECT c.*, c.oid::regclass::text AS name FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+SELECT c.*, nspname, c.oid::regclass::text AS name FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
  WHERE relpersistence <> 't' AND nspname !~ '^pg_' AND nspname NOT IN ('information_schema', '{NAME}')
    AND (current_database(), nspname) <> ('postgres', 'holdfast')) AS c"""
 _HAS_NO_KEY: Final = "pg_get_replica_identity_index(c.oid) IS NULL"
 _HAS_NO_IDENTITY: Final = f"CASE relkind WHEN 'r' THEN relreplident <> 'f' AND {_HAS_NO_KEY} END"
 
-TABLES: Final = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'r' ORDER BY 1"
+TABLES: Final = f"SELECT name, oid, nspname, relname FROM {_RELATIONS} WHERE relkind = 'r' ORDER BY relowner, name"
 SEQUENCES: Final = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'S'"
 KEYLESS_TABLES: Final = f"""
 SELECT name FROM {_RELATIONS} WHERE CASE relkind WHEN 'r' THEN {_HAS_NO_KEY} END
@@ -167,6 +193,24 @@ SELECT format('trigger %I on table %s would also fire for replicated rows', tgna
        'use ALTER TABLE ... ENABLE TRIGGER instead of ENABLE ALWAYS or ENABLE REPLICA'
   FROM {_RELATIONS} JOIN pg_trigger ON tgrelid = c.oid WHERE tgenabled IN ('A', 'R') AND tgname <> '{NAME}'
 UNION ALL
+SELECT format('%s {NAME} was not created by the upgrade', kind), 'rename it' FROM (
+    SELECT 'schema' FROM pg_namespace WHERE nspname = '{NAME}' AND pg_get_userbyid(nspowner) <> current_user
+    UNION SELECT 'publication' FROM pg_publication
+           WHERE pubname = '{NAME}' AND pg_get_userbyid(pubowner) <> current_user
+    UNION SELECT 'subscription' FROM {SUBSCRIPTION} AND pg_get_userbyid(subowner) <> current_user
+    UNION SELECT 'role' FROM pg_roles WHERE rolname = '{NAME}' AND NOT rolreplication
+    UNION SELECT format('on table %s, trigger', tgrelid::regclass) FROM pg_trigger
+           WHERE tgname = '{NAME}' AND tgfoid IS DISTINCT FROM to_regprocedure('{NAME}.check_fence()')
+) AS reserved (kind)
+UNION ALL
+SELECT format('the setting %s would make the subscription apply all rows as that role', setting),
+       'run ALTER ROLE postgres SET role = none'
+  FROM (SELECT setting FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
+         WHERE setting ~ '^role=' AND setrole IN (0, 'postgres'::regrole)
+           AND (setdatabase = 0 OR datname = current_database())
+         ORDER BY setrole = 0, setdatabase = 0 LIMIT 1) AS effective
+ WHERE setting NOT IN ('role=none', 'role=postgres')
+UNION ALL
 SELECT format('publication %I would include the tables of the upgrade, which its subscribers lack', pubname),
        'recreate it with a list of tables or schemas'
   FROM pg_publication WHERE puballtables
@@ -175,6 +219,14 @@ SELECT format('subscription %I would write to whichever cluster is fenced', subn
        'drop it until the upgrade has finished'
   FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subname <> '{NAME}'
 """
+INSTALLED_AT: Final = f"obj_description(to_regnamespace('{NAME}'), 'pg_namespace')::timestamptz"
+"""A time after the commit of `INSTALL`, or NULL."""
+UNRESTRICTED_STATEMENTS: Final = f"""
+SELECT format('process %s runs a statement that began before schema changes were blocked', pid), 'cancel it'
+  FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid
+ WHERE datname = current_database() AND state = 'active' AND query_start < {INSTALLED_AT} AND NOT rolsuper
+"""
+"""Problem and fix for each statement for which the event triggers do not fire."""
 
 _OWN_ROLES: Final = f"'^(pg_.*|holdfast_replication|{NAME})$'"
 SHARED_DEFINITIONS: Final = f"""

@@ -22,7 +22,6 @@ from holdfast.ops.cluster_config import fetch_statuses, read_config
 from holdfast.postgres.config import DEFAULTS, MANAGED_SETTINGS
 from holdfast.postgres.installation import Installation, ensure_readable, find_default_installation, inspect_bin_dir
 from holdfast.postgres.layout import get_free_bytes
-from holdfast.postgres.programs import run_program
 from holdfast.postgres.volumes import is_empty
 from holdfast.procedure.types import Progress
 from holdfast.upgrade import replication, rules
@@ -91,9 +90,17 @@ async def check_source(
     progress("checking the source")
     async with open_primary(source) as (_, worker):
         primary = await worker.open(CopySource, "postgres")
-        server, schema = await primary.read_server(), await primary.dump_schema()
-        databases = [await (await worker.open(CopySource, name)).read_database() for name in server.databases]
-    result = PreflightResult(tuple(db.name for db in databases if not db.is_empty_template))
+        server = await primary.read_server()
+        schema = await primary.dump_roles()
+        databases = []
+        untrusted_code: list[Refusal] = []
+        for name in server.databases:
+            session = await worker.open(CopySource, name)
+            databases.append(await session.read_database())
+            script, refusals = await session.dump_schema()
+            schema += script
+            untrusted_code += refusals
+    result = PreflightResult(tuple(db.name for db in databases if not db.is_empty_template), untrusted_code)
     result.refusals += rules.check_server(server)
     for name, status in (await fetch_statuses(source)).items():
         if status is None or "wal_level" in status.pending_restart:
@@ -136,13 +143,7 @@ async def _rehearse(
     old, parameters = find_old_installation(node, server, old_bin_dir), base | cluster_wide
     await node.initialize(old, node.old_dir, server)
     node.configure(node.old_dir, parameters)
-    async with node.run_server(old, node.old_dir) as scratch:
-        command = ["psql", "-Xq", f"--dbname={scratch.build_dsn()}"]
-        command[-1] += f" user={quote_literal(server.bootstrap_superuser)}"
-        restored = await run_program(old, command, node.user, stdin=schema, working_dir=node.work_dir)
-    expected = f'role "{server.bootstrap_superuser}" already exists'
-    if errors := [line for line in restored.stderr.splitlines() if "ERROR: " in line and expected not in line]:
-        raise PostgresError(f"install the source's extensions and locales for {old} on this host ({errors[0]})")
+    await node.restore_schema(old, server, schema)
     await node.convert(old, server, parameters)
     async with node.run_server(node.new, node.new_dir, parameters):
         pass  # the new version accepts the values

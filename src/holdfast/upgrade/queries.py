@@ -16,11 +16,13 @@ from holdfast.config.timeouts import CutoverTimeouts
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import quote_literal
+from holdfast.postgres.as_owner import OwnerReader
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
 from holdfast.upgrade import objects
 from holdfast.upgrade.objects import FENCE_VALUE, LOCK_FENCE, NAME, SUBSCRIPTION, get_slot_name
 from holdfast.upgrade.types import Refusal
+from holdfast.upgrade.untrusted_code import UNTRUSTED_CODE
 
 T = TypeVar("T")
 Rows = list[tuple[Any, ...]]
@@ -45,6 +47,7 @@ _SEQUENCES_PER_STATEMENT: Final = 200
 """Each takes a lock, and the lock table is limited."""
 _WRITE_MARKER: Final = f"UPDATE {NAME}.marker SET number = number + 1 RETURNING number"
 _READ_MARKER: Final = f"SELECT number FROM {NAME}.marker"
+_DIGEST: Final = "ARRAY[count(*), sum(hashtextextended(ROW(t.*)::text, 0))]::text[]"
 _LOCK_WRITERS: Final = f"LOCK {NAME}.marker IN EXCLUSIVE MODE"
 _LOCKS: Final = """pg_locks JOIN pg_stat_activity USING (pid)
  WHERE relation = %s::regclass AND database = datid AND datname = current_database() AND pid <> pg_backend_pid()"""
@@ -196,6 +199,7 @@ class ReplicatedDatabases:
                 refusals.append(Refusal(f"{name} = {value} is too low for {len(self._sessions)} databases", fix))
         for database, session in self._sessions.items():
             found = await session.fetch(objects.REFUSALS)
+            found += await session.fetch(UNTRUSTED_CODE)
             for (table,) in await session.fetch(objects.KEYLESS_TABLES):
                 try:
                     # Not planned, because the planner evaluates the owner's functions in index expressions.
@@ -206,6 +210,15 @@ class ReplicatedDatabases:
                         found.append((problem, "add a primary key that is not deferrable"))
                     elif not isinstance(cause, psycopg.errors.SyntaxError):  # a table without columns
                         raise
+            refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
+        return refusals
+
+    async def find_untrusted_code(self) -> list[Refusal]:
+        """Return the ways in which a restore or a subscription could run another role's code as a superuser."""
+        refusals: list[Refusal] = []
+        for database, session in self._sessions.items():
+            found = await session.fetch(objects.UNRESTRICTED_STATEMENTS)  # first, because one may commit meanwhile
+            found += await session.fetch(UNTRUSTED_CODE)
             refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
         return refusals
 
@@ -268,7 +281,7 @@ class ReplicatedDatabases:
 
     async def read_settlement(self) -> tuple[int, bool]:
         """Return the newest generation that a fence has reached, and whether this cluster is active in it."""
-        values = await self._for_each(lambda session: session.fetch_value(f"SELECT coalesce({FENCE_VALUE}, 0)"))
+        values = await self._for_each(lambda session: session.fetch_value(f"SELECT {FENCE_VALUE}"))
         newest = max(values.values(), default=0)
         return newest // 2, newest % 2 == 0
 
@@ -295,9 +308,11 @@ class ReplicatedDatabases:
         for session in self._sessions.values():
             # Read first: a cluster that is a subscriber afterwards has no unreplicated write before this position.
             lsn = await session.fetch_value("SELECT pg_current_wal_flush_lsn()::text")
+            if await session.fetch_value(f"{LOCK_FENCE}; SELECT {FENCE_VALUE}") % 4 != 1:
+                continue
             await session.fetch(
                 f"SELECT pg_replication_slot_advance(slot_name, '{lsn}') FROM pg_replication_slots WHERE NOT active "
-                f"AND slot_name = '{session.slot}' AND confirmed_flush_lsn < '{lsn}' AND {FENCE_VALUE} % 4 = 1"
+                f"AND slot_name = '{session.slot}' AND confirmed_flush_lsn < '{lsn}'"
             )
 
     async def write_markers(self) -> dict[str, int]:
@@ -318,7 +333,7 @@ class ReplicatedDatabases:
             try:
                 async with session.transaction(f"SET LOCAL lock_timeout = {timeout_ms:d}; {LOCK_FENCE}"):
                     await _require(session, f"{FENCE_VALUE} <= {state}")
-                    query = f"{_LOCK_WRITERS}; SELECT setval('{NAME}.fence', {state}); {_WRITE_MARKER}"
+                    query = f"{_LOCK_WRITERS}; SELECT {NAME}.write_fence({state}); {_WRITE_MARKER}"
                     return int(await session.fetch_value(query))
             except PostgresError as error:
                 if isinstance(error.__cause__, psycopg.errors.LockNotAvailable):
@@ -420,13 +435,20 @@ class ReplicatedDatabases:
 
     async def digest_tables(self, database: str, only: list[str] | None) -> dict[str, tuple[int, str]]:
         """Return the row count and an order-independent hash of the tables in the snapshot, and release it."""
-        session, digests = self._snapshots[database], {}
+        session = self._snapshots[database]
+        reader = OwnerReader(await self._sessions[database].connect())  # the snapshot's transaction is read-only
+        digests = {}
         await session.fetch("SAVEPOINT unlocked")
-        for (table,) in await session.fetch(objects.TABLES):
-            if only is None or table in only:
-                query = f"SELECT count(*), sum(hashtextextended(ROW(t.*)::text, 0)) FROM ONLY {table} t"
-                ((count, total),) = await session.fetch(f"ROLLBACK TO unlocked; {query}")
-                digests[table] = count, str(total)
+        try:
+            for table, oid, schema, name in await session.fetch(objects.TABLES):
+                if only is None or table in only:
+                    call = await reader.bind(oid, (schema, name), f"SELECT {_DIGEST} FROM ONLY {table} t")
+                    count, total = await session.fetch_value(call)
+                    await session.fetch("ROLLBACK TO unlocked")  # also undoes any SET by the owner's code
+                    digests[table] = int(count), str(total)
+        except psycopg.Error as error:
+            raise PostgresError(f"database {database}: {format_error(error)}") from error
+        await self._sessions[database].fetch("DISCARD TEMP")
         await session.close()
         return digests
 
@@ -462,6 +484,10 @@ async def _is_installed(session: _Session) -> bool:
 async def _prepare_database(session: _Session) -> None:
     if not await _is_installed(session):
         await session.fetch(objects.INSTALL)
+    if now := await session.fetch_value(f"SELECT now()::text WHERE {objects.INSTALLED_AT} IS NULL"):
+        await session.fetch(f"COMMENT ON SCHEMA {NAME} IS {quote_literal(now)}")
+    if problem := await session.fetch_value(UNTRUSTED_CODE):  # until now, the schema could change
+        raise PostgresError(f"in database {session.database}, {problem}: run `holdfast upgrade major abort`")
     for table, has_rows, lacks_identity in await session.fetch(objects.UNPREPARED_TABLES):
         if lacks_identity:  # it is newer than the last check, and UPDATE would fail once it is published
             raise PostgresError(

@@ -133,6 +133,7 @@ async def test_switch_and_switch_back_keep_every_write_once_and_removal_restores
     await assert_fenced(lab, "b")
 
     old_snapshot = await lab.connect("a")
+    await old_snapshot.execute("DELETE FROM orders WHERE false")  # the session caches the open fence
     await old_snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE secured")
     link = await switch(link, 1)
     with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
@@ -228,8 +229,19 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     )
 
     await lab.execute("a", "GRANT pg_write_all_data TO app")
-    with pytest.raises(psycopg.errors.CheckViolation):
-        await lab.execute("a", "SET ROLE app; INSERT INTO holdfast_upgrade.undo VALUES ('GRANT postgres TO app')")
+    for statement in (
+        "INSERT INTO holdfast_upgrade.undo VALUES ('GRANT postgres TO app')",
+        "DELETE FROM holdfast_upgrade.undo",
+        "UPDATE holdfast_upgrade.marker SET number = 1000",
+        "SELECT holdfast_upgrade.write_fence(1)",
+        "SELECT holdfast_upgrade.settle(2, false)",
+    ):
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            await lab.execute(
+                "a", f"SET session_replication_role = replica; SET SESSION AUTHORIZATION app; {statement}"
+            )
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+        await lab.execute("a", "SET session_replication_role = replica; SET ROLE app; ALTER TABLE secured ADD m int")
 
     direct = await lab.connect("a")
     await direct.execute("BEGIN; DELETE FROM orders")
