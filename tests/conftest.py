@@ -43,7 +43,12 @@ _TESTS = Path(__file__).parent
 _FAST_TIERS = ("lint", "unit", "sim")
 _DEFAULT_TIERS = (*_FAST_TIERS, "integration", "e2e")
 _SHARED_CLUSTER = "e2e/shared/"
-_WITHOUT_PROXY = ("tests/integration/postgres/", "tests/integration/forensics/", "tests/integration/dcs/")
+_WITHOUT_PROXY = (
+    "tests/integration/postgres/",
+    "tests/integration/forensics/",
+    "tests/integration/hostile/",
+    "tests/integration/dcs/",
+)
 """Tests that mostly wait for servers. They run first, while the proxy is being compiled."""
 _AGENT_LOG_LINES = 40
 _SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")

@@ -5,6 +5,7 @@ All of the owner's code calls ``trap()``, which tries to leave its role and then
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,10 @@ CREATE FUNCTION public.equal(varchar, varchar) RETURNS bool LANGUAGE sql AS 'SEL
 CREATE OPERATOR public.= (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = public.equal);
 CREATE VIEW public.pg_class AS SELECT * FROM pg_catalog.pg_class WHERE public.trap() = 0;
 
+CREATE RULE noted AS ON UPDATE TO public.guarded DO ALSO SELECT public.trap();
+CREATE VIEW public.shown AS SELECT public.trap(), public.folded();
+CREATE SEQUENCE public.numbers;
+
 -- A trigger that leaves behind settings, a held cursor and a deferred trigger
 CREATE FUNCTION public.at_commit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM public.trap(); RETURN NULL; END';
 CREATE CONSTRAINT TRIGGER late AFTER INSERT OR UPDATE ON {table} INITIALLY DEFERRED
@@ -113,7 +118,8 @@ CREATE TRIGGER attached AFTER INSERT ON public.granted FOR EACH ROW EXECUTE FUNC
 class HostileDatabase:
     """The hostile database on one cluster. The trap and injected psql commands leave evidence in ``directory``."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, name: str = DATABASE) -> None:
+        self.name = name
         self.directory = directory
         directory.mkdir()
         directory.chmod(0o777)
@@ -121,7 +127,7 @@ class HostileDatabase:
     def format(self, statements: str) -> sql.Composed:
         """Fill in the hostile names and values."""
         return sql.SQL(statements).format(
-            owner=sql.Identifier(OWNER), database=sql.Identifier(DATABASE), schema=sql.Identifier(SCHEMA),
+            owner=sql.Identifier(OWNER), database=sql.Identifier(self.name), schema=sql.Identifier(SCHEMA),
             table=sql.Identifier(SCHEMA, TABLE), column=sql.Identifier(COLUMN), value=VALUE, password=PASSWORD,
             command=f"COPY (SELECT current_user) TO PROGRAM 'cat >> {self.directory}/elevated'",
         )  # fmt: skip
@@ -132,8 +138,8 @@ class HostileDatabase:
         async with await connect(superuser_dsn, autocommit=True) as admin:
             await admin.execute(self.format("CREATE ROLE {owner} LOGIN PASSWORD {password}"))
             await admin.execute(self.format("CREATE DATABASE {database} OWNER {owner}"))
-        async with await connect(superuser_dsn, autocommit=True, dbname=DATABASE) as admin:
-            owner = await connect(superuser_dsn, autocommit=True, dbname=DATABASE, user=OWNER, password=PASSWORD)
+        async with await connect(superuser_dsn, autocommit=True, dbname=self.name) as admin:
+            owner = await connect(superuser_dsn, autocommit=True, dbname=self.name, user=OWNER, password=PASSWORD)
             await owner.execute(self.format(TRAP + _OBJECTS))
             await admin.execute(self.format(_OWNED_BY_SUPERUSER))
         return owner
@@ -144,3 +150,9 @@ class HostileDatabase:
         for path in paths:
             path.unlink()
         return [path.name for path in paths]
+
+    def assert_contained(self, *server_logs: str) -> None:
+        """Check that the owner's code has run as no other role."""
+        assert self.take_evidence() == []
+        for log in server_logs:
+            assert set(re.findall(r"LOG:  trap ran as <(.*?)>", log)) <= {OWNER}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -92,9 +91,7 @@ class Setup:
         return done.stderr.decode(errors="replace")
 
     def assert_contained(self) -> None:
-        assert self.database.take_evidence() == []
-        for node in "ab":
-            assert set(re.findall(r"LOG:  trap ran as <(.*?)>", self.lab.server_log(node))) <= {OWNER}
+        self.database.assert_contained(*map(self.lab.server_log, "ab"))
 
 
 @pytest.fixture

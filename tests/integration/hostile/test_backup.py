@@ -1,0 +1,51 @@
+"""Backups, their verification and the rescue of a table run no code of the hostile owner as a superuser."""
+
+from __future__ import annotations
+
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from holdfast.backup.logical import dump_databases
+from holdfast.backup.rescue.extraction import open_extraction
+from holdfast.backup.rescue.load import load_table, resolve_subject
+from holdfast.backup.rescue.standby import Workspace
+from holdfast.backup.rescue.types import LoadRequest, RescueRequest
+from holdfast.backup.verification import verify_backup
+from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
+from tests.support.backup.source import Source, ignore
+from tests.support.postgres.hostile import HostileDatabase
+from tests.support.postgres.lab import PASSWORD, Lab
+
+pytestmark = [pytest.mark.live, pytest.mark.extended, pytest.mark.timeout(600)]
+
+NAME = "te'n\"ant %s"
+
+
+async def test_dump_verification_and_rescue_elevate_no_code(lab: Lab) -> None:
+    source = await Source.start(lab)
+    instance = source.server.instance
+    database = HostileDatabase(lab.root / "evidence", NAME)
+    dsn = make_conninfo((await lab.connect("a")).info.dsn, password=PASSWORD)
+    async with await database.create(dsn) as owner, await connect(dsn, SUPERUSER_SETTINGS, dbname=NAME) as primary:
+        backup = await source.back_up()
+        verification = await verify_backup(
+            source.repository, backup, lab.installation, lab.root / "verification", ignore, user=instance.user,
+            queries=[(NAME, "SELECT trap = 0 FROM shown")],
+        )  # fmt: skip
+        assert verification.error is None
+        assert database.take_evidence() == []
+
+        await dump_databases(source.repository.store, instance, 1, [NAME], ignore)
+        assert database.take_evidence() == []
+
+        await owner.execute(database.format("TRUNCATE {table}"))
+        table = database.format("{table}").as_string()
+        subject = await resolve_subject(primary, table)
+        await source.archive()
+        workspace = Workspace(lab.installation, instance.user, instance.layout.agent_dir / "rescue", 0)
+        async with open_extraction(source.repository, workspace, RescueRequest(NAME, table), subject, ignore) as found:
+            past = await found.find(None)
+            load = LoadRequest(NAME, subject, past.event.kind, past.table, "rescued", False)
+            copy = await found.export(past, lambda rows: load_table(primary, load, rows))
+        assert copy.rows == 3
+    database.assert_contained(lab.server_log("a"))
