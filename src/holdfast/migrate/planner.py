@@ -22,6 +22,7 @@ from holdfast.migrate.backfill import find_batch_key
 from holdfast.migrate.effects import find_filled_table, observe, read_locks, read_tables
 from holdfast.migrate.execution import run_in_place, validate
 from holdfast.migrate.forms import Effect, PlannedTransaction, Table
+from holdfast.migrate.owner_code import check_owner_code
 from holdfast.migrate.pacing import Pacer
 from holdfast.migrate.preparation import check_event_triggers, prepare, remove_preparations
 from holdfast.migrate.rewrite.preflight import check_space, check_table
@@ -289,6 +290,10 @@ class _Planner:
         """Derive the online form of the transaction that is open on the copy, and try it."""
         plan = derive_form(transaction, effects, slow, tables)
         await check_event_triggers(self._source)
+        queried = [item.table for item in plan.prebuilt if item.violations]
+        for oid, table in self._original.items():
+            if tables.get(oid) in queried:
+                await check_owner_code(self._source, table, is_replaced=False)
         shadowed = [shadow.table for shadow in plan.shadows]
         originals = [table for oid, table in self._original.items() if tables.get(oid) in shadowed]
         async with self._source.connection.transaction(force_rollback=True):

@@ -9,6 +9,7 @@ from typing import Final
 import psycopg
 
 from holdfast.migrate.forms import PlannedTransaction, Prebuilt
+from holdfast.migrate.owner_code import check_owner_code
 from holdfast.migrate.pacing import Pacer
 from holdfast.migrate.rewrite.steps import Rewrite
 from holdfast.migrate.session import MigrationSession
@@ -76,6 +77,7 @@ async def prepare(session: MigrationSession, plan: PlannedTransaction, pacer: Pa
 async def _check_rows(session: MigrationSession, item: Prebuilt) -> None:
     """Fail before a constraint that cannot become valid rejects a client's write."""
     if item.violations:
+        await check_owner_code(session, item.table, is_replaced=False)
         with contextlib.suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.UndefinedFunction):
             async with session.setting("row_security", "off"):
                 if await session.fetch(item.violations):

@@ -10,6 +10,7 @@ import postgast
 
 from holdfast.api.client import ClusterClient
 from holdfast.migrate.forms import Table
+from holdfast.migrate.owner_code import check_owner_code
 from holdfast.migrate.rewrite.definitions import query_catalog
 from holdfast.migrate.session import MigrationSession
 from holdfast.migrate.statements import Node, format_expression, get_kind
@@ -42,13 +43,6 @@ SELECT pg_describe_object(classid, objid, 0) || ' belongs to ' || pg_describe_ob
 FROM part JOIN pg_depend ON (classid, objid) = (catalog, oid) WHERE deptype IN ('e', 'x')
 UNION SELECT pg_describe_object(classoid, objoid, objsubid) || ' has a security label'
 FROM part JOIN pg_seclabel ON (classoid, objoid) = (catalog, oid)
-UNION SELECT format('the copy would use %s as role %I; connect as the owner of the table',
-                    pg_describe_object(refclassid, refobjid, 0), session_user)
-FROM t, part JOIN pg_depend ON (classid, objid) = (catalog, part.oid)
-WHERE NOT pg_has_role(relowner, (SELECT oid FROM pg_roles WHERE rolname = session_user), 'MEMBER')
-  AND (refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass) OR refclassid = 'pg_type'::regclass
-       AND refobjid NOT IN (SELECT oid FROM pg_type WHERE typtype = 'e'))
-  AND (refclassid, refobjid) NOT IN (SELECT classid, objid FROM pg_depend WHERE deptype = 'e')
 UNION SELECT format('function %s may depend on the search path; use ALTER FUNCTION ... SET search_path',
                     p.oid::regprocedure)
 FROM part JOIN pg_depend ON (classid, objid, refclassid) = (catalog, part.oid, 'pg_proc'::regclass)
@@ -137,6 +131,7 @@ UNION SELECT pg_describe_object('pg_cast'::regclass, oid, 0) FROM pg_cast WHERE 
 
 async def check_table(session: MigrationSession, table: Table) -> None:
     """Raise `NoOnlineFormError` for the obstacles that a rehearsal on a copy of the schema would not show."""
+    await check_owner_code(session, table, is_replaced=True)
     query = f"{TABLE_CONTEXT} {_PARTS} UNION {_PROPERTIES} UNION {_PRIVILEGES} ORDER BY 1"
     if rows := await query_catalog(session, table, query):
         raise NoOnlineFormError(f"{table} cannot be replaced by a copy, because {'; '.join(row[0] for row in rows)}")

@@ -1,0 +1,111 @@
+"""A superuser's migration runs the hostile owner's code as a superuser only if psql does so with the same file."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from unittest import mock
+
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.migrate import operations
+from holdfast.migrate.check.rehearsal import RehearsalRequest, rehearse
+from holdfast.migrate.operations import MigrationTarget, open_migration
+from holdfast.migrate.scratch import open_scratch_server
+from holdfast.migrate.types import MigrationLimits, MigrationRefusedError
+from holdfast.tuning.advisor.index_rules import build_migration
+from holdfast.tuning.advisor.types import IndexProposal
+from tests.support.backup.source import Source, ignore
+from tests.support.dcs.cluster_client import create_client
+from tests.support.postgres.hostile import HostileDatabase
+from tests.support.postgres.lab import PASSWORD, Lab
+
+pytestmark = [pytest.mark.live, pytest.mark.extended, pytest.mark.timeout(600)]
+
+NAME = "tenant"
+SETUP = """
+ALTER DATABASE {database} RESET role;
+ALTER DATABASE {database} RESET standard_conforming_strings;
+-- No table is rewritten online while these casts exist.
+DROP FUNCTION public.to_text({table}), public.to_text(public.uuid), public.to_text(public.pair) CASCADE
+"""
+TABLE = """
+DROP TABLE IF EXISTS item, child CASCADE;
+CREATE TABLE item (id int PRIMARY KEY, n int, note varchar);
+INSERT INTO item VALUES (1, 1, 'a'), (2, 2, 'b')
+"""
+INDEX = "CREATE INDEX ON item ((id + folded()))"
+REWRITE = "ALTER TABLE item ALTER n TYPE bigint"
+NOT_NULL = "ALTER TABLE item ALTER n SET NOT NULL"
+ACCEPTED = (
+    ("CREATE TRIGGER t AFTER INSERT ON item FOR EACH ROW WHEN (folded() = 0) EXECUTE FUNCTION meddle();"
+     "ALTER TABLE item ALTER note SET DEFAULT folded(), ADD CHECK (length(note) > 0), ENABLE ROW LEVEL SECURITY;"
+     "CREATE POLICY p ON item USING (folded() = 0); CREATE VIEW v AS SELECT id, folded() FROM item", REWRITE),
+    ("", f"{NOT_NULL};\n-- holdfast: batch\nUPDATE item SET n = 3"),
+    (INDEX, build_migration(IndexProposal(NAME, "public", "item", ("n",), 100, 1, 0))),
+)  # fmt: skip
+REFUSED = (
+    (INDEX, REWRITE),
+    (INDEX, NOT_NULL),
+    ("CREATE STATISTICS s ON (id + folded()) FROM item", REWRITE),
+    ("ALTER TABLE item ADD CHECK (query_to_xml('SELECT public.trap()', true, true, '') IS NOT NULL)", REWRITE),
+    ("CREATE VIEW v AS SELECT id, '(1,b)'::pair FROM item", REWRITE),
+    ("CREATE POLICY p ON item USING ('(1,b)'::pair IS NOT NULL)", REWRITE),
+    ("CREATE TABLE child (id int REFERENCES item); CREATE INDEX ON child ((id + folded()))", REWRITE),
+)
+"""The owner's objects, and a file whose online form would run their code."""
+
+
+@pytest.fixture
+def database(lab: Lab) -> HostileDatabase:
+    return HostileDatabase(lab.root / "evidence", NAME)
+
+
+def build_dsn(lab: Lab, name: str) -> str:
+    return make_conninfo(
+        host="127.0.0.1", port=lab.settings_of("a").port, user="postgres", password=PASSWORD, dbname=name
+    )
+
+
+@pytest.fixture
+async def target(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MigrationTarget]:
+    monkeypatch.setattr(operations, "require_operator_right", mock.AsyncMock())
+    await lab.primary("a")
+    cluster = create_client(MemoryDcs("main"))
+    async with open_scratch_server(lab.installation.major, lab.installation.bin_dir) as scratch:
+        yield MigrationTarget(
+            cluster, build_dsn(lab, NAME), MigrationLimits(large_table_bytes=0), print, scratch=scratch
+        )
+    await cluster.close()
+
+
+async def test_online_forms_elevate_no_code(lab: Lab, database: HostileDatabase, target: MigrationTarget) -> None:
+    elevated = []
+    refusals = {}
+    async with await database.create(build_dsn(lab, "postgres")) as owner:
+        await owner.execute(database.format(SETUP))
+        for number, (objects, script) in enumerate((*ACCEPTED, *REFUSED)):
+            await owner.execute(f"{TABLE}; {objects}".encode())
+            try:
+                async with open_migration(target) as migration:
+                    await migration.run(f"{number}.sql", script, again=True)
+            except MigrationRefusedError as error:
+                refusals[objects, script] = str(error)
+            if database.take_evidence():
+                elevated.append((objects, script))
+    assert elevated == []
+    assert [message for message in refusals.values() if "connect as the owner" not in message] == []
+    assert tuple(refusals) == REFUSED
+    database.assert_contained(lab.server_log("a"))
+
+
+async def test_check_on_a_restored_backup_elevates_no_code(lab: Lab, database: HostileDatabase) -> None:
+    source = await Source.start(lab)
+    async with await database.create(build_dsn(lab, "postgres")) as owner:
+        await owner.execute(database.format(f"{SETUP}; {TABLE}; CREATE STATISTICS s ON (id + folded()) FROM item"))
+    await source.back_up()
+    request = RehearsalRequest([(1, NOT_NULL), (2, REWRITE)], NAME, "postgres")
+    result = await rehearse(request, source.repository, lab.installation, lab.root / "copy", ignore)
+    assert [statement.error for statement in result.statements] == [None, None]
+    database.assert_contained(lab.server_log("a"))
