@@ -139,3 +139,21 @@ def test_end_of_transaction_is_recognized(sql: str) -> None:
 @pytest.mark.parametrize("sql", ["DO $$ BEGIN NULL; END $$", "SELECT '; COMMIT'", 'ROLLBACK TO SAVEPOINT "a"'])
 def test_quoted_keyword_or_savepoint_does_not_end_transaction(sql: str) -> None:
     assert not may_end_transaction(sql)
+
+
+@pytest.mark.extended
+async def test_revision_after_a_committed_nonatomic_one_is_retried_alone(
+    server: Server, dsn: str, tmp_path: Path
+) -> None:
+    command = write_project("Alembic", tmp_path, dsn, "with op.get_context().autocommit_block(): execute('SELECT')")
+    env = tmp_path / "env.py"
+    env.write_text(env.read_text().replace("configure(", "configure(transaction_per_migration=True, "))
+    second = f"from alembic.op import execute\nrevision = 'second'\ndown_revision = 'first'\ndef upgrade(): {_ALTER}"
+    (tmp_path / "versions/second.py").write_text(second)
+    with server.session("postgres") as blocker:
+        blocker.execute("BEGIN; TABLE busy")
+        async with start_command(command, tmp_path) as process:
+            await wait_for_output(process, "lock timeout")
+            blocker.execute("COMMIT")
+            await finish(process)
+    assert server.query("SELECT * FROM counter, alembic_version") == [(1, "second")]
