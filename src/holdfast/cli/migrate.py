@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import (
     CommandT,
@@ -92,11 +92,10 @@ def build_dsn(cluster: ClusterClient, dbname: str) -> str:
     return complete_dsn(dbname, cluster.topology.proxies, getattr(cluster, "write_dsn", ""))
 
 
-def _find_bin_dir(cluster: ClusterClient) -> Path | None:
-    """Return the programs of a local cluster."""
-    from holdfast.sandbox.cluster import LocalCluster
-
-    return Path(cluster.file.postgresql.path) if isinstance(cluster, LocalCluster) else None
+def _find_bin_dir() -> Path | None:
+    """Return the programs of a local cluster, or of the agent on this host."""
+    node = read_node_settings()
+    return node.postgres.bin_dir if node else None
 
 
 @migrate.command()
@@ -134,7 +133,7 @@ def check(
 
     async def execute(cluster: ClusterClient) -> CheckReport:
         target = MigrationTarget(
-            cluster, build_dsn(cluster, dbname), _DEFAULTS, StepPrinter(err=True), bin_dir=_find_bin_dir(cluster)
+            cluster, build_dsn(cluster, dbname), _DEFAULTS, StepPrinter(err=True), bin_dir=_find_bin_dir()
         )
         run_rehearsal = None if rehearser is None else partial(rehearser.run, cluster)
         return await check_migration(
@@ -237,7 +236,7 @@ def _execute(
     async def execute(cluster: ClusterClient) -> MigrationResult:
         progress = StepPrinter(err=as_json)
         target = MigrationTarget(
-            cluster, build_dsn(cluster, dbname), MigrationLimits(**limits), progress, dry_run, _find_bin_dir(cluster)
+            cluster, build_dsn(cluster, dbname), MigrationLimits(**limits), progress, dry_run, _find_bin_dir()
         )
         async with open_migration(target) as migration:
             return await action(migration)

@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import partial
 
 from holdfast.migrate.forms import Table
-from holdfast.migrate.journal import Journal, Position
 from holdfast.migrate.keys import TableKey, read_keys
 from holdfast.migrate.pacing import Pacer
+from holdfast.migrate.progress import MigrationProgress, Position
 from holdfast.migrate.session import MigrationSession
 from holdfast.migrate.statements import (
     Statement,
@@ -47,7 +47,7 @@ async def find_batch_key(session: MigrationSession, statement: Statement) -> Tab
 
 
 async def run_backfill(
-    session: MigrationSession, journal: Journal, pacer: Pacer, statement: Statement, started: Position
+    session: MigrationSession, progress: MigrationProgress, pacer: Pacer, statement: Statement, started: Position
 ) -> None:
     """Run the statement once for each range of keys, up to the largest key at its start."""
     key = await find_batch_key(session, statement)
@@ -60,7 +60,7 @@ async def run_backfill(
 
     async def run_batch(lower: str | None, limit: str) -> int:
         upper = await key.find_end(session, lower, limit, batches.begin())
-        await journal.register(replace(started, batch=(upper, limit)))
+        await progress.register(replace(started, batch=(upper, limit)))
         condition = key.in_range(lower, upper, relation.alias.aliasname or relation.relname)
         node = copy_node(statement.node)
         if node.HasField("where_clause"):
@@ -71,8 +71,8 @@ async def run_backfill(
 
     while last is not None and after != last:
         rows = await session.transaction(partial(run_batch, after, last), begin="BEGIN")
-        journal.confirm()
-        assert journal.position.batch is not None
-        after = journal.position.batch[0]
+        progress.confirm()
+        assert progress.position.batch is not None
+        after = progress.position.batch[0]
         await batches.finish(rows)
     session.report(f"{key.table}: {batches.total_rows:,} rows changed")

@@ -12,9 +12,9 @@ import psycopg
 from holdfast.api.client import ClusterClient
 from holdfast.migrate.backfill import run_backfill
 from holdfast.migrate.forms import PlannedTransaction
-from holdfast.migrate.journal import Journal, Position
 from holdfast.migrate.pacing import Pacer
 from holdfast.migrate.preparation import prepare
+from holdfast.migrate.progress import MigrationProgress, Position
 from holdfast.migrate.rewrite.steps import Rewrite
 from holdfast.migrate.rewrite.swap import lock_for_swap, swap_table
 from holdfast.migrate.session import OWN_BEGIN, MigrationSession, Row
@@ -58,25 +58,25 @@ async def validate(session: MigrationSession, validations: Iterable[str]) -> Non
 
 
 class Executor:
-    """The runner of the transaction at the journal's position. Raises `psycopg.Error` and `MigrationError`."""
+    """The runner of the transaction at the recorded position. Raises `psycopg.Error` and `MigrationError`."""
 
-    def __init__(self, cluster: ClusterClient, session: MigrationSession, journal: Journal) -> None:
+    def __init__(self, cluster: ClusterClient, session: MigrationSession, progress: MigrationProgress) -> None:
         self._cluster = cluster
         self._session = session
-        self._journal = journal
+        self._progress = progress
         self._pacer = Pacer(cluster, session)
 
     async def run(self, plan: PlannedTransaction) -> None:
         transaction = plan.transaction
-        current = self._journal.position
+        current = self._progress.position
         checksum = extend_checksum(current.checksum, transaction)
         started = replace(current, started=checksum, validations=())
         end = replace(
             current, done=current.done + 1, checksum=checksum, started="", batch=None, validations=plan.validations
         )
         if plan.method is Method.BATCHES:
-            await run_backfill(self._session, self._journal, self._pacer, transaction.statements[0], started)
-            await self._journal.record(end)
+            await run_backfill(self._session, self._progress, self._pacer, transaction.statements[0], started)
+            await self._progress.record(end)
             return
         if transaction.may_commit_itself:  # a failed attempt in a transaction would consume values of sequences
             await self._run_alone(transaction.statements[0], started, end)
@@ -91,9 +91,9 @@ class Executor:
 
     async def _run_alone(self, statement: Statement, started: Position, end: Position) -> None:
         """Run a statement that commits by itself. It waits for its locks, because it cannot be rolled back."""
-        is_repeated = self._journal.position.started == started.started
+        is_repeated = self._progress.position.started == started.started
         settings = await self._session.fetch(_SETTINGS)
-        await self._journal.record(started)
+        await self._progress.record(started)
         try:
             await self._session.execute(statement.text)
         except psycopg.Error as error:
@@ -105,8 +105,8 @@ class Executor:
         ((has_temporary,),) = await self._session.fetch(_TEMPORARY)
         position = replace(end, has_changed_settings=has_changed, has_temporary_objects=has_temporary)
         # The outcome of a later transaction shows whether the statement has survived a failover.
-        await self._session.own_transaction(lambda: self._journal.register(position))
-        self._journal.confirm()
+        await self._session.own_transaction(lambda: self._progress.register(position))
+        self._progress.confirm()
 
     async def _has_changed_settings(self, statement: Statement, before: list[Row]) -> bool:
         return bool(_SETS_PLACEHOLDER.search(statement.text)) or before != await self._session.fetch(_SETTINGS)
@@ -126,19 +126,19 @@ class Executor:
             if leading is None:
                 return
             if is_registered:
-                await self._journal.register(end)
+                await self._progress.register(end)
             async with lock_for_swap(self._cluster, session, rewrites):
                 await session.execute(locks)
                 position = await self._run_statements(plan, transaction.statements[leading:], rewrites, end)
                 if is_registered:
-                    await self._journal.amend(position)
+                    await self._progress.amend(position)
                 await session.end(transaction.end)
 
         await session.transaction(work, begin=OWN_BEGIN if rewrites else transaction.begin, end=transaction.end)
         if is_registered:
-            self._journal.confirm()
+            self._progress.confirm()
         else:
-            await self._journal.record(end)
+            await self._progress.record(end)
 
     async def _list_locks(self, plan: PlannedTransaction) -> str:
         locks = [f"SET LOCAL lock_timeout = {self._session.limits.lock_timeout_ms}"]

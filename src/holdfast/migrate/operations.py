@@ -21,9 +21,9 @@ from holdfast.backup.operations import create_restore_point
 from holdfast.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_RECONNECT_TIMEOUT_S
 from holdfast.migrate.execution import Executor, extend_checksum, validate
 from holdfast.migrate.forms import PlannedTransaction
-from holdfast.migrate.journal import Journal, Position
 from holdfast.migrate.planner import plan_as_written, plan_transactions
 from holdfast.migrate.preparation import remove_preparations
+from holdfast.migrate.progress import MigrationProgress, Position
 from holdfast.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.migrate.session import MigrationSession, describe_error, is_connection_lost
 from holdfast.migrate.statements import BATCH, CONTRACT, DIRECT, Transaction, list_settings, read_transactions
@@ -117,7 +117,7 @@ class Migration:
         self._oid = oid
         self._role = role
         self._option = f"--dbname {shlex.quote(self.database)}"
-        self._journal = Journal(target.cluster, procedure, session)
+        self._progress = MigrationProgress(target.cluster, procedure, session)
         self._transactions: list[Transaction] = []
         self._plans: dict[Transaction, PlannedTransaction] = {}
         self._is_direct = False
@@ -144,7 +144,7 @@ class Migration:
             return MigrationResult(self.database, MigrationState.ALREADY_APPLIED, name)
         self._check_identity(name)
         await self._resume(again=again)
-        steps = tuple(map(_describe, await self._plan(self._transactions[self._journal.position.done :])))
+        steps = tuple(map(_describe, await self._plan(self._transactions[self._progress.position.done :])))
         if procedure.dry_run:
             return MigrationResult(self.database, MigrationState.PLANNED, name, steps)
         options = " --contract" * contract + " --direct" * direct + " --single-transaction" * single_transaction
@@ -153,13 +153,13 @@ class Migration:
         data |= {"role": self._role, "direct": direct, "single_transaction": single_transaction}
         data |= {"defaults": self._defaults, "schemas": schemas, "options": self._options_checksum}
         await procedure.update(data=procedure.data | data, resume_command=command, error=None, is_waiting=False)
-        await self._journal.record(self._journal.position)
+        await self._progress.record(self._progress.position)
         count = sum(contract or CONTRACT not in transaction.directives for transaction in self._transactions)
         try:
             await self._advance_through_failovers(count, restore_point=restore_point)
         except (psycopg.Error, MigrationError) as error:
             raise await self._handle_failure(name, error) from error
-        if self._journal.position.done < len(self._transactions):
+        if self._progress.position.done < len(self._transactions):
             await procedure.wait_for_operator(f"{name} waits for contract", f"holdfast migrate contract {self._option}")
             return MigrationResult(self.database, MigrationState.AWAITING_CONTRACT, name, steps)
         finished = FinishedMigration(self.database, self._oid, name, checksum, time.time(), self._role, schemas)
@@ -192,11 +192,11 @@ class Migration:
         if procedure.dry_run:
             return MigrationResult(self.database, MigrationState.PLANNED, name)
         self._check_role()
-        await self._journal.lock()
+        await self._progress.lock()
         await remove_preparations(self.session)
         try:
-            await self._journal.recover()
-            await validate(self.session, self._journal.position.validations)
+            await self._progress.recover()
+            await validate(self.session, self._progress.position.validations)
         except (psycopg.IntegrityError, psycopg.ProgrammingError, MigrationError) as error:
             self.session.report(f"warning: foreign keys may remain NOT VALID: {error}")
         await procedure.abort(())
@@ -245,10 +245,10 @@ class Migration:
 
     async def _resume(self, *, again: bool = False) -> None:
         """Find the position in the file, and give the new session the state that it had there."""
-        await self._journal.recover()
-        position = self._journal.position
+        await self._progress.recover()
+        position = self._progress.position
         emptied = [name for (name,) in await self.session.read_catalog(_EMPTY_UNLOGGED)] if position.done else []
-        if problem := _find_obstacle(position, self._transactions, emptied, again=again):
+        if problem := _find_resume_problem(position, self._transactions, emptied, again=again):
             raise MigrationRefusedError(
                 f"cannot continue the migration: {problem}. Or run `holdfast migrate abort {self._option}`, and put "
                 "the rest in a new file"
@@ -264,7 +264,7 @@ class Migration:
             self.session.report("rehearsing on a copy of the schema")
             target = self._target
             major = self.session.connection.info.server_version // 10000
-            done = self._transactions[: self._journal.position.done]
+            done = self._transactions[: self._progress.position.done]
             async with contextlib.AsyncExitStack() as stack:
                 scratch = target.scratch
                 if scratch is None:
@@ -282,7 +282,7 @@ class Migration:
                     await self._resume()
                 await self._advance(count, restore_point=restore_point)
             except psycopg.Error as error:
-                losses.append(self._journal.position)
+                losses.append(self._progress.position)
                 if not is_connection_lost(error) or losses.count(losses[-1]) > _MAX_LOSSES:
                     raise
                 self.session.report(f"reconnecting: {format_error(error)}")
@@ -301,9 +301,9 @@ class Migration:
 
     async def _advance(self, count: int, *, restore_point: bool) -> None:
         """Run the transactions that are missing from the first ``count``."""
-        executor = Executor(self._target.cluster, self.session, self._journal)
-        await validate(self.session, self._journal.position.validations)
-        first = self._journal.position.done
+        executor = Executor(self._target.cluster, self.session, self._progress)
+        await validate(self.session, self._progress.position.validations)
+        first = self._progress.position.done
         for number in range(first, count):
             transaction = self._transactions[number]
             if transaction not in self._plans:
@@ -336,9 +336,9 @@ class Migration:
         if is_lost or is_prepared or not self.session.is_open:
             return MigrationError(f"could not complete {name}: {cause}. {hint}")
         with contextlib.suppress(psycopg.Error, MigrationError):
-            await self._journal.recover()
+            await self._progress.recover()
             await remove_preparations(self.session)
-            if self._journal.position == Position():
+            if self._progress.position == Position():
                 await self._procedure.abort(())
                 return MigrationError(f"could not run {name}: {cause}. Nothing has changed")
         return MigrationError(
@@ -367,7 +367,9 @@ def _describe(plan: PlannedTransaction) -> MigrationStep:
     return MigrationStep(transaction.line, transaction.describe(), plan.method, is_contract, plan.warning)
 
 
-def _find_obstacle(position: Position, transactions: Sequence[Transaction], emptied: list[str], *, again: bool) -> str:
+def _find_resume_problem(
+    position: Position, transactions: Sequence[Transaction], emptied: list[str], *, again: bool
+) -> str:
     """Return why a new session cannot continue at ``position``, with a hint, or an empty string.
 
     ``emptied`` names the unlogged tables without rows.

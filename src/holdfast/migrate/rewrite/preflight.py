@@ -130,7 +130,7 @@ UNION SELECT pg_describe_object('pg_cast'::regclass, oid, 0) FROM pg_cast WHERE 
 
 
 async def check_table(session: MigrationSession, table: Table) -> None:
-    """Raise `NoOnlineFormError` for the obstacles that a rehearsal on a copy of the schema would not show."""
+    """Raise `NoOnlineFormError` for the problems that a rehearsal on a copy of the schema would not show."""
     await check_owner_code(session, table, is_replaced=True)
     query = f"{TABLE_CONTEXT} {_PARTS} UNION {_PROPERTIES} UNION {_PRIVILEGES} ORDER BY 1"
     if rows := await query_catalog(session, table, query):

@@ -57,7 +57,7 @@ class _Entry:
     timeline: int = 0
 
 
-class Journal:
+class MigrationProgress:
     """The recorded positions of one migration."""
 
     def __init__(self, cluster: ClusterClient, procedure: Procedure, session: MigrationSession) -> None:
