@@ -26,7 +26,15 @@ from holdfast.migrate.preparation import remove_preparations
 from holdfast.migrate.progress import MigrationProgress, Position
 from holdfast.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.migrate.session import MigrationSession, describe_error, is_connection_lost
-from holdfast.migrate.statements import BATCH, CONTRACT, DIRECT, Transaction, list_settings, read_transactions
+from holdfast.migrate.statements import (
+    BATCH,
+    CONTRACT,
+    DIRECT,
+    Transaction,
+    list_settings,
+    read_transactions,
+    split_script,
+)
 from holdfast.migrate.types import (
     FinishedMigration,
     MigrationError,
@@ -135,12 +143,14 @@ class Migration:
         procedure = self._procedure
         checksum = compute_checksum(script)
         self._transactions = read_transactions(script, single_transaction=single_transaction)
+        # An edited comment, or a checkout with other line ends, must not make a file run again.
+        sql_checksum = compute_checksum(";".join(s.text for s in split_script(script.replace("\r\n", "\n"))))
         self._is_direct = direct
         if procedure.is_new and not self._transactions:
             return MigrationResult(self.database, MigrationState.NOTHING_TO_DO, name)
         self._defaults = procedure.data.get("defaults") or dict(await self.session.fetch(_DEFAULTS))
         schemas = procedure.data.get("schemas", await self._read_schemas())
-        if procedure.is_new and not again and await self._is_applied(name, checksum, schemas):
+        if procedure.is_new and not again and await self._is_applied(name, sql_checksum, schemas):
             return MigrationResult(self.database, MigrationState.ALREADY_APPLIED, name)
         self._check_identity(name)
         await self._resume(again=again)
@@ -162,8 +172,8 @@ class Migration:
         if self._progress.position.done < len(self._transactions):
             await procedure.wait_for_operator(f"{name} waits for contract", f"holdfast migrate contract {self._option}")
             return MigrationResult(self.database, MigrationState.AWAITING_CONTRACT, name, steps)
-        finished = FinishedMigration(self.database, self._oid, name, checksum, time.time(), self._role, schemas)
-        identity = compute_checksum(f"{checksum} {name} {schemas}")
+        finished = FinishedMigration(self.database, self._oid, name, sql_checksum, time.time(), self._role, schemas)
+        identity = compute_checksum(f"{sql_checksum} {name} {schemas}")
         key = f"{DcsKeys(self._target.cluster.name).migrations}{self._oid}/{identity}"
         await self._target.cluster.dcs().put(key, finished.to_json())
         await procedure.finish()

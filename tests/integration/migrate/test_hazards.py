@@ -131,3 +131,9 @@ async def test_file_stays_with_the_schema_in_which_it_began(db: Database) -> Non
     assert (await db.run(script)).state is MigrationState.ALREADY_APPLIED
     with other_schema, pytest.raises(MigrationRefusedError, match="another search path"):
         await db.run(script)
+
+
+async def test_file_is_not_repeated_for_a_new_comment_or_other_line_ends(db: Database) -> None:
+    await db.run("INSERT INTO small\nVALUES (1);\n", direct=True)
+    await db.run("-- reviewed\r\nINSERT INTO small\r\nVALUES (1);\r\n", direct=True)
+    assert db.query("TABLE small") == [(1,)]
