@@ -11,7 +11,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -201,6 +201,9 @@ class Connection:
 
     async def commit(self) -> None:
         await self._blocks.aclose()
+        # The blocks end no transaction that the pool's check has begun, or that a session has not used.
+        if self.raw.pgconn.transaction_status != TransactionStatus.IDLE and not self.is_running_hooks:
+            await self.execute("COMMIT")
 
     async def _roll_back(self) -> None:
         await self._blocks.__aexit__(UsageError, UsageError("rolled back"), None)
@@ -211,7 +214,8 @@ class Connection:
         return self._blocks.enter_context(block)
 
     def _create_transaction(self) -> Any:
-        return self.raw.transaction()
+        # In a transaction that the pool's check has begun, the block would be only a savepoint.
+        return self.raw.transaction() if self.raw.pgconn.transaction_status == TransactionStatus.IDLE else nullcontext()
 
     def _raise_as_driver(self, error: psycopg.Error, sql: str) -> NoReturn:
         raise error
@@ -339,8 +343,6 @@ class _SqlAlchemyConnection(Connection):
     async def commit(self) -> None:
         self._may_commit = True
         await super().commit()
-        if self.raw.pgconn.transaction_status != TransactionStatus.IDLE:  # the session has not used the connection
-            await self.execute("COMMIT")
 
     def explain(self, error: BaseException) -> psycopg.Error | Cause:
         from sqlalchemy import exc

@@ -10,10 +10,11 @@ from typing import Any
 
 import django.db.transaction
 import pytest
+from psycopg_pool import ConnectionPool
 from sqlalchemy import event
 from sqlalchemy.orm import Session
 
-from holdfast_client import STALE_OK, KeyReused, UsageError
+from holdfast_client import STALE_OK, Database, KeyReused, UsageError
 from holdfast_client.connections import resolve
 from tests.support.client.fixtures import App, FaultyRelay, Observer, every_driver, execute, insert, open_app
 
@@ -94,6 +95,23 @@ async def test_session_event_selects_the_tenant(app: App, tenants: None) -> None
 async def test_setting_from_a_checkout_event_applies(app: App, tenants: None) -> None:
     event.listen(app.source.kw["bind"], "checkout", lambda raw, *_: raw.execute("SET LOCAL app.tenant = a"))
     await check_same(app, script(SERIALIZABLE, "SHOW app.tenant"), "a")
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+async def test_transaction_that_the_check_of_a_pool_has_begun_is_committed(app: App, dsn: str, sql: Observer) -> None:
+    def set_tenant(raw: Any) -> None:
+        raw.execute("SET LOCAL app.tenant = a")
+
+    def write(tx: Any) -> None:
+        tx.execute("CREATE TABLE checked AS SELECT current_setting('app.tenant')")
+
+    def call() -> None:
+        with ConnectionPool(dsn, min_size=1, check=set_tenant, open=False) as pool:
+            Database(pool).transaction(deadline=300)(write)()
+
+    await asyncio.to_thread(call)
+    assert await run_plain(app, script("TABLE checked")) == "a"
+    sql("DROP TABLE checked")
 
 
 @with_sqlalchemy
