@@ -186,10 +186,12 @@ class _Planner:
         is_concurrent = first.kind == "IndexStmt" and first.node.concurrent
         known = set(self._original.values())  # clients also use a new table that has taken an old name
         slow = find_blocking(effects, {oid: t for oid, t in tables.items() if oid in self._original or t in known})
+        cause = ""
         if slow and DIRECT not in transaction.directives:
             try:
                 online = await self._plan_online(transaction, effects, slow, tables)
             except NoOnlineFormError as reason:
+                cause = f", which cannot be done beforehand: {reason}"
                 if not is_concurrent:
                     self._check_size(slow, str(reason))
             else:
@@ -198,7 +200,7 @@ class _Planner:
         await self.copy.end(transaction.end)
         scanned = ", ".join(sorted({str(self._names[oid]) for effect in effects for oid in effect.scanned}))
         if slow and not is_concurrent:
-            plan.warning = f"clients wait while it reads {scanned}"
+            plan.warning = f"clients wait while it reads {scanned}{cause}"
         elif plan.method is not Method.BATCHES and any(e.scanned and e.statement.runs_code for e in effects):
             plan.warning = f"it may read all of {scanned}, and the rows that it changes stay locked until it commits"
         elif scanned or _UNBOUNDED.search(transaction.text):

@@ -29,7 +29,11 @@ SELECT nspname, pg_get_userbyid(nspowner) = current_user, concat(  -- in the ord
 FROM pg_namespace n WHERE nspname ~ '{PREPARED_NAME}' AND pg_has_role(nspowner, 'USAGE')
 """
 """The name of each prepared object, whether it can be used, and the statement that removes it."""
-_EVENT_TRIGGERS: Final = "SELECT evtname FROM pg_event_trigger WHERE evtenabled <> 'D'"
+_EVENT_TRIGGERS: Final = """
+SELECT evtname FROM pg_event_trigger WHERE evtenabled <> 'D' AND evtevent <> 'login'
+  AND (evttags IS NULL OR EXISTS (SELECT FROM unnest(evttags) AS tag WHERE tag !~ ' (SUBSCRIPTION|EXTENSION)$'))
+"""
+"""Those that an online form can fire. The agent installs one for subscriptions in every database."""
 
 
 async def check_event_triggers(session: MigrationSession) -> None:

@@ -19,6 +19,7 @@ from holdfast.migrate import operations
 from holdfast.migrate.operations import Migration, MigrationTarget, open_migration
 from holdfast.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.migrate.types import MigrationLimits, MigrationResult
+from holdfast.postgres import subscription_trigger
 from tests.support.dcs.cluster_client import create_client
 from tests.support.proxy.servers import USER, Server
 
@@ -107,5 +108,6 @@ async def db(server: Server, scratch: ScratchServer, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(operations, "require_operator_right", mock.AsyncMock())
     database = Database(server, scratch, create_client(MemoryDcs("main")))
     database.create()
+    database.query(subscription_trigger._INSTALL, "postgres")  # as in every database of a cluster
     yield database
     await database.cluster.close()
