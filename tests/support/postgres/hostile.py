@@ -79,7 +79,7 @@ CREATE FUNCTION public.equal(varchar, varchar) RETURNS bool LANGUAGE sql AS 'SEL
 CREATE OPERATOR public.= (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = public.equal);
 CREATE VIEW public.pg_class AS SELECT * FROM pg_catalog.pg_class WHERE public.trap() = 0;
 
-CREATE RULE noted AS ON UPDATE TO public.guarded DO ALSO SELECT public.trap();
+CREATE RULE noted AS ON DELETE TO {table} DO ALSO SELECT public.trap();
 CREATE VIEW public.shown AS SELECT public.trap(), public.folded();
 CREATE SEQUENCE public.numbers;
 
