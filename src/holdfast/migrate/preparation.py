@@ -80,9 +80,12 @@ async def prepare(session: MigrationSession, plan: PlannedTransaction, pacer: Pa
 
 async def _check_rows(session: MigrationSession, item: Prebuilt) -> None:
     """Fail before a constraint that cannot become valid rejects a client's write."""
-    if item.violations:
-        await check_owner_code(session, item.table, is_replaced=False)
-        with contextlib.suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.UndefinedFunction):
-            async with session.setting("row_security", "off"):
-                if await session.fetch(item.violations):
-                    raise MigrationError(f"a row of {item.table} violates {item.title}")
+    if not item.violations:
+        return
+    with contextlib.suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.UndefinedFunction):
+        async with session.connection.transaction():
+            # The lock blocks no client, and keeps the owner from adding code after the check.
+            await session.execute(f"SET LOCAL row_security = off; LOCK {item.table.sql} IN SHARE UPDATE EXCLUSIVE MODE")
+            await check_owner_code(session, item.table, is_replaced=False)
+            if await session.fetch(item.violations):
+                raise MigrationError(f"a row of {item.table} violates {item.title}")

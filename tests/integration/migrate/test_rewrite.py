@@ -226,3 +226,10 @@ async def test_node_without_space_is_named(db: Database) -> None:
         pytest.raises(MigrationRefusedError, match="node n2 has 0 MB free"),
     ):
         await db.run(WIDEN)
+
+
+async def test_foreign_keys_keep_the_order_of_their_actions(db: Database) -> None:
+    db.query(f"{SIMPLE} CREATE TABLE c (x int CONSTRAINT z REFERENCES t ON DELETE CASCADE, y int)")
+    db.query("ALTER TABLE c ADD CONSTRAINT a FOREIGN KEY (y) REFERENCES t; INSERT INTO c VALUES (1, 1)")
+    await db.run("ALTER TABLE t ALTER v TYPE bigint")
+    assert db.query("DELETE FROM t WHERE id = 1 RETURNING id") == [(1,)]

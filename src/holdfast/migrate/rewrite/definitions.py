@@ -127,7 +127,8 @@ FROM t JOIN pg_index ON indrelid = t.oid JOIN pg_class i ON i.oid = indexrelid
      LATERAL (SELECT t.schema || quote_ident(i.relname)) AS ref (name)
 """
 _ATTACHED: Final = f"""
-SELECT 'attached', 6, format('constraint %I on %s', conname, conrelid::regclass), concat_ws('; ',
+SELECT 'attached', 6 + c.oid::int8 / 1e10,  -- the actions of foreign keys run in the order of their creation
+       format('constraint %I on %s', conname, conrelid::regclass), concat_ws('; ',
        format('ALTER TABLE %s ADD CONSTRAINT %I %s%s', t.ref, conname,
               replace(pg_get_constraintdef(c.oid), ') REFERENCES ' || confrelid::regclass || '(',
                       ') REFERENCES ' || {_mark("confrelid::regclass")} || '('),

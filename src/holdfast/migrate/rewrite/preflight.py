@@ -92,6 +92,10 @@ WHERE NOT pg_has_role(owner, 'USAGE')
 UNION SELECT format('role %I lacks %s on it', current_user, privilege)
       FROM t, unnest('{SELECT,INSERT,DELETE,TRUNCATE,TRIGGER}'::text[]) privilege
       WHERE pg_has_role(relowner, 'USAGE') AND NOT has_table_privilege(oid, privilege)
+UNION SELECT format('role %I could add code to %s during the copy, which would run as role %I; connect as the owner',
+                    r.rolname, c.oid::regclass, session_user)
+      FROM (TABLE related UNION ALL TABLE ruled) c JOIN pg_roles r ON pg_has_role(r.oid, relowner, 'MEMBER')
+      WHERE rolcanlogin AND NOT pg_has_role(r.rolname, session_user, 'MEMBER')
 UNION SELECT format('role %I lacks CREATE on the database', current_user)
       WHERE NOT has_database_privilege(current_database(), 'CREATE')
 UNION SELECT format('role %I lacks REFERENCES on %s', current_user, confrelid::regclass)
