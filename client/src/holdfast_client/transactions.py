@@ -243,13 +243,13 @@ class _Attempt:
         """Run the function and store its result, or return None if the claim prevents that."""
         if not self.parameters:
             return await self._store(connection, await self._perform(connection))
-        obstacle: type[psycopg.Error] = psycopg.errors.ActiveSqlTransaction
+        problem: type[psycopg.Error] = psycopg.errors.ActiveSqlTransaction
         try:
             value = await self._perform(connection)
-            obstacle = psycopg.errors.InsufficientPrivilege
+            problem = psycopg.errors.InsufficientPrivilege
             return None if connection.has_requested_mode() else await self._store(connection, value)
         except Exception as error:
-            if connection.has_requested_mode() or isinstance(connection.explain(error), obstacle):
+            if connection.has_requested_mode() or isinstance(connection.explain(error), problem):
                 return None
             raise
 

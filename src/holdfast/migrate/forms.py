@@ -77,7 +77,7 @@ class Catalog:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """What a statement did on the copy of the schema. Relations are given by their OIDs there."""
+    """The effect of a statement on the copy of the schema. Relations are given by their OIDs there."""
 
     statement: Statement
     scanned: frozenset[int] = frozenset()
