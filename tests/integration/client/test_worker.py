@@ -39,8 +39,9 @@ class Queue:
         self.task = self.app.task(name="work")(work)
         self.patient = self.app.task(name="patient", retry=RetryStrategy(max_attempts=100))(work)
 
-    def sql(self, statement: str) -> list[tuple[Any, ...]]:
-        return self.server.query(statement, "jobs")
+    async def sql(self, statement: str) -> list[tuple[Any, ...]]:
+        # The statement can wait for a transaction of the worker, which needs this event loop to commit.
+        return await asyncio.to_thread(self.server.query, statement, "jobs")
 
     async def until_states(self, *expected: str) -> None:
         query = "select array_agg(status::text order by id) from procrastinate_jobs"
@@ -72,7 +73,7 @@ def server(shared_primary: Server) -> Iterator[Server]:
 async def queue(server: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Queue]:
     monkeypatch.setattr(worker, "RETRY_DELAY_S", 0.02)
     made = Queue(server)
-    made.sql("delete from procrastinate_jobs; delete from procrastinate_workers")
+    await made.sql("delete from procrastinate_jobs; delete from procrastinate_workers")
     async with made.app.open_async():
         yield made
 
@@ -86,7 +87,7 @@ async def test_job_commits_and_rolls_back_with_transaction(queue: Queue) -> None
             await enqueue(tx, queue.task.configure(priority=3), number=1)
             await tx.commit()
     await engine.dispose()
-    assert queue.sql("select args, priority from procrastinate_jobs") == [({"number": 1}, 3)] * 2
+    assert await queue.sql("select args, priority from procrastinate_jobs") == [({"number": 1}, 3)] * 2
 
 
 async def test_enqueue_keeps_transaction_after_duplicate_and_raises_driver_errors(queue: Queue) -> None:
@@ -97,9 +98,9 @@ async def test_enqueue_keeps_transaction_after_duplicate_and_raises_driver_error
             await enqueue(connection, queue.task.configure(queueing_lock="a"), number=1)
             with pytest.raises(AlreadyEnqueued):
                 await enqueue(connection, queue.task.configure(queueing_lock="a"), number=2)
-        assert queue.sql("select args from procrastinate_jobs") == [({"number": 1},)]
+        assert await queue.sql("select args from procrastinate_jobs") == [({"number": 1},)]
         await connection.execute("begin")
-        queue.sql(f"select pg_terminate_backend({connection.info.backend_pid}, 60000)")
+        await queue.sql(f"select pg_terminate_backend({connection.info.backend_pid}, 60000)")
         with pytest.raises(psycopg.OperationalError):
             await enqueue(connection, queue.task, number=3)
 
@@ -110,11 +111,11 @@ async def test_result_is_recorded_after_database_errors_without_second_run(
     await queue.task.defer_async(number=1)
     async with queue.working(concurrency=2):
         await queue.started.get()
-        queue.sql("alter table procrastinate_jobs rename to hidden")
+        await queue.sql("alter table procrastinate_jobs rename to hidden")
         queue.released.set()
         while "could not record" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        queue.sql("alter table hidden rename to procrastinate_jobs")
+        await queue.sql("alter table hidden rename to procrastinate_jobs")
         await queue.until_states("succeeded")
     assert queue.started.empty()
 
@@ -134,7 +135,7 @@ async def test_worker_survives_crash_of_server(queue: Queue) -> None:
 
 async def test_stalled_jobs_are_retried_superseded_or_failed(queue: Queue) -> None:
     queue.released.set()
-    queue.sql(
+    await queue.sql(
         """insert into procrastinate_workers overriding system value values (-1, now());
         insert into procrastinate_jobs (queue_name, task_name, args, status, worker_id, attempts, queueing_lock,
                                         scheduled_at)
@@ -154,7 +155,7 @@ async def test_job_locked_by_frozen_worker_does_not_block_sweep(queue: Queue) ->
     queue.released.set()
     for number in range(2):
         await queue.task.defer_async(number=number)
-    queue.sql("update procrastinate_jobs set status = 'doing'")
+    await queue.sql("update procrastinate_jobs set status = 'doing'")
     with queue.server.session("jobs") as frozen, frozen.transaction():
         frozen.execute("select from procrastinate_jobs order by id limit 1 for update")
         async with queue.working(stalled_after=0.5):
@@ -165,23 +166,23 @@ async def test_job_whose_fetch_was_not_answered_is_retried_but_running_job_is_no
     await queue.task.defer_async(number=1)
     async with queue.working(stalled_after=0.2, concurrency=2):
         await queue.started.get()
-        queue.sql(
+        await queue.sql(
             "insert into procrastinate_jobs (queue_name, task_name, args, status, worker_id) "
             """select 'default', 'work', '{"number": 2}', 'doing', worker_id from procrastinate_jobs"""
         )
         assert await queue.started.get() == 2
-        assert queue.sql("select attempts from procrastinate_jobs order by id") == [(0,), (1,)]
+        assert await queue.sql("select attempts from procrastinate_jobs order by id") == [(0,), (1,)]
 
 
 async def test_late_result_does_not_finish_reassigned_job(queue: Queue) -> None:
     await queue.task.defer_async(number=1)
     async with queue.working(concurrency=2):
         await queue.started.get()
-        queue.sql("update procrastinate_jobs set attempts = 1")
+        await queue.sql("update procrastinate_jobs set attempts = 1")
         queue.released.set()
         await queue.task.defer_async(number=2)
         await queue.until_states("doing", "succeeded")
-        queue.sql("update procrastinate_jobs set status = 'failed' where status = 'doing'")
+        await queue.sql("update procrastinate_jobs set status = 'failed' where status = 'doing'")
     await queue.until_states("failed", "succeeded")
 
 
@@ -192,10 +193,10 @@ async def test_long_job_continues_and_delays_no_other_after_its_worker_has_faile
     await queue.task.defer_async(number=1)
     async with queue.working(concurrency=2, stalled_after=2):
         await queue.started.get()
-        queue.sql("alter table procrastinate_jobs rename to hidden")
+        await queue.sql("alter table procrastinate_jobs rename to hidden")
         while "Waiting for job to finish" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        queue.sql("alter table hidden rename to procrastinate_jobs")
+        await queue.sql("alter table hidden rename to procrastinate_jobs")
         await queue.task.defer_async(number=2)
         assert await queue.started.get() == 2
         await queue.until_states("doing", "doing")
@@ -206,13 +207,13 @@ async def test_job_of_another_live_worker_is_not_queued_again(queue: Queue) -> N
     await queue.task.defer_async(number=1)
     async with queue.working(stalled_after=2, queues=["default"]):
         await queue.started.get()
-        queue.sql(
+        await queue.sql(
             "insert into procrastinate_jobs (queue_name, task_name, args, status) "
             """values ('other', 'work', '{"number": 2}', 'doing')"""
         )
         other = asyncio.create_task(run_worker(queue.app, stop=queue.stop, stalled_after=2))
         assert await queue.started.get() == 2
-        assert queue.sql("select attempts from procrastinate_jobs order by id") == [(0,), (1,)]
+        assert await queue.sql("select attempts from procrastinate_jobs order by id") == [(0,), (1,)]
     await other
 
 
@@ -223,7 +224,7 @@ async def test_cancelled_job_and_error_during_an_abort_do_not_stop_worker(queue:
 
     @queue.app.task(name="failing", retry=True)
     async def fail_during_abort() -> None:
-        queue.sql("update procrastinate_jobs set abort_requested = true where status = 'doing'")
+        await queue.sql("update procrastinate_jobs set abort_requested = true where status = 'doing'")
         raise LookupError
 
     queue.released.set()
@@ -240,11 +241,11 @@ async def test_shutdown_waits_for_job_with_heartbeats(queue: Queue) -> None:
         await queue.started.get()
         queue.stop.set()
         for _ in range(2):
-            queue.sql("update procrastinate_workers set last_heartbeat = '2000-01-01'")
-            while not queue.sql("select 1 from procrastinate_workers where last_heartbeat > '2001-01-01'"):  # noqa: ASYNC110
+            await queue.sql("update procrastinate_workers set last_heartbeat = '2000-01-01'")
+            while not await queue.sql("select 1 from procrastinate_workers where last_heartbeat > '2001-01-01'"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         queue.released.set()
-    assert queue.sql("select status from procrastinate_jobs") == [("succeeded",)]
+    assert await queue.sql("select status from procrastinate_jobs") == [("succeeded",)]
 
 
 @pytest.mark.extended
@@ -253,11 +254,11 @@ async def test_error_of_periodic_task_does_not_stop_worker(queue: Queue, caplog:
         queue.started.put_nowait(timestamp)
 
     queue.app.periodic(cron="* * * * * *")(queue.app.task(name="tick")(tick))
-    queue.sql("alter table procrastinate_periodic_defers rename to hidden")
+    await queue.sql("alter table procrastinate_periodic_defers rename to hidden")
     async with queue.working():
         while "deferrer failed" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        queue.sql("alter table hidden rename to procrastinate_periodic_defers")
+        await queue.sql("alter table hidden rename to procrastinate_periodic_defers")
         await queue.started.get()
 
 

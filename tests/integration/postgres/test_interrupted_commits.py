@@ -232,18 +232,23 @@ async def test_commit_released_by_emptied_standby_names_is_unknown(setup: Setup,
             if is_undone:
                 await setup.primary.instance.update_config()
 
-    setup.limit_hold(500)
     async with await setup.connect() as connection:
+        await connection.execute("SELECT 1")  # on a slow host, connecting takes longer than the limit
+        setup.limit_hold(500)
         await assert_unknown(connection.execute(INSERT), release())
 
 
 @pytest.mark.usefixtures("never_slow")
 async def test_interrupted_commit_is_unknown_without_server_log_or_agent(setup: Setup) -> None:
-    setup.limit_hold(1000)
-    async with await setup.connect() as connection:
+    async with (
+        await setup.connect() as connection,
+        await setup.connect(user="quiet", options="-c log_min_messages=panic") as unlogged,
+    ):
+        for session in (connection, unlogged):
+            await session.execute("SELECT 1")
+        setup.limit_hold(1000)
         await assert_unknown(connection.execute(INVISIBLY_QUIET), setup.cancel_through_proxy(connection))
-        async with await setup.connect(user="quiet", options="-c log_min_messages=panic") as unlogged:
-            await assert_unknown(unlogged.execute(INSERT), setup.cancel_on_server())
+        await assert_unknown(unlogged.execute(INSERT), setup.cancel_on_server())
         await setup.agent.cleanup()
         await assert_unknown(connection.execute(INVISIBLY_QUIET), setup.cancel_through_proxy(connection))
         assert await fetch(connection, "SELECT 1") == 1
