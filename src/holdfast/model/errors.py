@@ -35,5 +35,9 @@ class BackupError(HoldfastError):
     """A backup repository that is unreachable, incomplete or damaged, or a failure of the backup engine."""
 
 
+class RepositoryDamageError(BackupError):
+    """A stored file that is missing or has the wrong content. Unlike other failures, it would recur on any host."""
+
+
 class ProtocolViolationError(HoldfastError):
     """A state that no rule covers, or a message out of order."""
