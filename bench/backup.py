@@ -5,7 +5,7 @@
 Creates a temporary cluster of three nodes with default settings, and measures:
 
 - `holdfast backup create` and `holdfast restore`, each alternating with the engine's own commands. The bare restore
-  includes fetching the backup's WAL and replaying it. Barman's tools need S3, so both sides then use SeaweedFS.
+  includes fetching the backup's WAL and replaying it.
 - The peak memory of the primary's agent during a backup, compared with the same in an empty cluster.
 - The write stall of a failover, alternating between two empty clusters of which one archives.
 - The delay that the proxy adds to change data capture (see cdc_delay.py).
@@ -23,7 +23,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -36,18 +36,13 @@ from tls_failover import FailoverSample, compute_ratio, measure_failover, wait_u
 
 from holdfast.backup.engines.programs import find_program
 from holdfast.backup.recovery import change_owner
-from holdfast.backup.repository import ENGINES
 from holdfast.backup.types import BackupRecord
-from holdfast.config.settings import BackupSettings
 from holdfast.incident.phases import PHASES
-from holdfast.postgres.installation import find_installation
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.configs import build_node_settings
-from holdfast.sandbox.s3_server import run_s3_server
 from holdfast.sandbox.startup import temporary_cluster
-from holdfast.storage.s3 import S3Credentials
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import read_secret
 from holdfast.system.logging_setup import configure_quiet_logs
@@ -86,15 +81,10 @@ class BareEngine:
     cluster: LocalCluster
     primary: str
     scratch_dir: Path
-    s3: BackupSettings | None
 
     async def back_up(self) -> None:
         node = build_node_settings(self.cluster.layout, self.cluster.file, self.primary).postgres
         password = read_secret(node.superuser_password_file)
-        if self.s3 is not None:
-            options = ["--lz4", "--immediate-checkpoint", "-U", "postgres", "-h", node.socket_dir, "-p", node.port]
-            await self._run_barman("backup", "bare", "server", *options, PGPASSWORD=password)
-            return
         options = [f"--pg1-path={node.data_dir}", f"--pg1-socket-path={node.socket_dir}", f"--pg1-port={node.port}"]
         options += ["--pg1-user=postgres", f"--repo1-path={self.scratch_dir / 'bare'}"]
         if not (self.scratch_dir / "bare").exists():
@@ -111,17 +101,10 @@ class BareEngine:
         names = [format_history_name(backup.timeline)] * (backup.timeline > 1)
         names += [format_segment_name(backup.timeline, lsn, size) for lsn in starts]
         await asyncio.to_thread(target.mkdir, 0o700)
-        if self.s3 is not None:
-            await self._run_barman("restore", directory, "barman", backup.label, target)
-            for name in names:
-                await self._run_barman("wal-restore", directory, "barman", name, target / "pg_wal" / name)
-        else:
-            options = [f"--pg1-path={target}", f"--repo1-path={self.cluster.layout.backups / directory / 'pgbackrest'}"]
-            await self._run_pgbackrest(
-                "restore", "--type=preserve", "--process-max=2", f"--set={backup.label}", *options
-            )
-            for name in names:
-                await self._run_pgbackrest("archive-get", *options, name, target / "pg_wal" / name)
+        options = [f"--pg1-path={target}", f"--repo1-path={self.cluster.layout.backups / directory / 'pgbackrest'}"]
+        await self._run_pgbackrest("restore", "--type=preserve", "--process-max=2", f"--set={backup.label}", *options)
+        for name in names:
+            await self._run_pgbackrest("archive-get", *options, name, target / "pg_wal" / name)
         await self._replay(target)
 
     async def _replay(self, data_dir: Path) -> None:
@@ -141,15 +124,6 @@ class BareEngine:
         options = ["--stanza=holdfast", f"--config={os.devnull}", f"--lock-path={self.scratch_dir}"]
         program = find_program("pgbackrest", "pgbackrest")
         await run(program, *options, "--log-level-file=off", *arguments, variables=variables)
-
-    async def _run_barman(self, tool: str, directory: str, *arguments: object, **variables: str) -> None:
-        assert self.s3 is not None
-        assert self.s3.s3_key_file is not None
-        credentials = S3Credentials.read(self.s3.s3_key_file)
-        variables |= {"AWS_ACCESS_KEY_ID": credentials.access_key_id, "AWS_SECRET_ACCESS_KEY": credentials.secret}
-        variables["AWS_CA_BUNDLE"] = str(self.s3.s3_ca_file)
-        location = f"--endpoint-url={self.s3.s3_endpoint}", f"{self.s3.repository}/{directory}"
-        await run(find_program("barman", f"barman-cloud-{tool}"), *location, *arguments, variables=variables)
 
 
 async def find_primary(cluster: LocalCluster) -> str:
@@ -193,10 +167,8 @@ async def compare_stalls(plain: LocalCluster, archiving: LocalCluster, rounds: i
     return {"stall_ms": stalls_ms, "phases_ms": phases_ms, "stall_ratio_and_interval": ratio}
 
 
-async def compare_engine(
-    cluster: LocalCluster, scratch_dir: Path, s3: BackupSettings | None, rounds: int
-) -> dict[str, Any]:
-    bare, target = BareEngine(cluster, await find_primary(cluster), scratch_dir, s3), scratch_dir / "restored"
+async def compare_engine(cluster: LocalCluster, scratch_dir: Path, rounds: int) -> dict[str, Any]:
+    bare, target = BareEngine(cluster, await find_primary(cluster), scratch_dir), scratch_dir / "restored"
     times: dict[str, list[float]] = {"backup": [], "bare_backup": [], "restore": [], "bare_restore": []}
     peaks_mib: list[int] = []
     for _ in range(rounds):
@@ -217,28 +189,17 @@ async def compare_engine(
     return {"seconds": times, **ratios, "agent_peak_mib": max(peaks_mib)}
 
 
-@contextlib.asynccontextmanager
-async def open_repository(s3_dir: Path) -> AsyncIterator[dict[str, str]]:
-    """Yield the ``[backup]`` settings, which are empty for the local cluster's own directory."""
-    if await ENGINES["pgbackrest"].find_problem(BackupSettings(), find_installation(None).major) is None:
-        yield {}
-        return
-    async with run_s3_server(s3_dir) as server:
-        yield server.settings
-
-
 async def measure(options: argparse.Namespace, scratch_dir: Path) -> dict[str, Any]:
-    def start(settings: dict[str, str]) -> contextlib.AbstractAsyncContextManager[LocalCluster]:
-        return temporary_cluster(nodes=3, progress=lambda _: None, parameters={"wal_level": "logical"}, backup=settings)
+    def start() -> contextlib.AbstractAsyncContextManager[LocalCluster]:
+        return temporary_cluster(nodes=3, progress=lambda _: None, parameters={"wal_level": "logical"})
 
-    async with open_repository(scratch_dir / "large") as settings, start(settings) as cluster:
+    async with start() as cluster:
         results: dict[str, Any] = {"postgresql": cluster.postgresql_version}
         results["database_bytes"] = await load(cluster, options.gib)
         console.print(f"  loaded {results['database_bytes']:,} bytes")
-        s3 = BackupSettings.model_validate(settings) if settings else None
-        results |= await compare_engine(cluster, scratch_dir, s3, options.rounds)
+        results |= await compare_engine(cluster, scratch_dir, options.rounds)
         results["cdc"] = await cdc_delay.measure(cluster, [50, 500], 10)
-    async with open_repository(scratch_dir / "small") as settings, start(settings) as plain, start(settings) as empty:
+    async with start() as plain, start() as empty:
         peaks_mib: list[int] = []
         await find_primary(plain)
         await find_primary(empty)

@@ -110,7 +110,11 @@ OPERATIONS: Final = {
         },
         response=OutcomeResult,
     ),
-    "GET /backups": Operation("List the backups and the recoverable windows.", response=BackupListing),
+    "GET /backups": Operation(
+        "List the backups and the recoverable windows.",
+        {"repo": "2 for the second repository."},
+        response=BackupListing,
+    ),
     "POST /job": Operation(
         "Start a backup or another long job, or return the job that prevents it. Internal to the commands.",
         {"kind": "Kind of the job."},

@@ -173,6 +173,8 @@ class _BackupServices(NamedTuple):
     service: backup.BackupService
     rescuer: rescue.RescueService
     fallback: ArchiveFallback
+    second_archiver: Archiver
+    second_service: backup.BackupService
 
 
 def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:
@@ -184,7 +186,14 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
     rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
     fallback = ArchiveFallback(agent, instance)
     agent.report_extensions += rescuer.extend_report, fallback.extend_report
-    return _BackupServices(job_runner, archiver, service, rescuer, fallback)
+    report_findings = partial(agent.findings.replace, "second archive")
+    second_archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, report_findings, archiver)
+    agent.report_extensions.append(second_archiver.extend_report)
+    report_findings = partial(agent.findings.replace, "second backup")
+    second_service = backup.BackupService(agent, instance, second_archiver, job_runner, report_findings)
+    second_service.is_paused = lambda: service.is_paused()
+    backup.register_restore_points(job_runner, (service, second_service))
+    return _BackupServices(job_runner, archiver, service, rescuer, fallback, second_archiver, second_service)
 
 
 def _create_prewarm_service(agent: Agent, instance: Instance, token: Tokens) -> prewarm.PrewarmService:
@@ -321,7 +330,7 @@ def build_service_routes(
         *outcome.build_routes(outcomes),
         *jobs.build_routes(None if backups is None else backups.job_runner),
         *rescue.build_routes(None if backups is None else backups.rescuer),
-        backup.build_route(None if backups is None else backups.service),
+        backup.build_route(() if backups is None else (backups.service, backups.second_service)),
     ]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -34,6 +34,15 @@ SELECT oid || '/' || pg_relation_filenode(to_regclass('holdfast.heartbeat')) FRO
 """
 
 
+@dataclass(slots=True)
+class SegmentSwitch:
+    """The last switch by any writer of a node. Otherwise, each would take the other's switch for activity."""
+
+    epoch: int = 0
+    next_lsn: int = 0
+    at_ms: int = 0
+
+
 class ArchiveWriter:
     """Archiver of the history of ``wal``, whose epoch has committed. Methods raise `HoldfastError` and `OSError`."""
 
@@ -46,7 +55,9 @@ class ArchiveWriter:
         fetcher: SegmentFetcher,
         spool_dir: Path,
         region: Region | None,
+        last_switch: SegmentSwitch,
     ) -> None:
+        self._last_switch = last_switch
         self._region = region
         self.repository = repository
         self._agent = agent
@@ -243,7 +254,10 @@ class ArchiveWriter:
     async def _store(self, state: ArchiveState) -> None:
         if state.gaps:
             backups = await self.repository.list_backups()
+            gaps = set(state.gaps)
             state = rules.close_gaps(state, [b.start_lsn for b in backups if b.is_on(self.epoch, self._wal.history)])
+            for gap in gaps.difference(state.gaps):
+                await self.repository.add_closed_gap(gap)
         if self._clock.archived_until_ms is not None:
             state = replace(state, archived_until_ms=round(time.time() * 1000) - self.lag_ms)
         await self.repository.write_archive_state(state)
@@ -254,13 +268,22 @@ class ArchiveWriter:
         ((end_lsn,),) = await self._instance.get_session(SESSION).fetch("SELECT pg_switch_wal()::text")
         segment_bytes = self._wal.segment_bytes
         start_lsn = rules.round_down(Lsn.parse(end_lsn) + segment_bytes - 1, segment_bytes)
-        self._detector = rules.ActivityDetector(start_lsn, set())
-        self._switched_ms = self._checked_ms = monotonic_ms()
+        self._last_switch.epoch = self.epoch
+        self._last_switch.next_lsn = start_lsn
+        self._last_switch.at_ms = monotonic_ms()
+        self._checked_ms = self._last_switch.at_ms
+        self._follow_switch()
+
+    def _follow_switch(self) -> None:
+        self._detector = rules.ActivityDetector(Lsn(self._last_switch.next_lsn), set())
+        self._switched_ms = self._last_switch.at_ms
 
     async def _is_idle(self, flush_lsn: int) -> bool:
         """Return whether the current segment has nothing that a restore would miss. In doubt, return False."""
         assert self.state is not None
         assert self._switched_ms is not None
+        if self._last_switch.epoch == self.epoch and self._last_switch.at_ms > self._switched_ms:
+            self._follow_switch()
         instance, detector = self._instance, self._detector
         if (
             detector is None

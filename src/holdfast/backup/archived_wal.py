@@ -12,7 +12,8 @@ from pathlib import Path
 
 from holdfast.backup.planning import Archive, check_history
 from holdfast.backup.repository import CommittedHistory, Repository
-from holdfast.model.errors import BackupError
+from holdfast.backup.types import find_damaged
+from holdfast.model.errors import BackupError, RepositoryDamageError
 from holdfast.model.lsn import Lsn, is_on_history
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.wal.control_file import build_waldump_arguments
@@ -22,7 +23,7 @@ from holdfast.postgres.wal.waldump_runner import run_waldump
 from holdfast.system.threads import run_in_thread
 
 FetchSegment = Callable[[str, Path], Awaitable[bool]]
-"""A source of segments, such as `Engine.fetch_wal`."""
+"""A source of segments, such as `PgBackRest.fetch_wal`."""
 StageCallback = Callable[[str, float], None]
 """Receives the name of the current stage and its completed fraction, from 0 to 1."""
 
@@ -47,9 +48,10 @@ async def read_archive(repository: Repository) -> Archive:
     """List a repository. Raises `BackupError`, also if its history is damaged or missing."""
     # The reverse of the order of writing, so that a running archiver does not make anything seem to be missing.
     backups, mark = await repository.list_backups(), await repository.read_archive_state()
-    segments = await repository.engine.list_wal()
+    segments = await repository.list_wal()
     history = await repository.read_history() or CommittedHistory(1, "")
     archive = Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(segments), tuple(backups), mark)
+    archive = replace(archive, damaged=find_damaged((await repository.list_verifications()).values()))
     await asyncio.to_thread(check_history, archive)
     if mark is not None and not is_on_history(mark.position, history.timeline, archive.switches):
         return replace(archive, mark=replace(mark, archived_until_ms=None))  # that time includes discarded commits
@@ -128,8 +130,9 @@ class ArchivedWal:
             if error is None:
                 high = min(end, (low // size + 1) * size)  # overlap, for the record that crosses the boundary
             elif _NO_RECORD_BEGINS not in error or (low == start and end - start > size):
-                raise BackupError(
-                    f"the archived WAL between {Lsn(low)} and {Lsn(high)} is damaged: {error}. Choose an earlier target"
+                is_damage = _NO_RECORD_BEGINS in error or "error in WAL record" in error
+                raise (RepositoryDamageError if is_damage else BackupError)(
+                    f"could not read the WAL between {Lsn(low)} and {Lsn(high)}: {error}. Choose an earlier target"
                 )
             count = min(2 * count, _MAX_SEARCH_SEGMENTS)
         return found
@@ -145,11 +148,15 @@ class ArchivedWal:
                 exists = await self._fetch(name, path)
             except BackupError as error:
                 hint = f"If the segment is damaged, choose a target before {Lsn(number * self.archive.segment_bytes)}"
-                raise BackupError(f"could not fetch WAL segment {name}: {str(error).rstrip('.')}. {hint}") from error
+                raise type(error)(f"could not fetch WAL segment {name}: {str(error).rstrip('.')}. {hint}") from error
         if not exists:
-            raise BackupError(f"WAL segment {name} is missing from the archive. Check whether it has just expired")
+            raise RepositoryDamageError(
+                f"WAL segment {name} is missing from the archive. Check whether it has just expired"
+            )
         if path.stat().st_size != self.archive.segment_bytes:
-            raise BackupError(f"WAL segment {name} is damaged: it has the wrong size. Choose an earlier target")
+            raise RepositoryDamageError(
+                f"WAL segment {name} is damaged: it has the wrong size. Choose an earlier target"
+            )
         return path
 
 

@@ -19,11 +19,11 @@ import structlog
 from holdfast.api.service import AgentContext, NotPrimaryError
 from holdfast.backup import archive_rules as rules
 from holdfast.backup.archive_command import find_archived_lsn, queue_inherited_segments
-from holdfast.backup.archive_writer import ArchiveWriter
-from holdfast.backup.engines.interface import BackupSource
+from holdfast.backup.archive_writer import ArchiveWriter, SegmentSwitch
 from holdfast.backup.repository import Repository, create_repository, has_cluster, open_repository
+from holdfast.backup.rules import qualify_findings
 from holdfast.backup.segments import LocalWal, SegmentFetcher
-from holdfast.backup.types import ClusterIdentity
+from holdfast.backup.types import BackupSource, ClusterIdentity
 from holdfast.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S
 from holdfast.ha.observation import Observation
 from holdfast.model.archive import ArchiveState
@@ -36,7 +36,7 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.archive_slots import SESSION, RetentionSlot
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT
+from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT, SECOND_ARCHIVE_SLOT
 from holdfast.security.tokens import Tokens
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
@@ -69,7 +69,10 @@ class _ServerFacts:
 
 
 class Archiver:
-    """The service. ``state`` and ``command_position`` are the newest that this node knows, for its report."""
+    """The service for one repository. ``state`` and ``command_position`` are the newest that this node knows.
+
+    The archiver of the second repository receives the ``first``, but never waits for it.
+    """
 
     def __init__(
         self,
@@ -78,17 +81,21 @@ class Archiver:
         tokens: Tokens,
         nodes: Mapping[str, NodeRecord],
         report_findings: Callable[[list[HealthFinding]], None],
+        first: Archiver | None = None,
     ) -> None:
+        self.number = 1 if first is None else 2
+        self.last_switch: SegmentSwitch = SegmentSwitch() if first is None else first.last_switch
         self._agent = agent
         self._instance = instance
         self._nodes = nodes
         self._report_findings = report_findings
-        self._settings, self._timeouts = agent.settings.backup, agent.settings.timeouts
+        self._settings = agent.settings.backup.select(self.number)
+        self._timeouts = agent.settings.timeouts
         self._interval_s = 2 * self._timeouts.heartbeat_interval_ms / 1000
         self._fetcher = SegmentFetcher(agent.settings, tokens, self._list_peer_urls)
-        self._slot = RetentionSlot(instance, ARCHIVE_SLOT)
+        self._slot = RetentionSlot(instance, ARCHIVE_SLOT if first is None else SECOND_ARCHIVE_SLOT)
         self._command_slot = RetentionSlot(instance, ARCHIVE_COMMAND_SLOT)
-        self._work_dir = instance.state_dir.absolute() / "archiver"
+        self._work_dir = instance.state_dir.absolute() / ("archiver" if first is None else "second-archiver")
         self._facts: _ServerFacts | None = None
         self._repository: Repository | None = None
         self._repository_lock = asyncio.Lock()
@@ -139,9 +146,13 @@ class Archiver:
         """Return the open repository. Raises like `open_repository`."""
         async with self._repository_lock:
             if self._repository is None:
-                name = self._agent.settings.cluster.name
-                self._repository = await open_repository(self._settings, name, self._get_cluster_id(), self._work_dir)
+                self._repository = await self.open_repository()
             return self._repository
+
+    async def open_repository(self) -> Repository:
+        """Open the repository as a restore would, without anything that was read earlier, such as the key."""
+        name = self._agent.settings.cluster.name
+        return await open_repository(self._settings, name, self._get_cluster_id(), self._work_dir)
 
     async def wait_until_archived(self, lsn: int) -> ArchiveState:
         """Wait until the WAL before ``lsn``, which the primary has written, is archived or lost (see ``gaps``).
@@ -163,6 +174,8 @@ class Archiver:
     def extend_report(self, report: NodeReport) -> NodeReport:
         if self.state is None and self.command_position is None:
             return report
+        if self.number == 2:
+            return replace(report, second_archive=self.state)
         return replace(report, archive=self.state, archive_command_position=self.command_position)
 
     def find_local_wal(self) -> LocalWal | None:
@@ -176,7 +189,8 @@ class Archiver:
         async with asyncio.TaskGroup() as group:
             if self._settings.repository is not None:
                 group.create_task(self._use_repository())
-                group.create_task(self._publish())
+                if self.number == 1:
+                    group.create_task(self._publish())
             while True:
                 await asyncio.sleep(self._interval_s)
                 self._learn_from_peers()
@@ -186,7 +200,7 @@ class Archiver:
                     self._errors.pop("retention", None)
                 except (PostgresError, OSError) as error:
                     self._record_error("retention", error)
-                self._report_findings(self._list_findings())
+                self._report_findings(qualify_findings(self._list_findings(), self.number))
 
     def _is_running(self) -> bool:
         o = self._agent.observation
@@ -234,6 +248,10 @@ class Archiver:
             return []
         return [p.report for p in o.peers.values() if p.report is not None and p.report.cluster_id == o.cluster_id]
 
+    def _list_peer_states(self) -> list[ArchiveState]:
+        states = [report.archive if self.number == 1 else report.second_archive for report in self._list_peer_reports()]
+        return [state for state in states if state is not None]
+
     def _list_peer_urls(self) -> dict[str, str]:
         o, nodes = self._agent.observation, self._nodes
         names = o.cluster_state.data_nodes if o is not None and o.cluster_state is not None else ()
@@ -241,7 +259,7 @@ class Archiver:
 
     def _learn_from_peers(self) -> None:
         reports = self._list_peer_reports()
-        states = [state for state in (*(report.archive for report in reports), self.state) if state is not None]
+        states = [state for state in (*self._list_peer_states(), self.state) if state is not None]
         if states and self._settings.repository is not None:
             self.is_enabled = True
             if self.is_standby_region and (wal := self.find_local_wal()):  # a rejoin can discard higher timelines
@@ -260,17 +278,17 @@ class Archiver:
             return
         session = self._instance.new_session()  # a node that does not archive keeps no connection for it
         try:
-            ((uses_command, segment_bytes, has_slot),) = await session.fetch(_SERVER_QUERY, (ARCHIVE_SLOT,))
+            ((uses_command, segment_bytes, has_slot),) = await session.fetch(_SERVER_QUERY, (self._slot.name,))
             if self._settings.repository is None:
                 await self._slot.drop(session)
             elif has_slot:
                 self.is_enabled = True
-            if not uses_command:
+            if not uses_command and self.number == 1:
                 await self._command_slot.drop(session)
                 self.command_position = None
         finally:
             await session.close()
-        self._facts = _ServerFacts(pid, uses_command, segment_bytes)
+        self._facts = _ServerFacts(pid, uses_command and self.number == 1, segment_bytes)
 
     async def _retain(self) -> None:
         async with self._retention_lock:
@@ -343,7 +361,9 @@ class Archiver:
         if self._writer is None or (self._writer.epoch, self._writer.repository.record) != (epoch, repository.record):
             spool_dir = self._work_dir / "spool"
             await run_on_disk_thread(partial(empty_directory, spool_dir))
-            self._writer = ArchiveWriter(self._agent, self._instance, repository, wal, self._fetcher, spool_dir, region)
+            self._writer = ArchiveWriter(
+                self._agent, self._instance, repository, wal, self._fetcher, spool_dir, region, self.last_switch
+            )
         has_more = await (self._writer.run_once() if is_primary else self._writer.finish_once(wal.end.lsn))
         self._errors.pop("archive", None)
         return has_more
@@ -405,7 +425,7 @@ class Archiver:
                 HealthFinding("wal_retention_failed", Severity.WARNING, message, f"{errors['retention']}.", hint)
             )
         if self._settings.repository is None:
-            if any(report.archive is not None for report in self._list_peer_reports()):
+            if self._list_peer_states():
                 findings.append(rules.describe_unusable_repository("backup.repository is set only on other nodes"))
         elif self.is_enabled and self._agent.serves_writes():
             is_current = self._writer is not None and self._writer.epoch == self._agent.epoch

@@ -14,7 +14,7 @@ from holdfast.backup.logical import list_dump_labels, remove_dumps
 from holdfast.backup.planning import Archive, find_recoverable_windows, format_time
 from holdfast.backup.repository import Repository, list_clusters, open_repository
 from holdfast.backup.summary import BackupListing, ExpiryPlan, ListedBackup, WindowBounds
-from holdfast.backup.types import ClusterIdentity
+from holdfast.backup.types import ClusterIdentity, find_damaged
 from holdfast.config.settings import BackupSettings
 from holdfast.model.errors import BackupError, ConfigurationError
 
@@ -24,7 +24,7 @@ async def choose_cluster(settings: BackupSettings, name: str | None, cluster_id:
 
     Raises `BackupError` if the repository is unreachable or empty, and `ConfigurationError` unless one cluster matches.
     """
-    records = await list_clusters(settings)
+    records = await list_clusters(settings, cluster_id)
     if not records:
         raise BackupError(
             f"{settings.repository} contains no backups. Check the location and that it is mounted, or take a backup"
@@ -51,18 +51,22 @@ async def open_cluster(settings: BackupSettings, name: str, cluster_id: str | No
 async def read_backups(repository: Repository) -> list[ListedBackup]:
     """Return the complete backups, oldest first. Raises `BackupError`."""
     tests = await repository.list_verifications()
-    return [ListedBackup(backup, tests.get(backup.label)) for backup in await repository.list_backups()]
+    damaged = find_damaged(tests.values())
+    return [ListedBackup(b, tests.get(b.label), b.label in damaged) for b in await repository.list_backups()]
 
 
 async def read_listing(repository: Repository) -> BackupListing:
     """Return the backups, and the windows of those that have not failed a test. Raises `BackupError`."""
     stored = await repository.engine.list_labels() | await list_dump_labels(repository.store)
     backups = await read_backups(repository)
-    incomplete = tuple(sorted(stored - {entry.backup.label for entry in backups}))
-    listing = BackupListing(repository.store.url, repository.engine.name, tuple(backups), incomplete)
+    incomplete = tuple(sorted(stored - await repository.list_recorded_labels()))
+    listing = BackupListing(
+        repository.store.url, tuple(backups), incomplete, pinned=tuple(await repository.list_pinned())
+    )
     usable = tuple(e.backup for e in backups if e.state != "failed" and e.backup.label in stored)
     try:
         archive = replace(await read_archive(repository), backups=usable)
+        archive = archive.without(archive.damaged)
         return replace(listing, windows=await asyncio.to_thread(list_window_bounds, archive))
     except BackupError as error:
         return replace(listing, problem=str(error))

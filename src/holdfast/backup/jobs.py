@@ -45,6 +45,7 @@ class _JobKind:
     request_type: type
     function: Callable[[Any, JobProgress], Awaitable[object]]
     access: JobAccess
+    repository: int
 
 
 class JobRunner:
@@ -65,12 +66,13 @@ class JobRunner:
         request_type: type[RequestT],
         function: Callable[[RequestT, JobProgress], Awaitable[object]],
         access: JobAccess,
+        repository: int = 1,
     ) -> None:
         """Offer a job. Its request and its result are dataclasses, and it fails by raising `HoldfastError`.
 
         ``kind`` is a noun for messages. The request is stored in the DCS, so it must contain no secret.
         """
-        self._kinds[kind] = _JobKind(request_type, function, access)
+        self._kinds[kind] = _JobKind(request_type, function, access, repository)
 
     async def run(self) -> None:
         try:
@@ -105,6 +107,7 @@ class JobRunner:
             ) from error
         now_ms = round(self._agent.dcs.clock.wall_ms)
         job = JobStatus(secrets.token_hex(8), kind, parameters, self._kinds[kind].access, self._node, now_ms)
+        job = replace(job, repository=self._kinds[kind].repository)
         async with self._starting:
             holder = await self._acquire_with_retry(job)
             if isinstance(holder, JobStatus):

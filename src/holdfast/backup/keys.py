@@ -50,6 +50,10 @@ async def read_passphrase(settings: BackupSettings) -> str | None:
     return passphrase
 
 
+class DecryptionError(OSError):
+    """Content that was not encrypted with the key, or has changed since."""
+
+
 class DataKey:
     """An age identity. The methods block, and raise `OSError` if a stream fails or the data is damaged."""
 
@@ -69,7 +73,11 @@ class DataKey:
         except self._age.EncryptError as error:
             raise OSError(str(error)) from error
         except self._age.DecryptError as error:
-            raise OSError(f"the file is damaged, or its transfer failed ({error})") from error
+            raise DecryptionError(f"the file is damaged ({error})") from error
+        except OSError as error:
+            if "decryption error" in str(error) or "truncated" in str(error):  # as age reports a damaged payload
+                raise DecryptionError(f"the file is damaged ({error})") from error
+            raise
 
 
 def generate_wrapped_key(passphrase: str) -> str:

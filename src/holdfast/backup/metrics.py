@@ -15,7 +15,8 @@ def _sample_backup_times(summary: BackupSummary) -> Samples:
 
 def _sample_test_time(summary: BackupSummary) -> Samples:
     entry = summary.last_tested
-    return [(entry.state, entry.verification.finished_ms / 1000)] if entry and entry.verification else []
+    test = None if entry is None else entry.verification
+    return [] if test is None else [("failed" if test.error else "verified", test.finished_ms / 1000)]
 
 
 BACKUP_METRICS: Final[tuple[Metric[BackupSummary], ...]] = (
@@ -33,7 +34,7 @@ BACKUP_METRICS: Final[tuple[Metric[BackupSummary], ...]] = (
     ),
     Metric(
         "holdfast_backup_restore_duration_seconds",
-        "Duration of the last successful test restore, including its checks.",
+        "Duration of the last successful test restore, without its checks.",
         (),
         lambda summary: [(ms_to_seconds(summary.restore_duration_ms),)],
     ),

@@ -119,40 +119,54 @@ async def create_backup(
     progress: JobProgress,
     *,
     may_recreate: bool = False,
+    repo: int = 1,
 ) -> BackupRecord:
     """Take a physical backup on the primary, or a logical one on a standby if there is one. See `run_job`."""
     request = BackupRequest(kind, tuple(databases), may_recreate_repository=may_recreate)
     if kind is not BackupKind.LOGICAL:
-        return await run_job(cluster, await _find_primary(cluster), JobKind.BACKUP, request, BackupRecord, progress)
-    summary = await read_summary(cluster)
+        return await run_job(
+            cluster, await _find_primary(cluster), JobKind.BACKUP.qualify(repo), request, BackupRecord, progress
+        )
+    summary = await read_summary(cluster, repo)
     if summary is None or not (summary.newest or summary.newest_logical or await list_jobs(cluster)):
-        await run_job(cluster, await _find_primary(cluster), JobKind.PREPARATION, BackupRequest(), NoneType, progress)
+        await run_job(
+            cluster,
+            await _find_primary(cluster),
+            JobKind.PREPARATION.qualify(repo),
+            BackupRequest(),
+            NoneType,
+            progress,
+        )
     if (standby := await _find_standby(cluster)) is not None:
         try:
-            return await run_job(cluster, standby, JobKind.DUMP, request, BackupRecord, progress)
+            return await run_job(cluster, standby, JobKind.DUMP.qualify(repo), request, BackupRecord, progress)
         except BackupError as error:
             if "conflict with recovery" not in str(error):
                 raise
             progress(f"replay on {standby} has cancelled the dump; repeating it on the primary", None)
-    return await run_job(cluster, await _find_primary(cluster), JobKind.DUMP, request, BackupRecord, progress)
+    return await run_job(
+        cluster, await _find_primary(cluster), JobKind.DUMP.qualify(repo), request, BackupRecord, progress
+    )
 
 
 async def request_verification(
-    cluster: ClusterClient, label: str | None, node: str | None, progress: JobProgress
+    cluster: ClusterClient, label: str | None, node: str | None, progress: JobProgress, repo: int = 1
 ) -> VerificationRecord:
     """Test a backup on the host of ``node``, by default a standby's if there is one. See `run_job`."""
     if node is not None and node not in cluster.nodes:
         raise ConfigurationError(f"--node {node}: there is no such node. Choose from {', '.join(cluster.nodes)}")
     node = node or await _find_standby(cluster) or await _find_primary(cluster)
-    return await run_job(cluster, node, JobKind.VERIFICATION, BackupRequest(name=label), VerificationRecord, progress)
+    return await run_job(
+        cluster, node, JobKind.VERIFICATION.qualify(repo), BackupRequest(name=label), VerificationRecord, progress
+    )
 
 
-async def expire_backups(cluster: ClusterClient, progress: JobProgress, *, dry_run: bool) -> ExpiryPlan:
+async def expire_backups(cluster: ClusterClient, progress: JobProgress, *, dry_run: bool, repo: int = 1) -> ExpiryPlan:
     if not dry_run:
         return await run_job(
-            cluster, await _find_primary(cluster), JobKind.EXPIRY, BackupRequest(), ExpiryPlan, progress
+            cluster, await _find_primary(cluster), JobKind.EXPIRY.qualify(repo), BackupRequest(), ExpiryPlan, progress
         )
-    listing, policy = await fetch_listing(cluster), await cluster.read_policy()
+    listing, policy = await fetch_listing(cluster, repo), await cluster.read_policy()
     if await list_jobs(cluster):  # an expiry would wait for the running backup
         listing = replace(listing, incomplete=())
     return plan_expiry(listing, policy.backup_retention_days, round(time.time() * 1000))
@@ -168,7 +182,9 @@ async def create_restore_point(cluster: ClusterClient, name: str, progress: JobP
 
 async def archive_before_shutdown(cluster: ClusterClient) -> str | None:
     """Archive the current segment if the cluster archives WAL. Return the reason if that fails or takes too long."""
-    archives = [report.archive for report in (await cluster.fetch_reports()).values() if report]
+    archives = [
+        report.archive or report.second_archive for report in (await cluster.fetch_reports()).values() if report
+    ]
     if not any(archive and archive.final_lsn is None for archive in archives):
         return None
     try:
@@ -179,7 +195,7 @@ async def archive_before_shutdown(cluster: ClusterClient) -> str | None:
     return None
 
 
-async def fetch_listing(cluster: ClusterClient) -> BackupListing:
+async def fetch_listing(cluster: ClusterClient, repo: int = 1) -> BackupListing:
     """Have an agent, preferably the primary's, list the backups. Raises `AgentUnavailableError` and `BackupError`."""
     reports = await cluster.fetch_known_reports() if cluster.is_running() else {}
     running = [report for report in reports.values() if report is not None and report.cluster_id is not None]
@@ -187,12 +203,12 @@ async def fetch_listing(cluster: ClusterClient) -> BackupListing:
         raise AgentUnavailableError("no agent responds: to read the repository itself, use an agent's file as --config")
     client = cluster.agent_client(max(running, key=lambda report: report.status is ServerStatus.PRIMARY).node)
     timeout_ms = BACKUP_LISTING_TIMEOUT_MS + JOB_REQUEST_TIMEOUT_MS
-    return await client.call("GET", LISTING_PATH, BackupListing.from_json, BackupError, timeout_ms)
+    return await client.call("GET", LISTING_PATH, BackupListing.from_json, BackupError, timeout_ms, {"repo": str(repo)})
 
 
-async def read_summary(cluster: ClusterClient) -> BackupSummary | None:
+async def read_summary(cluster: ClusterClient, repo: int = 1) -> BackupSummary | None:
     """Return the summary in the DCS, or None if there is no readable one."""
-    entry = await cluster.dcs().get(DcsKeys(cluster.name).backup_summary)
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).repository_summary(repo))
     with suppress(StoredStateError):
         return None if entry is None else BackupSummary.from_json(entry.value)
     return None
@@ -204,11 +220,15 @@ async def read_backup_status(cluster: ClusterClient, primary: NodeReport | None)
         summary, jobs = await read_summary(cluster) or BackupSummary(), await list_jobs(cluster)
         entry = await cluster.dcs().get(DcsKeys(cluster.name).archive)
         stored = None if entry is None else ArchiveState.from_json(entry.value)
+        second_archive = None if primary is None else primary.second_archive
+        second_summary = None if second_archive is None else await read_summary(cluster, 2)
     except (DcsUnavailableError, StoredStateError):
         return None
     archive = primary.archive if primary and primary.archive else stored
     end_lsn = primary.position.lsn if primary and primary.position else None
-    return build_status(summary, archive, end_lsn, jobs, round(time.time() * 1000))
+    now_ms = round(time.time() * 1000)
+    second = None if second_summary is None else build_status(second_summary, second_archive, end_lsn, (), now_ms)
+    return replace(build_status(summary, archive, end_lsn, jobs, now_ms), second=second)
 
 
 async def _find_primary(cluster: ClusterClient) -> str:

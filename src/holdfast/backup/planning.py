@@ -5,7 +5,8 @@ Segments are identified by number: the LSN divided by the segment size.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cached_property
 from itertools import pairwise
@@ -13,7 +14,7 @@ from itertools import pairwise
 from holdfast.backup.repository import CommittedHistory
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.model.archive import ArchiveState
-from holdfast.model.errors import BackupError, PostgresError
+from holdfast.model.errors import BackupError, PostgresError, RepositoryDamageError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, parse_segment_number
 
@@ -61,6 +62,13 @@ class Archive:
     segments: frozenset[str]
     backups: tuple[BackupRecord, ...]
     mark: ArchiveState | None = None
+    damaged: frozenset[str] = frozenset()
+    """The backups and segments that tests have found damaged. They may have been repaired since."""
+
+    def without(self, names: Collection[str]) -> Archive:
+        """Return the archive as if the backups and segments with these names were missing."""
+        backups = tuple(backup for backup in self.backups if backup.label not in names)
+        return replace(self, segments=self.segments.difference(names), backups=backups)
 
     @cached_property
     def switches(self) -> TimelineHistory:
@@ -156,7 +164,7 @@ def check_history(archive: Archive) -> None:
     try:
         switches = archive.switches
     except PostgresError as error:
-        raise BackupError(f"{damaged}: {error}. {_COPY_HINT}") from error
+        raise RepositoryDamageError(f"{damaged}: {error}. {_COPY_HINT}") from error
     timelines = [*(switch.timeline for switch in switches), timeline]
     is_ordered = timelines == sorted(set(timelines)) and all(
         a.switch_lsn <= b.switch_lsn for a, b in pairwise(switches)
@@ -165,10 +173,12 @@ def check_history(archive: Archive) -> None:
         (backup.timeline for backup in archive.backups if backup.kind is not BackupKind.LOGICAL), default=timeline
     )
     if timelines[0] > oldest or not is_ordered:
-        raise BackupError(f"{damaged}: it does not lead from timeline {oldest} to timeline {timeline}. {_COPY_HINT}")
+        raise RepositoryDamageError(
+            f"{damaged}: it does not lead from timeline {oldest} to timeline {timeline}. {_COPY_HINT}"
+        )
     newest = max(int(max(archive.segments, default="0")[:8], 16), archive.mark.timeline if archive.mark else 0)
     if newest > max(timeline, archive.history.superseded):
-        raise BackupError(
+        raise RepositoryDamageError(
             f"timelines/{format_history_name(newest)} is missing from the repository, although WAL of timeline "
             f"{newest} was archived. {_COPY_HINT}"
         )
@@ -199,6 +209,7 @@ def choose_backup(
 ) -> tuple[BackupRecord, RecoverableWindow]:
     """Return the newest backup, or backup ``label``, that ends before a time, an LSN or the end, and its window.
 
+    A backup that a test has found damaged is the last choice in its window.
     Raises `BackupError` if there is none or a segment is missing. For a time, the caller checks the window's end.
     """
     if archive.history.superseded and target.lsn is None and target.time is None:
@@ -215,6 +226,9 @@ def choose_backup(
     if not candidates:
         raise build_unreachable_error(archive, target, _explain_missing_backup(archive, lsn, time_ms, label))
     backup, window = candidates[-1]
+    intact = [other for other, its_window in candidates if its_window is window and other.label not in archive.damaged]
+    if intact:
+        backup = intact[-1]
     if target.time is None and lsn > window.end_lsn:
         raise build_unreachable_error(archive, target, describe_end(window))
     return backup, window

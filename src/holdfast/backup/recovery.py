@@ -19,7 +19,7 @@ import shlex
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -30,7 +30,13 @@ from holdfast.backup.archived_wal import ArchivedWal, StageCallback, WalRecord, 
 from holdfast.backup.planning import RestorePlan, RestoreTarget
 from holdfast.backup.repository import Repository
 from holdfast.backup.targets import plan_restore
-from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.model.errors import (
+    BackupError,
+    ConfigurationError,
+    HostEnvironmentError,
+    PostgresError,
+    RepositoryDamageError,
+)
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.node_report import DEFAULT_DISK_LOW_BYTES
 from holdfast.postgres.installation import Installation
@@ -67,6 +73,8 @@ _STALE_FILES = ("postmaster.pid", "standby.signal", "tablespace_map", "holdfast.
 _SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 _CREATE_TABLESPACE = re.compile(r'CREATE \d+ "(.+)"\Z', re.DOTALL)
 _LAST_COMMIT = re.compile(r"^LOG:  last completed transaction was at log time (.+)$", re.MULTILINE)
+_BAD_WAL = re.compile(r"recovery ended before|WAL ends before|could not locate .*checkpoint record")
+_BAD_PAGE = re.compile(r"invalid page")
 _INVALID_RECORD = re.compile(r"^LOG:  (.*(?:invalid|incorrect|unexpected|out-of-sequence).*)$", re.MULTILINE)
 
 
@@ -88,10 +96,14 @@ class Recovery:
     ) -> None:
         self.repository, self.wal, self.server = repository, wal, server
         self._progress = progress
+        self.pins = AsyncExitStack()
 
     async def plan(self, target: RestoreTarget, label: str | None = None) -> RestorePlan:
-        """See `plan_restore`."""
-        return await plan_restore(self.wal, target, self._progress, label)
+        """See `plan_restore`. The backup does not expire until the recovery is closed."""
+        plan = await plan_restore(self.wal, target, self._progress, label)
+        if not self.repository.is_plain:
+            await self.pins.enter_async_context(self.repository.pin(plan.backup.label))
+        return plan
 
     async def restore_files(self, plan: RestorePlan, tablespace_dir: Path | None = None) -> None:
         """Copy the plan's backup. Tablespaces go below ``tablespace_dir``, by default inside the work directory."""
@@ -119,8 +131,12 @@ class Recovery:
                 backup.label, staging_dir, tablespace_dir, lambda fraction: self._progress(stage, fraction)
             )
         except BackupError as error:
+            if backup not in await self.repository.list_backups():
+                raise BackupError(
+                    f"backup {backup.label} has expired during the restore: choose a later target"
+                ) from error
             hint = f"If backup {backup.label} is damaged, restore from an earlier one"
-            raise BackupError(f"{str(error).rstrip('.')}. {hint}") from error
+            raise type(error)(f"{str(error).rstrip('.')}. {hint}") from error
         await run_in_thread(merge_missing, staging_dir, server.data_dir)
         await run_in_thread(shutil.rmtree, staging_dir)
         for oid, location in read_tablespace_links(server.data_dir).items():
@@ -151,7 +167,8 @@ class Recovery:
                 if not isinstance(error, PostgresError):
                     raise
                 cause = "".join(f" ({line})" for line in _INVALID_RECORD.findall(self._read_log())[-1:])
-                raise BackupError(
+                is_damage = bool(cause) and _BAD_WAL.search(str(error))
+                raise (RepositoryDamageError if is_damage or _BAD_PAGE.search(str(error)) else BackupError)(
                     f"replay on backup {plan.backup.label} did not reach the target: {error}{cause}. If the WAL is "
                     "damaged, choose an earlier target"
                 ) from error
@@ -345,7 +362,9 @@ async def open_recovery(
         open_isolated_server(installation, user, work_dir, data_dir) as server,
         open_archived_wal(archive, repository.engine.fetch_wal, installation, server.work_dir / "wal") as wal,
     ):
-        yield Recovery(repository, wal, server, progress)
+        recovery = Recovery(repository, wal, server, progress)
+        async with recovery.pins:
+            yield recovery
 
 
 @asynccontextmanager

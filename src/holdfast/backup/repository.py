@@ -6,43 +6,55 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
 - ``timelines/``: the history file of each committed epoch; the newest one defines which WAL is valid. A demoted region
   adds the other region's as ``<its own newest timeline>_<timeline>.history``, because that timeline can be lower
 - ``progress/``: the `ArchiveState` of each epoch
-- ``backups/``, ``verifications/``: one record per backup
-- ``<engine name>/``: backups and WAL in the engine's own format
+- ``backups/``, ``verifications/``: one record per backup, and a pin for each running restore
+- ``gaps/``: the ranges of WAL that were never archived, as opposed to those that have disappeared
+- ``pgbackrest/``: backups and WAL, as an ordinary pgBackRest repository
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
+import secrets
 import time
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import ClassVar, TypeVar
 
-from holdfast.backup.engines.barman import Barman
-from holdfast.backup.engines.interface import BackupSource, Engine, EngineContext
 from holdfast.backup.engines.pgbackrest import PgBackRest
+from holdfast.backup.engines.programs import find_pgbackrest_problem
 from holdfast.backup.keys import generate_wrapped_key, read_passphrase, unwrap_key
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import (
     REPOSITORY_FORMAT,
     BackupRecord,
+    BackupSource,
     ClusterIdentity,
     RepositoryRecord,
     VerificationRecord,
 )
 from holdfast.config.settings import BackupSettings
-from holdfast.model.archive import ArchiveState
-from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, StoredStateError
+from holdfast.model.archive import ArchiveState, WalGap
+from holdfast.model.errors import (
+    BackupError,
+    ConfigurationError,
+    HostEnvironmentError,
+    RepositoryDamageError,
+    StoredStateError,
+)
 from holdfast.model.json_record import JsonRecord, check_format
-from holdfast.model.lsn import TimelineHistory
+from holdfast.model.lsn import Lsn, TimelineHistory
 from holdfast.postgres.wal.timelines import format_history_name, parse_history
 from holdfast.system.disk import run_on_disk_thread
 
 RecordT = TypeVar("RecordT", bound=JsonRecord)
-ENGINES: dict[str, type[Engine]] = {engine.name: engine for engine in (PgBackRest, Barman)}
-"""In order of preference."""
+PIN_LIFETIME_S = 3 * 86400
+"""Time after which the pin of a restore that was killed has no effect."""
+_PIN_NAME = re.compile(r"backups/([^.]+)\.(\d+)\.\w+\.pin")
+_GAP_NAME = re.compile(r"gaps/([0-9A-F]{16})-([0-9A-F]{16})")
 _RECORD_NAME = "repository.json"
 
 
@@ -64,9 +76,42 @@ class CommittedHistory:
 class Repository:
     """An open repository. ``store`` encrypts if the repository does. Every method raises `BackupError`."""
 
+    is_plain: ClassVar[bool] = False
+    """True if pgBackRest wrote it without Holdfast."""
+
     record: RepositoryRecord
     store: ObjectStore
-    engine: Engine
+    engine: PgBackRest
+
+    async def list_wal(self) -> set[str]:
+        """Return the names of the segments that a restore may consider."""
+        return await self.engine.list_wal()
+
+    async def add_closed_gap(self, gap: WalGap) -> None:
+        await self.store.put(f"gaps/{int(gap.start_lsn):016X}-{int(gap.end_lsn):016X}", b"\n")
+
+    async def list_closed_gaps(self) -> list[WalGap]:
+        """Return the gaps that the archiver has recorded, and that a backup follows."""
+        matches = map(_GAP_NAME.fullmatch, await self.store.list_objects("gaps"))
+        return [WalGap(Lsn(int(match[1], 16)), Lsn(int(match[2], 16))) for match in matches if match]
+
+    @asynccontextmanager
+    async def pin(self, label: str) -> AsyncIterator[None]:
+        """Keep a backup and the WAL after it from expiring, if this process can write to the repository."""
+        # The name holds everything, because the agent may be unable to read a file that root has created.
+        name = f"backups/{label}.{round(time.time()) + PIN_LIFETIME_S}.{secrets.token_hex(4)}.pin"
+        with suppress(BackupError):
+            await self.store.put(name, b"\n")
+        try:
+            yield
+        finally:
+            with suppress(BackupError):
+                await self.store.delete(name)
+
+    async def list_pinned(self) -> set[str]:
+        """Return the labels of the backups that are being restored."""
+        matches = map(_PIN_NAME.fullmatch, await self.store.list_objects("backups"))
+        return {match[1] for match in matches if match and int(match[2]) > time.time()}
 
     async def write_history(self, history: CommittedHistory) -> None:
         """Record that an epoch has committed. A late write by a deposed primary is harmless, being for an older one."""
@@ -104,30 +149,57 @@ class Repository:
 
     async def list_backups(self) -> list[BackupRecord]:
         """Return the complete backups, oldest first."""
-        return sorted(await self._read_records("backups", BackupRecord), key=lambda b: (b.finished_ms, b.label))
+        backups, unreadable = await self._read_records("backups", BackupRecord)
+        if unreadable:  # a record only confirms what pgBackRest also knows
+            backups += [backup for backup in await self.engine.list_backups() if backup.label in unreadable]
+        return sorted(backups, key=lambda backup: (backup.finished_ms, backup.label))
+
+    async def list_recorded_labels(self) -> set[str]:
+        """Return the labels of the backups that have a record, even a damaged one."""
+        return {Path(name).stem for name in await self.store.list_objects("backups") if name.endswith(".json")}
 
     async def add_verification(self, verification: VerificationRecord) -> None:
         await self.store.put(f"verifications/{verification.label}.json", verification.to_json())
 
     async def list_verifications(self) -> dict[str, VerificationRecord]:
         """Return the most recent verification of each backup, by label."""
-        return {record.label: record for record in await self._read_records("verifications", VerificationRecord)}
+        records, _ = await self._read_records("verifications", VerificationRecord)
+        return {record.label: record for record in records}
 
     async def remove_records(self, label: str) -> None:
         """Remove a backup's records. Do this before removing its files, so that no record names missing files."""
         for directory in ("backups", "verifications"):
-            await self.store.delete(f"{directory}/{label}.json")
+            for name in await self.store.list_objects(directory):
+                if name.startswith(f"{directory}/{label}."):
+                    await self.store.delete(name)
 
-    async def _read_records(self, directory: str, record_type: type[RecordT]) -> list[RecordT]:
-        records = [await _read_record(self.store, n, record_type) for n in await self.store.list_objects(directory)]
-        return [record for record in records if record is not None]
+    async def _read_records(self, directory: str, record_type: type[RecordT]) -> tuple[list[RecordT], set[str]]:
+        """Return the records, and the labels of the damaged ones, which must not prevent a restore."""
+        records = []
+        unreadable = set()
+        for name in await self.store.list_objects(directory):
+            try:
+                if name.endswith(".json"):
+                    records.append(await _read_record(self.store, name, record_type))
+            except RepositoryDamageError:
+                unreadable.add(Path(name).stem)
+        return [record for record in records if record is not None], unreadable
 
 
-async def list_clusters(settings: BackupSettings) -> list[RepositoryRecord]:
-    """Return the clusters in a repository, oldest first; this needs no key. Raises `BackupError`."""
+async def list_clusters(settings: BackupSettings, cluster_id: str | None = None) -> list[RepositoryRecord]:
+    """Return the clusters in a repository, oldest first; this needs no key. Raises `BackupError`.
+
+    With ``cluster_id``, other clusters are omitted if their record is damaged.
+    """
     top = open_store(settings)
-    names = await top.list_top_directories()
-    records = [await _read_record(top.descend(name), _RECORD_NAME, RepositoryRecord) for name in names if "-" in name]
+    records = []
+    for name in await top.list_directories():
+        try:
+            if "-" in name:
+                records.append(await _read_record(top.descend(name), _RECORD_NAME, RepositoryRecord))
+        except RepositoryDamageError:
+            if cluster_id is None or name.endswith(f"-{cluster_id}"):
+                raise
     return sorted(filter(None, records), key=lambda record: record.created_ms)
 
 
@@ -149,6 +221,8 @@ async def open_repository(settings: BackupSettings, name: str, cluster_id: str, 
             f"the repository has no backups of this cluster: {store.url}/{_RECORD_NAME} does not exist. "
             "Check that backup.repository is mounted and is the same on every node, or take a first backup"
         )
+    if (record.cluster.name, record.cluster.cluster_id) != (name, cluster_id):
+        raise RepositoryDamageError(f"{store.url}/{_RECORD_NAME} describes another cluster. Put it back from a copy")
     return await _attach(settings, store, record, work_dir)
 
 
@@ -159,10 +233,14 @@ async def create_repository(
     store = open_store(settings).descend(f"{cluster.name}-{cluster.cluster_id}")
     record = await _read_record(store, _RECORD_NAME, RepositoryRecord)
     if record is None:
-        engine = await _choose_engine(settings, cluster.major, settings.engine)
+        await prepare_engine(settings, cluster.major, work_dir)
+        if await store.list_objects("backups"):  # a new record would have another data key
+            raise RepositoryDamageError(
+                f"{store.url}/{_RECORD_NAME} is missing, but the backups exist. Put it back, or move the directory away"
+            )
         passphrase = await read_passphrase(settings)
         wrapped_key = None if passphrase is None else await asyncio.to_thread(generate_wrapped_key, passphrase)
-        record = RepositoryRecord(cluster, engine.name, round(time.time() * 1000), wrapped_key)
+        record = RepositoryRecord(cluster, PgBackRest.name, round(time.time() * 1000), wrapped_key)
         await store.put(_RECORD_NAME, record.to_json())
     repository = await _attach(settings, store, record, work_dir)
     await repository.engine.initialize(source)
@@ -182,25 +260,25 @@ async def _attach(settings: BackupSettings, store: ObjectStore, record: Reposito
         if key is None:
             raise ConfigurationError(f"wrong key for {store.url}: use the passphrase that it was created with")
         store = replace(store, key=key)
-    engine = await _choose_engine(settings, record.cluster.major, record.engine)
+    if record.engine != PgBackRest.name:
+        raise ConfigurationError(
+            f"{store.url} was written with {record.engine}, which is no longer supported. Restore it with the version "
+            "of Holdfast that wrote it, and set backup.repository to a new location"
+        )
+    await prepare_engine(settings, record.cluster.major, work_dir)
+    store = replace(store, marker=store.prefix + _RECORD_NAME)
+    return Repository(record, store, PgBackRest(settings, store.descend(PgBackRest.name), passphrase, work_dir))
+
+
+async def prepare_engine(settings: BackupSettings, major: int, work_dir: Path) -> None:
+    """Check that pgBackRest supports PostgreSQL ``major``, and create ``work_dir``. Raises `HostEnvironmentError`."""
+    problem = await run_on_disk_thread(partial(find_pgbackrest_problem, major, uses_http=settings.uses_http))
+    if problem is not None:
+        raise HostEnvironmentError(problem)
     try:
         await run_on_disk_thread(partial(work_dir.mkdir, 0o700, parents=True, exist_ok=True))
     except OSError as error:
         raise HostEnvironmentError(f"could not create {work_dir}: {error.strerror}. Check its parent") from error
-    store = replace(store, marker=store.prefix + _RECORD_NAME)
-    context = EngineContext(settings, record.cluster, store.descend(engine.name), passphrase, work_dir)
-    return Repository(record, store, engine(context))
-
-
-async def _choose_engine(settings: BackupSettings, major: int, name: str) -> type[Engine]:
-    problems = []
-    for engine in ENGINES.values():
-        if name in ("auto", engine.name):
-            problem = await engine.find_problem(settings, major)
-            if problem is None:
-                return engine
-            problems.append(problem)
-    raise HostEnvironmentError("no backup engine is usable. " + ". ".join(problems or [f"{name} is unknown"]))
 
 
 async def _read_record(store: ObjectStore, name: str, record_type: type[RecordT]) -> RecordT | None:
@@ -211,4 +289,4 @@ async def _read_record(store: ObjectStore, name: str, record_type: type[RecordT]
         check_format(raw, "repository", REPOSITORY_FORMAT, "use the version of Holdfast that wrote it")
         return record_type.from_json(raw)
     except StoredStateError as error:
-        raise BackupError(f"could not read {store.url}/{name}: {error}") from error
+        raise RepositoryDamageError(f"could not read {store.url}/{name}: {error}") from error

@@ -7,8 +7,9 @@ Times are in Unix milliseconds.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.backup.summary import BackupListing, BackupSummary, ExpiryPlan, ListedBackup
@@ -16,6 +17,7 @@ from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, JobKind
 from holdfast.config.policy import Policy
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.formatting import format_duration
 from holdfast.model.lsn import TimelineHistory
 
 MINUTE_MS: Final = 60_000
@@ -53,6 +55,8 @@ class ScheduleInput:
         if self.summary.newest is None:
             return False
         backup = self.summary.newest.backup
+        if any(window.missing_segment and backup.label in window.labels for window in self.summary.windows):
+            return True
         return backup.start_lsn < self.gap_lsn or not (self.history is None or backup.is_on(self.epoch, self.history))
 
     @property
@@ -79,13 +83,13 @@ def find_due_job(view: ScheduleInput) -> JobKind | None:
     return None
 
 
-def choose_scheduled_kind(view: ScheduleInput, supported: Collection[BackupKind]) -> BackupKind:
+def choose_scheduled_kind(view: ScheduleInput) -> BackupKind:
     is_full_due = view.now_ms >= _find_next_time(
         view.summary.newest_full, view.policy.backup_full_interval_h, view.policy
     )
     full, history = view.summary.newest_full, view.history
     is_full_due |= full is not None and history is not None and not full.backup.is_on(view.epoch, history)
-    return BackupKind.FULL if is_full_due or BackupKind.DIFFERENTIAL not in supported else BackupKind.DIFFERENTIAL
+    return BackupKind.FULL if is_full_due else BackupKind.DIFFERENTIAL
 
 
 def has_usable_base(backups: Sequence[ListedBackup], engine_labels: Collection[str]) -> bool:
@@ -146,7 +150,7 @@ def select_kept(backups: Sequence[ListedBackup], retention_days: int, now_ms: in
         older = [e for e in group if is_physical and e.state != "failed" and e.backup.finished_ms <= cutoff_ms]
         for reason, candidates in (
             ("the newest backup", group),
-            ("the newest verified backup", [entry for entry in group if entry.state == "verified"]),
+            ("the newest verified backup", [entry for entry in group if entry.state in ("verified", "intact")]),
             ("the newest backup that has not failed a test", [entry for entry in group if entry.state != "failed"]),
             ("needed to restore the start of the retention period", older),
         ):
@@ -166,6 +170,7 @@ def plan_expiry(listing: BackupListing, retention_days: int, now_ms: int) -> Exp
     recoverable = {label for window in listing.windows for label in window.labels}
     usable = [entry for entry in listing.backups if entry.backup.label in recoverable]
     kept = select_kept(usable, retention_days, now_ms) | kept
+    kept = dict.fromkeys(listing.pinned, "it is being restored") | kept
     for entry in reversed(listing.backups):
         if entry.backup.label in kept and entry.backup.parent is not None:
             kept.setdefault(entry.backup.parent, f"needed by {entry.backup.label}")
@@ -196,16 +201,48 @@ def list_findings(view: ScheduleInput, *, is_scheduled: bool) -> Iterator[Health
     for entry in (summary.last_tested, summary.newest_logical):
         if entry is not None and entry.verification is not None and entry.verification.error is not None:
             message = f"backup {entry.backup.label} failed its test restore"
+            if not entry.verification.has_failed:
+                message = "files in the backup repository are damaged or missing"
             option = "" if entry.is_physical else " --type logical"
             hint = f"Run `holdfast backup create{option}`, and then `holdfast backup verify`."
             detail = f"{entry.verification.error.rstrip('.')}."
             yield HealthFinding("backup_verification_failed", Severity.WARNING, message, detail, hint)
+    yield from _check_restore_time(summary.restore_duration_ms, view.policy)
     full = summary.newest_full
     allowed_ms = OVERDUE_MS + (2 * (full.backup.finished_ms - full.backup.started_ms) if full else 0)
     if is_scheduled and view.now_ms > (_find_backup_time(view) or view.settled_ms) + allowed_ms:
         detail = f"The newest is {summary.newest.backup.label}." if summary.newest else "The cluster has no backup."
         hint = "See `holdfast backup list` for a job that does not end, or run `holdfast backup create`."
         yield HealthFinding("backup_overdue", Severity.WARNING, "a scheduled backup is overdue", detail, hint)
+
+
+def describe_missed_objective(restore_ms: int | None, policy: Policy) -> str | None:
+    """Return a sentence if a restore took longer than the recovery time objective."""
+    objective_ms = policy.objective_rto_ms if policy.objective_restore_ms is None else policy.objective_restore_ms
+    if restore_ms is None or objective_ms is None or restore_ms <= objective_ms:
+        return None
+    return f"The restore took {format_duration(restore_ms)}, but the RTO is {format_duration(objective_ms)}."
+
+
+def _check_restore_time(restore_ms: int | None, policy: Policy) -> Iterator[HealthFinding]:
+    if (detail := describe_missed_objective(restore_ms, policy)) is not None:
+        message = "the last test restore missed the recovery time objective"
+        hint = "Back up more often or raise backup.processes. If a restore may take longer, set objective_restore_ms."
+        yield HealthFinding("backup_restore_too_slow", Severity.WARNING, message, detail, hint)
+
+
+def qualify_findings(findings: list[HealthFinding], repository: int) -> list[HealthFinding]:
+    """Make the messages and commands of findings name a repository other than the first."""
+    if repository == 1:
+        return findings
+    return [
+        replace(
+            finding,
+            message=f"repository {repository}: {finding.message}",
+            hint=re.sub(r"`holdfast backup \w+", rf"\g<0> --repo {repository}", finding.hint),
+        )
+        for finding in findings
+    ]
 
 
 _COMMANDS: Final[dict[str, str]] = {

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from holdfast.backup.archived_wal import open_archived_wal, read_archive
@@ -55,7 +57,8 @@ class Seeder:
                 if backup.label == self._used_label:  # the first copy may have been unable to stream
                     raise BackupError(f"this node has already been seeded from backup {backup.label}")
                 self._used_label = backup.label
-                await self._restore(repository, backup, data_dir, wal_dir, report)
+                async with repository.pin(backup.label):
+                    reused_files = await self._restore(repository, backup, data_dir, wal_dir, report)
             result = await run_program(instance.installation, ["initdb", "--sync-only", str(data_dir)], instance.user)
             if result.status != 0:
                 raise BackupError(f"could not flush {data_dir} to disk: {result.last_error}")
@@ -65,17 +68,21 @@ class Seeder:
             for directory in (wal_dir, data_dir):
                 await run_in_thread(remove_entry, directory)
             return False
-        self._agent.event_log.record("seed.done", self._agent.epoch, label=backup.label)
+        self._agent.event_log.record("seed.done", self._agent.epoch, label=backup.label, reused_files=reused_files)
         return True
 
     async def _restore(
         self, repository: Repository, backup: BackupRecord, data_dir: Path, wal_dir: Path, progress: ProgressCallback
-    ) -> None:
+    ) -> int:
+        """Return the number of files that did not have to be read from the repository."""
         instance, stage = self._instance, f"restoring backup {backup.label}"
         make_directory(data_dir, instance.user)
         if backup.size_bytes > get_free_bytes(data_dir):
             raise BackupError(f"{data_dir} has too little free space for backup {backup.label}")
-        await repository.engine.restore(backup.label, data_dir, data_dir / "tablespaces", lambda f: progress(stage, f))
+        is_delta = await self._copy_old_files(data_dir, backup, progress)
+        reused_files = await repository.engine.restore(
+            backup.label, data_dir, data_dir / "tablespaces", lambda f: progress(stage, f), is_delta=is_delta
+        )
         if not is_empty(data_dir / "pg_tblspc"):
             raise BackupError(f"backup {backup.label} has tablespaces")
         for name in ("tablespaces", "tablespace_map", "postmaster.pid", "pg_wal"):
@@ -92,6 +99,29 @@ class Seeder:
             write_placeholders(wal_dir, timeline + 1, None, archived=False)
         for directory in (data_dir, wal_dir):
             await run_in_thread(change_owner, directory, instance.user)
+        return reused_files
+
+    async def _copy_old_files(self, data_dir: Path, backup: BackupRecord, progress: ProgressCallback) -> bool:
+        """Copy the node's tables as the base of a delta restore, and return whether it has any.
+
+        The originals remain intact until the new directory is complete. pgBackRest compares the checksum of each
+        file, so a damaged or incomplete copy is harmless.
+        """
+        old_dir = self._instance.layout.data_dir
+        paths = await run_in_thread(lambda: sorted(old_dir.glob("base/[0-9]*/*")))
+        copied_bytes = 0
+        for done, path in enumerate(paths):
+            progress("copying this node's files", done / len(paths))
+            target = data_dir / path.relative_to(old_dir)
+            with suppress(OSError):
+                copied_bytes += path.lstat().st_size
+                if copied_bytes > backup.size_bytes:  # only that much space is known to be free
+                    break
+                target.parent.mkdir(0o700, parents=True, exist_ok=True)
+                await run_in_thread(shutil.copyfile, path, target, follow_symlinks=False)
+        if paths:  # pgBackRest recognizes a data directory by this file
+            (data_dir / "PG_VERSION").touch()
+        return bool(paths)
 
     async def _fetch_wal(
         self, repository: Repository, archive: Archive, backup: BackupRecord, wal_dir: Path, progress: ProgressCallback

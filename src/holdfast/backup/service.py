@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -19,7 +19,6 @@ from aiohttp import web
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.backup import catalog, logical, rules
 from holdfast.backup.archiver import Archiver
-from holdfast.backup.engines.interface import BackupSource
 from holdfast.backup.jobs import JobRunner
 from holdfast.backup.metrics import BACKUP_METRICS
 from holdfast.backup.recovery import remove_leftovers
@@ -30,6 +29,7 @@ from holdfast.backup.types import (
     BackupKind,
     BackupRecord,
     BackupRequest,
+    BackupSource,
     JobAccess,
     JobKind,
     JobProgress,
@@ -44,6 +44,7 @@ from holdfast.model.errors import (
     DcsUnavailableError,
     HoldfastError,
     HostEnvironmentError,
+    RepositoryDamageError,
     StoredStateError,
 )
 from holdfast.model.findings import HealthFinding
@@ -63,7 +64,7 @@ _MAX_ERROR_LENGTH: Final = 1000
 
 
 class BackupService:
-    """The backup jobs of one node. Only the primary reports findings and metrics."""
+    """The backup jobs of one node for the repository of ``archiver``. Only the primary reports findings and metrics."""
 
     def __init__(
         self,
@@ -74,10 +75,14 @@ class BackupService:
         report_findings: Callable[[list[HealthFinding]], None],
     ) -> None:
         self._agent, self._instance, self._archiver, self._runner = agent, instance, archiver, runner
-        self._report_findings = report_findings
-        self._settings = agent.settings.backup
-        self._key = DcsKeys(agent.settings.cluster.name).backup_summary
-        self._scratch_dir = instance.salvage_dir.with_name(f"test-restore-{instance.node}")
+        self._number = archiver.number
+        self._report_findings: Callable[[list[HealthFinding]], None] = lambda findings: report_findings(
+            rules.qualify_findings(findings, self._number)
+        )
+        self._settings = agent.settings.backup.select(self._number)
+        self._key = DcsKeys(agent.settings.cluster.name).repository_summary(self._number)
+        prefix = "" if self._number == 1 else "second-"
+        self._scratch_dir = instance.salvage_dir.with_name(f"{prefix}test-restore-{instance.node}")
         self._summary = BackupSummary()
         self._epoch = self._epoch_seen_ms = 0
         self._wake = asyncio.Event()
@@ -91,9 +96,11 @@ class BackupService:
             (JobKind.VERIFICATION, self._verify, JobAccess.WRITE),
             (JobKind.EXPIRY, self._expire, JobAccess.REMOVE),
         ):
-            runner.register(kind, BackupRequest, partial(self._run_recorded, kind, function), access)
-        runner.register(JobKind.PREPARATION, BackupRequest, self._prepare, JobAccess.WRITE)
-        runner.register(JobKind.RESTORE_POINT, BackupRequest, self._mark, JobAccess.READ)
+            self._register(kind, partial(self._run_recorded, kind, function), access)
+        self._register(JobKind.PREPARATION, self._prepare, JobAccess.WRITE)
+
+    def _register(self, kind: JobKind, function: _JobFunction, access: JobAccess) -> None:
+        self._runner.register(kind.qualify(self._number), BackupRequest, function, access, self._number)
 
     async def run(self) -> None:
         if not self._has_cleaned_up.is_set() and await run_on_disk_thread(partial(os.path.exists, self._scratch_dir)):
@@ -114,7 +121,7 @@ class BackupService:
         """Return the repository's backups. Raises `HoldfastError`, also if the repository does not respond."""
         self._require_repository()
         if not self._archiver.is_enabled and await self._read_summary() is None:
-            return BackupListing(str(self._settings.repository), self._settings.engine)
+            return BackupListing(str(self._settings.repository))
         try:
             async with asyncio.timeout(BACKUP_LISTING_TIMEOUT_MS / 1000):
                 return await catalog.read_listing(await self._archiver.get_repository())
@@ -135,14 +142,14 @@ class BackupService:
             self._epoch, self._epoch_seen_ms = agent.epoch, self._get_time_ms()
         if await self._read_summary() is None and self._archiver.is_enabled:  # the DCS has lost it
             if is_primary:
-                await self._runner.start(JobKind.PREPARATION, {"is_scheduled": True})
+                await self._runner.start(JobKind.PREPARATION.qualify(self._number), {"is_scheduled": True})
             return
         if is_primary:
             self._report_findings(list(rules.list_findings(self._build_view(), is_scheduled=self._settings.scheduled)))
         kind = rules.find_due_job(self._build_view()) if self._settings.scheduled else None
         if kind is not None and not (kind is JobKind.VERIFICATION and self.is_paused()):
-            job = await self._runner.start(kind, {"is_scheduled": True})
-            if job.kind == JobKind.VERIFICATION and job.parameters == {"is_scheduled": True}:
+            job = await self._runner.start(kind.qualify(self._number), {"is_scheduled": True})
+            if job.kind == JobKind.VERIFICATION.qualify(self._number) and job.parameters == {"is_scheduled": True}:
                 self._scheduled_test_id = job.id
 
     def _build_view(self) -> rules.ScheduleInput:
@@ -222,13 +229,14 @@ class BackupService:
 
     def _require_repository(self) -> None:
         if self._settings.repository is None:
+            setting = "backup.repository" if self._number == 1 else "backup.second.repository"
             raise ConfigurationError(
-                f"no backup repository is configured on {self._instance.node}: set backup.repository on every node, "
+                f"no backup repository is configured on {self._instance.node}: set {setting} on every node, "
                 "and run `holdfast restart --rolling --agents`"
             )
 
     def _record(self, event: str, **detail: str | int) -> None:
-        self._agent.event_log.record(event, self._agent.epoch, None, timestamp=None, **detail)
+        self._agent.event_log.record(event, self._agent.epoch, None, timestamp=None, repo=self._number, **detail)
 
     async def _run_as_primary(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work``, and cancel it with `NotPrimaryError` when this node's epoch ends."""
@@ -260,7 +268,8 @@ class BackupService:
             try:
                 await (await self._archiver.get_repository()).require_present()
             except BackupError as error:
-                hint = "If the backups are gone for good, run `holdfast backup create --recreate-repository`"
+                option = "" if self._number == 1 else f" --repo {self._number}"
+                hint = f"If the backups are gone for good, run `holdfast backup create --recreate-repository{option}`"
                 raise BackupError(f"{str(error).rstrip('.')}. {hint}") from error
         return await self._archiver.enable()
 
@@ -276,11 +285,7 @@ class BackupService:
         progress("opening the repository", None)
         instance, repository = self._instance, await self._enable(request)
         engine = repository.engine
-        kind = request.kind or rules.choose_scheduled_kind(self._build_view(), engine.kinds)
-        if kind not in engine.kinds:
-            raise ConfigurationError(
-                f"the engine of this repository, {engine.name}, has no {kind} backups: use --type full"
-            )
+        kind = request.kind or rules.choose_scheduled_kind(self._build_view())
         if kind is not BackupKind.FULL and not rules.has_usable_base(
             await catalog.read_backups(repository), await engine.list_labels()
         ):
@@ -322,8 +327,14 @@ class BackupService:
         instance, epoch = self._instance, self._agent.epoch
         if self._summary.newest is None and self._summary.newest_logical is None and not self._archiver.is_enabled:
             raise ConfigurationError("the cluster has no backup: run `holdfast backup create`")
-        repository = await self._archiver.get_repository()
-        entry = rules.find_backup(await catalog.read_backups(repository), request.name)
+        try:
+            repository = await self._archiver.open_repository()
+            backups = await catalog.read_backups(repository)
+        except RepositoryDamageError:
+            raise
+        except HoldfastError as error:
+            raise HostEnvironmentError(f"the backups could not be tested: {error}") from error
+        entry = rules.find_backup(backups, request.name)
         with low_priority():
             if entry.is_physical:
                 await self._has_cleaned_up.wait()
@@ -371,15 +382,35 @@ class BackupService:
             await self._refresh_summary(repository, expired_ms=self._get_time_ms())
         return plan
 
-    async def _mark(self, request: BackupRequest, progress: JobProgress) -> str:
+    async def create_restore_point(
+        self, services: Sequence[BackupService], request: BackupRequest, progress: JobProgress
+    ) -> str:
+        """Return the LSN of a new restore point, once a repository has it and the other has had time to follow."""
         self._require_repository()
-        if not self._archiver.is_enabled:
+        services = [service for service in services if service._archiver.is_enabled]
+        if not services:
             raise ConfigurationError("a restore point is of no use before a backup: run `holdfast backup create`")
         ((lsn,),) = await self._fetch("SELECT pg_create_restore_point(%s)::text", request.name)
         progress("archiving the restore point", None)
-        await self._archiver.wait_until_archived(Lsn.parse(lsn))
-        self._record("backup.marked", name=str(request.name), lsn=lsn)
+        tasks = [asyncio.create_task(service._archive_point(str(request.name), lsn)) for service in services]
+        try:
+            for number, finished in enumerate(asyncio.as_completed(tasks), 1):
+                try:
+                    await finished
+                    break
+                except BackupError:
+                    if number == len(tasks):
+                        raise
+            await asyncio.wait(tasks, timeout=self._agent.settings.timeouts.archive_stall_timeout_ms / 1000)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
         return str(lsn)
+
+    async def _archive_point(self, name: str, lsn: str) -> None:
+        await self._archiver.wait_until_archived(Lsn.parse(lsn))
+        self._record("backup.marked", name=name, lsn=lsn)
 
     async def _fetch(self, query: str, *parameters: object) -> list[tuple[Any, ...]]:
         session = self._instance.new_session()
@@ -389,12 +420,19 @@ class BackupService:
             await session.close()
 
 
-def build_route(service: BackupService | None) -> ServiceRoute:
-    """Return the route that lists the backups. ``service`` is None on a witness."""
+def register_restore_points(runner: JobRunner, services: Sequence[BackupService]) -> None:
+    """Offer the job that creates a restore point. It takes the lock of neither repository."""
+    create = partial(services[0].create_restore_point, services)
+    runner.register(JobKind.RESTORE_POINT, BackupRequest, create, JobAccess.READ, repository=0)
+
+
+def build_route(services: Sequence[BackupService]) -> ServiceRoute:
+    """Return the route that lists the backups. A witness has no ``services``."""
 
     async def handle(request: web.Request) -> web.Response:
-        if service is None:
+        if not services:
             raise web.HTTPNotFound
+        service = services[1 if request.query.get("repo") == "2" else 0]
         try:
             return web.json_response(body=(await service.read_listing()).to_json())
         except HoldfastError as error:

@@ -1,43 +1,49 @@
-"""The objects of a repository, in a directory or an S3 bucket, optionally encrypted with age."""
+"""The objects of a repository, in a directory or in remote storage, optionally encrypted with age."""
 
 from __future__ import annotations
 
 import io
+import json
 import os
 import shutil
+import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
-from urllib.parse import urlsplit
+from typing import IO, Any, TypeVar
 
-from holdfast.backup.keys import DataKey
+from holdfast.backup.engines.options import build_storage_options, build_variables, extract_error
+from holdfast.backup.engines.programs import find_program
+from holdfast.backup.keys import DataKey, DecryptionError
 from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.model.errors import BackupError, ConfigurationError, RepositoryDamageError
+from holdfast.postgres.environment import build_environment
 from holdfast.storage.encryption import Readable, Writable
-from holdfast.storage.s3 import PART_BYTES, S3Credentials, describe_s3_error, open_bucket
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import make_directory, open_atomically, sync_directory
 
 T = TypeVar("T")
 _CHUNK_BYTES = 1024 * 1024
-_S3_RETRIES = 3
+_REQUEST_TIMEOUT_S = 20
+"""pgBackRest also retries a refused connection for this long."""
+_STREAM_TIMEOUT_S = 3600
+"""pgBackRest's largest timeout. It also applies to the pipe, and pg_dump can wait for a lock."""
 
 
 class Backend(ABC):
-    """Blocking access to objects, whose keys are relative paths. Failures raise `OSError`."""
+    """Blocking access to objects, by relative path. A small one fits in memory. Failures raise `OSError`."""
 
     url: str
 
     @abstractmethod
-    def open_writer(self, key: str) -> AbstractContextManager[Writable]:
+    def open_writer(self, key: str, *, is_small: bool) -> AbstractContextManager[Writable]:
         """Yield a stream that durably creates or replaces the object on success, and changes nothing on failure."""
 
     @abstractmethod
-    def open_reader(self, key: str) -> AbstractContextManager[Readable]:
+    def open_reader(self, key: str, *, is_small: bool) -> AbstractContextManager[Readable]:
         """Yield the object's content. Raises `FileNotFoundError` if it does not exist."""
 
     @abstractmethod
@@ -45,8 +51,8 @@ class Backend(ABC):
         """Return the size in bytes of each object below the directory ``prefix``, by key."""
 
     @abstractmethod
-    def list_directories(self) -> list[str]:
-        """Return the names of the top-level directories."""
+    def list_directories(self, prefix: str) -> list[str]:
+        """Return the names of the directories in ``prefix``."""
 
     @abstractmethod
     def delete(self, key: str) -> None:
@@ -72,7 +78,7 @@ class _DirectoryBackend(Backend):
         return self._root / key
 
     @contextmanager
-    def open_writer(self, key: str) -> Iterator[Writable]:
+    def open_writer(self, key: str, *, is_small: bool) -> Iterator[Writable]:
         path = self._locate(key)
         with suppress(FileExistsError):  # another writer has created it
             make_directory(path.parent, None)
@@ -80,7 +86,7 @@ class _DirectoryBackend(Backend):
             yield stream
         sync_directory(path.parent)
 
-    def open_reader(self, key: str) -> AbstractContextManager[Readable]:
+    def open_reader(self, key: str, *, is_small: bool) -> AbstractContextManager[Readable]:
         return self._locate(key).open("rb")
 
     def list_objects(self, prefix: str) -> dict[str, int]:
@@ -95,8 +101,8 @@ class _DirectoryBackend(Backend):
                     sizes[str(path.relative_to(self._root))] = path.stat().st_size
         return sizes
 
-    def list_directories(self) -> list[str]:
-        return [path.name for path in self._locate("").iterdir() if path.is_dir()]
+    def list_directories(self, prefix: str) -> list[str]:
+        return [path.name for path in self._locate(prefix).iterdir() if path.is_dir()]
 
     def delete(self, key: str) -> None:
         self._locate(key).unlink(missing_ok=True)
@@ -106,75 +112,95 @@ class _DirectoryBackend(Backend):
             shutil.rmtree(self._locate(prefix))  # with the temporary files of a writer that was killed
 
 
-class _S3Backend(Backend):
+class _RemoteBackend(Backend):
+    """Any storage that pgBackRest supports, through its ``repo-*`` commands, and so with the same credentials."""
+
     def __init__(self, settings: BackupSettings) -> None:
-        assert settings.s3_endpoint is not None
-        assert settings.s3_key_file is not None
         self.url = str(settings.repository).rstrip("/")
-        parts, credentials = urlsplit(self.url), S3Credentials.read(settings.s3_key_file, "backup")
-        self._prefix = f"{parts.path}/".lstrip("/")
-        self._bucket = open_bucket(
-            "backup",
-            settings.s3_endpoint,
-            parts.netloc,
-            settings.s3_region,
-            credentials,
-            settings.s3_ca_file,
-            max_retries=_S3_RETRIES,
-        )
+        self._settings = settings
 
     @contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        from obstore.exceptions import BaseError
+    def _run(
+        self, arguments: list[str], stdin: IO[bytes] | int = subprocess.DEVNULL, timeout_s: int = _REQUEST_TIMEOUT_S
+    ) -> Iterator[Any]:
+        """Yield a `subprocess.Popen`, and check its exit status afterwards."""
+        program = find_program("pgbackrest", "pgbackrest")
+        if program is None:
+            raise OSError("pgBackRest is not installed")
+        variables = build_variables({"io-timeout": timeout_s, **build_storage_options(self._settings)})
+        with (
+            _open_memory_file() as errors,
+            subprocess.Popen(
+                [program, *arguments],
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                cwd="/",
+                env=build_environment(**variables),
+            ) as process,
+        ):
+            try:
+                yield process
+                process.communicate()
+            except BaseException:
+                process.kill()  # before its input is closed, which would complete an upload
+                if process.wait() <= 0:
+                    raise
+            if process.returncode == 1:
+                raise FileNotFoundError(arguments[-1])
+            if process.returncode != 0:
+                errors.seek(0)
+                raise OSError(extract_error(errors.read().decode(errors="replace"), process.returncode))
 
-        try:
-            yield
-        except BaseError as error:
-            raise OSError(describe_s3_error(error)) from error
+    def _call(self, arguments: list[str], stdin: IO[bytes] | int = subprocess.DEVNULL) -> bytes:
+        with self._run(arguments, stdin) as process:
+            output: bytes = process.stdout.read()
+        return output
 
     @contextmanager
-    def open_writer(self, key: str) -> Iterator[Writable]:
-        from obstore import open_writer
-
-        with self._translate_errors():
-            stream = open_writer(self._bucket, self._prefix + key, buffer_size=PART_BYTES, max_concurrency=2)
-            yield stream
-            stream.close()  # only this creates the object
+    def open_writer(self, key: str, *, is_small: bool) -> Iterator[Writable]:
+        if not is_small:
+            with self._run(["repo-put", key], subprocess.PIPE, _STREAM_TIMEOUT_S) as process:
+                yield process.stdin
+            return
+        with _open_memory_file() as content:  # with a pipe, the death of this process would store a part
+            yield content
+            content.seek(0)
+            self._call(["repo-put", key], content)
 
     @contextmanager
-    def open_reader(self, key: str) -> Iterator[Readable]:
-        from obstore import open_reader
+    def open_reader(self, key: str, *, is_small: bool) -> Iterator[Readable]:
+        arguments = ["repo-get", "--ignore-missing", key]
+        if is_small:
+            yield io.BytesIO(self._call(arguments))
+            return
+        with self._run(arguments, timeout_s=_STREAM_TIMEOUT_S) as process:
+            yield process.stdout
 
-        with self._translate_errors():
-            yield _BytesReader(open_reader(self._bucket, self._prefix + key, buffer_size=PART_BYTES).read)
+    def _list(self, prefix: str, kind: str, *options: str) -> dict[str, int]:
+        directory = [prefix.rstrip("/")] if prefix else []
+        entries = json.loads(self._call(["repo-ls", "--output=json", *options, *directory]))
+        return {
+            name: entry.get("size", 0)
+            for name, entry in entries.items()
+            if entry["type"] == kind and name != "." and not name.endswith(".pgbackrest.tmp")
+        }
 
     def list_objects(self, prefix: str) -> dict[str, int]:
-        with self._translate_errors():
-            batches = self._bucket.list((self._prefix + prefix).rstrip("/"), chunk_size=1000)
-            return {entry["path"].removeprefix(self._prefix): entry["size"] for batch in batches for entry in batch}
+        return {str(Path(prefix, name)): size for name, size in self._list(prefix, "file", "--recurse").items()}
 
-    def list_directories(self) -> list[str]:
-        with self._translate_errors():
-            names = self._bucket.list_with_delimiter(self._prefix.rstrip("/"))["common_prefixes"]
-        return [name.removeprefix(self._prefix) for name in names]
+    def list_directories(self, prefix: str) -> list[str]:
+        return list(self._list(prefix, "path"))
 
     def delete(self, key: str) -> None:
-        with self._translate_errors(), suppress(FileNotFoundError):
-            self._bucket.delete(self._prefix + key)
+        self._call(["repo-rm", key])
 
     def delete_directory(self, prefix: str) -> None:
-        for key in self.list_objects(prefix):
-            self.delete(key)
+        self._call(["repo-rm", "--recurse", prefix.rstrip("/")])
 
 
-@dataclass(frozen=True, slots=True)
-class _BytesReader:
-    """Adapter of obstore's reader, which returns its own buffer type."""
-
-    read_buffer: Callable[[int | None], object]
-
-    def read(self, size: int = -1, /) -> bytes:
-        return bytes(self.read_buffer(None if size < 0 else size))  # type: ignore[call-overload,no-any-return]
+def _open_memory_file() -> IO[bytes]:
+    return open(os.memfd_create("holdfast"), "w+b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,19 +227,23 @@ class ObjectStore:
     def _report_errors(self, action: str, name: str = "") -> Iterator[None]:
         try:
             yield
+        except DecryptionError as error:
+            raise RepositoryDamageError(
+                f"could not read {self.url}/{name}: {error}. Put it back from a copy of the repository"
+            ) from error
         except OSError as error:
             is_change = action not in ("read", "list")
             raise BackupError(
                 f"could not {action} {self.url}/{name}".rstrip("/") + f": {error.strerror or error}. "
-                f"Check the repository's location, and that this host can {'write' if is_change else 'read'} it"
+                f"Check the repository's location, {'free space ' if is_change else 'credentials '}and permissions"
             ) from error
 
     def _check_presence(self) -> None:
         if self.marker is None:
-            self.backend.list_directories()
+            self.backend.list_directories("")
             return
         try:
-            with self.backend.open_reader(self.marker):
+            with self.backend.open_reader(self.marker, is_small=True):
                 pass
         except FileNotFoundError:
             raise OSError(f"{self.marker} has disappeared, so the volume or bucket is probably missing") from None
@@ -222,14 +252,14 @@ class ObjectStore:
         """Create or replace an object atomically. Blocks."""
         with self._report_errors("write", name):
             self._check_presence()
-            with self.backend.open_writer(self.prefix + name) as target:
+            with self.backend.open_writer(self.prefix + name, is_small=isinstance(source, io.BytesIO)) as target:
                 (self.key.encrypt if self.key else _copy)(source, target)
 
     def read_stream(self, name: str, target: Writable) -> bool:
         """Write an object's content to ``target``, and return whether the object exists. Blocks."""
         with self._report_errors("read", name):
             try:
-                with self.backend.open_reader(self.prefix + name) as source:
+                with self.backend.open_reader(self.prefix + name, is_small=isinstance(target, io.BytesIO)) as source:
                     (self.key.decrypt if self.key else _copy)(source, target)
             except FileNotFoundError:
                 self._check_presence()
@@ -255,9 +285,11 @@ class ObjectStore:
             await self._call("list", directory, self._check_presence)
         return {key.removeprefix(self.prefix): size for key, size in sorted(sizes.items())}
 
-    async def list_top_directories(self) -> list[str]:
-        """Return the directories at the top of the repository, whatever ``prefix`` is."""
-        return sorted(await self._call("list", "", self.backend.list_directories))
+    async def list_directories(self, directory: str = "") -> list[str]:
+        """Return the names of the directories in ``directory``."""
+        return sorted(
+            await self._call("list", directory, partial(self.backend.list_directories, self.prefix + directory))
+        )
 
     async def delete(self, name: str) -> None:
         await self._call("remove", name, partial(self.backend.delete, self.prefix + name))
@@ -274,7 +306,7 @@ def open_store(settings: BackupSettings) -> ObjectStore:
     """Return the top of the repository, without contacting it. Raises `ConfigurationError`."""
     if settings.repository is None:
         raise ConfigurationError("no backup repository is configured: set backup.repository on every node")
-    return ObjectStore(_S3Backend(settings) if settings.is_s3 else _DirectoryBackend(Path(settings.repository)))
+    return ObjectStore(_RemoteBackend(settings) if settings.is_remote else _DirectoryBackend(Path(settings.repository)))
 
 
 def _copy(source: Readable, target: Writable) -> None:

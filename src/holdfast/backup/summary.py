@@ -19,12 +19,18 @@ class ListedBackup:
 
     backup: BackupRecord
     verification: VerificationRecord | None = None
+    is_damaged: bool = False
+    """Also true if the test of another backup has found the damage."""
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def state(self) -> str:
-        """``unverified``, ``verified`` or ``failed``."""
-        return "unverified" if self.verification is None else "failed" if self.verification.error else "verified"
+        """``unverified``, ``verified``, ``failed``, or ``intact`` if it restored but other files are damaged."""
+        if self.is_damaged or (self.verification is not None and self.verification.has_failed):
+            return "failed"
+        if self.verification is None:
+            return "unverified"
+        return "verified" if self.verification.error is None else "intact"
 
     @property
     def is_physical(self) -> bool:
@@ -49,13 +55,14 @@ class BackupListing(JsonRecord):
     """The content of a cluster's repository, oldest first."""
 
     repository: str
-    engine: str
     backups: tuple[ListedBackup, ...] = ()
     incomplete: tuple[str, ...] = ()
     """Labels of the backups that have files but no record: they are running, or were interrupted."""
     windows: tuple[WindowBounds, ...] = ()
     problem: str | None = None
     """The reason why the windows could not be determined."""
+    pinned: tuple[str, ...] = ()
+    """Labels of the backups that are being restored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +110,7 @@ class BackupSummary(JsonRecord):
         physical = [entry for entry in backups if entry.is_physical]
         tests = {entry.verification.finished_ms: entry for entry in physical if entry.verification}
         tested = [tests[at_ms] for at_ms in sorted(tests)]
-        durations = [e.verification.duration_ms for e in tested if e.verification and e.state == "verified"]
+        durations = [e.verification.restore_ms for e in tested if e.verification and e.verification.restore_ms]
         return replace(
             self,
             newest=_find_last(physical),
@@ -135,6 +142,8 @@ class BackupStatus:
     """The age of the oldest commit that may not be archived."""
     restore_duration_ms: int | None
     jobs: tuple[str, ...]
+    second: BackupStatus | None = None
+    """The same for the second repository, once WAL is archived to it."""
 
 
 def build_status(

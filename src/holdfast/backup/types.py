@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
+from pathlib import Path
 
 from pydantic import JsonValue
 
@@ -30,6 +31,16 @@ class BackupKind(StrEnum):
     """Files that have changed since the last physical backup of any kind."""
     LOGICAL = "logical"
     """Output of pg_dump, which cannot be combined with WAL."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSource:
+    """The local primary, and the password of its superuser ``postgres``."""
+
+    data_dir: Path
+    socket_dir: Path
+    port: int
+    password: str = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +110,23 @@ class VerificationRecord(JsonRecord):
     finished_ms: int
     duration_ms: int
     error: str | None = None
-    """None if the restore and all checks succeeded."""
+    """The damage that was found anywhere in the repository, or None."""
+    restore_ms: int | None = None
+    """The duration of the restore alone; None unless a physical backup was restored and its data was correct."""
+    damaged: tuple[str, ...] = ()
+    """The labels of the damaged backups, and the names of the damaged segments."""
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the tested backup itself is unusable."""
+        return self.error is not None and self.restore_ms is None
+
+
+def find_damaged(tests: Collection[VerificationRecord]) -> frozenset[str]:
+    """Return the backups that have failed their own test, and the files that the last test found damaged."""
+    physical = [test for test in tests if not test.label.endswith(DUMP_LABEL_SUFFIX)]
+    last = max(physical, key=lambda test: test.finished_ms, default=None)
+    return frozenset(test.label for test in tests if test.has_failed) | frozenset(last.damaged if last else ())
 
 
 class JobAccess(StrEnum):
@@ -130,8 +157,11 @@ class JobStatus(JsonRecord):
     is_refused: bool = False
     """True if ``error`` is about the request or the host's setup."""
     result: JsonValue = None
+    repository: int = 1
 
     def conflicts_with(self, other: JobStatus) -> bool:
+        if self.repository != other.repository:
+            return False
         accesses = {self.access, other.access}
         is_identical = (self.kind, self.parameters) == (other.kind, other.parameters)
         return is_identical or JobAccess.REMOVE in accesses or accesses == {JobAccess.WRITE}
@@ -146,6 +176,10 @@ class JobKind(StrEnum):
     EXPIRY = "expiry"
     PREPARATION = "preparation of the repository"
     RESTORE_POINT = "restore point"
+
+    def qualify(self, repository: int) -> str:
+        """Return the name of this job for a repository's number."""
+        return self.value if repository == 1 else f"{self.value} (repository {repository})"
 
 
 @dataclass(frozen=True, slots=True)

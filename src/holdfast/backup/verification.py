@@ -1,36 +1,30 @@
-"""Test restores, which prove that a backup and the WAL after it can be used."""
+"""Verification: a real restore of one backup, and a check of every file that any other restore would need."""
 
 from __future__ import annotations
 
-import random
+import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-
-import psycopg
-from psycopg import sql
+from typing import Final
 
 from holdfast.backup.archived_wal import StageCallback
-from holdfast.backup.planning import (
-    Archive,
-    RestoreTarget,
-    build_unreachable_error,
-    choose_backup,
-    describe_end,
-)
+from holdfast.backup.data_checks import check_data
+from holdfast.backup.planning import Archive, RestoreTarget, choose_backup, find_recoverable_windows
 from holdfast.backup.recovery import Recovery, open_recovery
 from holdfast.backup.repository import Repository
 from holdfast.backup.types import BackupRecord, VerificationRecord
-from holdfast.model.errors import BackupError, PostgresError
-from holdfast.model.lsn import Lsn
-from holdfast.model.session_options import build_options
+from holdfast.model.archive import WalGap
+from holdfast.model.errors import BackupError, HoldfastError, HostEnvironmentError, RepositoryDamageError
 from holdfast.postgres.installation import Installation
-from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.programs import run_executable
+from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.account import OsUser
+from holdfast.system.threads import run_in_thread
 
-_MAX_REPORTED_CHARACTERS = 500
-_QUERY_ROLE = "holdfast_verification"
+_PREFETCH_SEGMENTS: Final = 8
+_MAX_REPORTED_FAULTS: Final = 3
+_LOGIN_TRIGGER_MAJOR: Final = 17
 
 
 async def verify_backup(
@@ -43,92 +37,155 @@ async def verify_backup(
     user: OsUser | None,
     queries: Sequence[tuple[str, str]] = (),
 ) -> VerificationRecord:
-    """Restore a physical backup to a random point before the next one, check the result, and return the record.
+    """Check the repository, restore a physical backup as far as it is needed, and return the record for storing.
 
-    The caller stores the record. ``user`` runs the server. ``scratch_dir`` is emptied first and removed afterwards.
-    ``queries`` are pairs of a database and a query, which must return true. Raises `HostEnvironmentError` if this host
-    cannot run the test, which says nothing about the backup.
+    ``user`` runs the server. ``scratch_dir`` is emptied first and removed afterwards. ``queries`` are pairs of a
+    database and a query, which must return true. Only evidence of damage fails the test. Any other failure says nothing
+    about the backup, and raises `HostEnvironmentError`, or `BackupError` if damage had been found before it.
     """
-    started_s, error = time.monotonic(), None
+    started_s = time.monotonic()
+    test = _Test(backup, progress)
     try:
-        async with open_recovery(repository, installation, user, scratch_dir, progress) as recovery:
-            plan = await recovery.plan(_choose_target(recovery.wal.archive, backup), backup.label)
-            await recovery.restore_files(plan)
-            await recovery.replay(plan)
-            progress("Checking the data", 0)
-            await _check_heartbeat(recovery)
-            if queries:
-                await _create_query_role(recovery.server)
-            for database, query in queries:
-                await _check_query(recovery.server, database, query)
-            await _check_structures(recovery.server)
-            progress("Checking the data", 0.7)
-            await recovery.server.shut_down()
-            await _check_checksums(recovery.server)
-    except (BackupError, PostgresError) as failure:
-        await repository.require_present()  # an outage says nothing about the backup
-        error = str(failure)
-    duration_ms = round((time.monotonic() - started_s) * 1000)
-    return VerificationRecord(backup.label, round(time.time() * 1000), duration_ms, error)
+        with test.record_damage(backup.label):
+            async with open_recovery(repository, installation, user, scratch_dir, progress) as recovery:
+                await test.check_records(recovery)
+                await test.check_files(recovery)
+                await test.restore(recovery, queries)
+        await repository.require_present()  # the files of a missing volume are not damaged
+    except HoldfastError as error:
+        message = f"backup {backup.label} could not be tested: {error}"
+        if test.faults:
+            raise BackupError(f"{message}. Before that, the test found damage: {test.describe_faults()}") from error
+        raise HostEnvironmentError(message) from error
+    return VerificationRecord(
+        backup.label,
+        round(time.time() * 1000),
+        round((time.monotonic() - started_s) * 1000),
+        test.describe_faults(),
+        test.restore_ms,
+        tuple(test.faults),
+    )
 
 
-def _choose_target(archive: Archive, backup: BackupRecord) -> RestoreTarget:
-    """Return a random LSN. Raises `BackupError` if the newest backup does not lead to the end of the archive."""
-    _, window = choose_backup(archive, RestoreTarget(lsn=backup.stop_lsn), backup.label)
-    later = [other.stop_lsn for other in archive.usable_backups if other.stop_lsn > backup.stop_lsn]
-    # A hole beyond the mark is a segment that the archiver is still sending.
-    if not later and window.missing_segment and archive.mark and window.end_lsn < archive.mark.archived_lsn:
-        raise build_unreachable_error(archive, RestoreTarget(), describe_end(window))
-    return RestoreTarget(lsn=Lsn(random.randint(backup.stop_lsn, min([window.end_lsn, *later]))))
+class _Test:
+    """State of one verification. ``faults`` has a message for each damaged backup, segment or other file, by name."""
+
+    def __init__(self, backup: BackupRecord, progress: StageCallback) -> None:
+        self._backup = backup
+        self._progress = progress
+        self.faults: dict[str, str] = {}
+        self.restore_ms: int | None = None
+
+    @contextmanager
+    def record_damage(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except RepositoryDamageError as error:
+            self.faults.setdefault(name, str(error).rstrip("."))
+
+    def describe_faults(self) -> str | None:
+        messages = list(self.faults.values())[:_MAX_REPORTED_FAULTS]
+        if len(self.faults) > len(messages):
+            messages.append(f"{len(self.faults) - len(messages)} more files are damaged")
+        return "; ".join(messages) or None
+
+    async def check_records(self, recovery: Recovery) -> None:
+        """Check what restores to other targets would be planned from."""
+        repository = recovery.repository
+        archive = recovery.wal.archive
+        originals = await repository.engine.list_backups()
+        for backup in archive.usable_backups:
+            if backup not in originals:
+                self.faults[backup.label] = f"backups/{backup.label}.json does not match any backup of pgBackRest"
+        with self.record_damage("history"):
+            await _check_history(recovery)
+        for number in find_lost_segments(archive, await repository.list_closed_gaps()):
+            name = archive.get_segment_name(number)
+            self.faults[name] = f"WAL segment {name} is missing from the archive"
+
+    async def check_files(self, recovery: Recovery) -> None:
+        """Have pgBackRest compare all checksums. Whatever it does not find intact is read as a restore reads it."""
+        wal = recovery.wal
+        self._progress("Reading all backups and WAL", 0)
+        intact_labels, intact_segments = await recovery.repository.engine.verify()
+        for window in find_recoverable_windows(wal.archive):
+            for backup in window.backups:
+                if backup.label not in (*intact_labels, self._backup.label):
+                    with self.record_damage(backup.label):
+                        await self._read_backup(recovery, backup.label)
+            if intact_segments >= len(wal.archive.segments):
+                continue
+            size = wal.archive.segment_bytes
+            numbers = range(window.backups[0].start_lsn // size, window.end_lsn // size)
+            for done, number in enumerate(numbers):
+                self._progress("Reading the WAL", done / len(numbers))
+                await wal.retain(numbers[done:])
+                wal.prefetch(numbers[done : done + _PREFETCH_SEGMENTS])
+                with self.record_damage(wal.archive.get_segment_name(number)):
+                    await wal.get(number)
+        await wal.retain(range(0))
+
+    async def _read_backup(self, recovery: Recovery, label: str) -> None:
+        directory = recovery.server.work_dir / label
+        (directory / "data").mkdir(0o700, parents=True)
+        try:
+            await recovery.repository.engine.restore(
+                label,
+                directory / "data",
+                directory / "tablespaces",
+                lambda fraction: self._progress(f"Reading backup {label}", fraction),
+            )
+        finally:
+            await run_in_thread(shutil.rmtree, directory)
+
+    async def restore(self, recovery: Recovery, queries: Sequence[tuple[str, str]]) -> None:
+        """Restore to the next backup, or else to the end of the intact WAL, and check the data."""
+        backup = self._backup
+        archive = recovery.wal.archive.without(self.faults)
+        recovery.wal.archive = archive
+        is_usable = any(backup in window.backups for window in find_recoverable_windows(archive))
+        if self.faults and not is_usable:
+            raise RepositoryDamageError(f"backup {backup.label} cannot be restored")
+        _, window = choose_backup(archive, RestoreTarget(lsn=backup.stop_lsn), backup.label)
+        later_lsns = [other.stop_lsn for other in window.backups if other.stop_lsn > backup.stop_lsn]
+        has_login_triggers = recovery.server.installation.major >= _LOGIN_TRIGGER_MAJOR
+
+        started_s = time.monotonic()
+        plan = await recovery.plan(RestoreTarget(lsn=min([window.end_lsn, *later_lsns])), backup.label)
+        await recovery.restore_files(plan)
+        await recovery.replay(plan, {"event_triggers": "off"} if has_login_triggers else {})
+        restore_ms = round((time.monotonic() - started_s) * 1000)
+        await check_data(recovery.server, queries, self._progress)
+        self.restore_ms = restore_ms
 
 
-async def _check_heartbeat(recovery: Recovery) -> None:
-    if await recovery.read_heartbeat() is None:
-        raise BackupError("the restored table holdfast.heartbeat is missing, empty or unreadable. Take a new backup")
+def find_lost_segments(archive: Archive, closed_gaps: Sequence[WalGap]) -> list[int]:
+    """Return the first segment of each hole after the oldest backup, except for gaps that a backup has closed."""
+    if not archive.usable_backups:
+        return []
+    size = archive.segment_bytes
+    newest = archive.usable_backups[-1]
+    end_lsn = archive.end_lsn
+    gaps = list(closed_gaps)
+    if archive.mark is not None:  # later segments are still being sent
+        end_lsn = min(end_lsn, max(archive.mark.archived_lsn, newest.stop_lsn))
+        gaps += [gap for gap in archive.mark.gaps if gap.end_lsn <= newest.start_lsn]
+    missing = set(range(archive.usable_backups[0].start_lsn // size, -(-end_lsn // size))) - archive.numbers
+    for gap in gaps:
+        missing -= set(range(gap.start_lsn // size, gap.end_lsn // size))
+    return sorted(number for number in missing if number - 1 not in missing)
 
 
-async def _create_query_role(server: IsolatedServer) -> None:
-    """Create a role without superuser rights, because a query can run the functions of a table's owner."""
-    try:
-        await (await server.connect()).execute(f"CREATE ROLE {_QUERY_ROLE} LOGIN BYPASSRLS IN ROLE pg_read_all_data")
-        cursor = await (await server.connect()).execute("SELECT datname FROM pg_database WHERE datconnlimit <> -2")
-        for (database,) in await cursor.fetchall():
-            statement = "GRANT CONNECT ON DATABASE {} TO {}"
-            await cursor.execute(sql.SQL(statement).format(sql.Identifier(database), sql.Identifier(_QUERY_ROLE)))
-    except psycopg.Error as error:
-        raise BackupError(f"could not create role {_QUERY_ROLE} in the restored server: {error}") from error
-
-
-async def _check_query(server: IsolatedServer, database: str, query: str) -> None:
-    try:
-        session = await server.connect(database, _QUERY_ROLE)
-        await session.execute("SET search_path = public")
-        cursor = await session.execute(query.encode())
-        row = await cursor.fetchone()
-    except psycopg.Error as error:
-        raise BackupError(f"the query {query!r} failed in the restored database {database}: {error}") from error
-    if row is None or row[0] is not True:
-        raise BackupError(f"the query {query!r} did not return true in the restored database {database}")
-
-
-async def _check_structures(server: IsolatedServer) -> None:
-    """Check tables and B-tree indexes, if the installation includes pg_amcheck and its extension."""
-    session = await server.connect()
-    available = await (
-        await session.execute("SELECT 1 FROM pg_catalog.pg_available_extensions WHERE name = 'amcheck'")
-    ).fetchone()
-    if available and (server.installation.bin_dir / "pg_amcheck").exists():
-        address = ["--host", str(server.socket_dir), "--port", str(server.port), "--username", "postgres"]
-        await _run_check(server, ["pg_amcheck", *address, "--all", "--install-missing"])
-
-
-async def _check_checksums(server: IsolatedServer) -> None:
-    await _run_check(server, ["pg_checksums", "--check", "-D", str(server.data_dir)], "data checksums are not enabled")
-
-
-async def _run_check(server: IsolatedServer, command: list[str], harmless_error: str | None = None) -> None:
-    program, options = server.installation.get_program_path(command[0]), build_options(major=server.installation.major)
-    result = await run_executable([program, *command[1:]], server.user, variables={"PGOPTIONS": options})
-    if result.status != 0 and not (harmless_error and harmless_error in result.stderr):
-        detail = " ".join(f"{result.stderr} {result.stdout}".split())[:_MAX_REPORTED_CHARACTERS]
-        raise BackupError(f"{command[0]} found damage in the restored data: {detail}. Check the primary for it too")
+async def _check_history(recovery: Recovery) -> None:
+    """Compare Holdfast's history with pgBackRest's copy, because neither has a checksum."""
+    archive = recovery.wal.archive
+    history = archive.history
+    is_archived = archive.mark is not None and archive.mark.timeline == history.timeline
+    if not is_archived or history.superseded or not archive.usable_backups:
+        return
+    for timeline in range(archive.usable_backups[0].timeline + 1, history.timeline + 1):
+        path = recovery.server.work_dir / format_history_name(timeline)
+        if not await recovery.repository.engine.fetch_wal(path.name, path):
+            raise RepositoryDamageError(f"{path.name} is missing from the archive")
+        if timeline == history.timeline and path.read_text(errors="replace") != history.text:
+            raise RepositoryDamageError(f"the two copies of {path.name} differ. Compare them with the primary's")

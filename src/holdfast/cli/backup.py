@@ -27,13 +27,16 @@ from holdfast.model.formatting import format_bytes, format_duration
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.backup.repository import Repository
-    from holdfast.backup.summary import BackupListing, ListedBackup, WindowBounds
+    from holdfast.backup.summary import BackupListing, BackupStatus, ListedBackup, WindowBounds
     from holdfast.backup.types import JobProgress
     from holdfast.model.json_record import JsonRecord
     from holdfast.ops.status import ClusterStatus
 
 T = TypeVar("T")
 _PROGRESS_INTERVAL_S = 5
+_repo_option = click.option(
+    "--repo", type=click.IntRange(1, 2), default=1, help="2 selects the repository in [backup.second].  [default: 1]"
+)
 _cluster_id_option = click.option(
     "--cluster-id", help="Read the repository directly, and choose among several clusters of the same name in it."
 )
@@ -56,8 +59,9 @@ def backup() -> None:
 )
 @click.option("--database", "databases", multiple=True, help="Limit a logical backup to this database; repeatable.")
 @click.option("--recreate-repository", "recreate", is_flag=True, help="Start again if the earlier backups are gone.")
+@_repo_option
 @json_option
-def create(kind: str, databases: tuple[str, ...], recreate: bool, as_json: bool) -> None:
+def create(kind: str, databases: tuple[str, ...], recreate: bool, repo: int, as_json: bool) -> None:
     """Take a backup. The first one also starts WAL archiving.
 
     An agent runs the backup, which continues if this command ends. Run the command again to follow it.
@@ -70,20 +74,24 @@ def create(kind: str, databases: tuple[str, ...], recreate: bool, as_json: bool)
     if recreate and kind != "full":
         raise click.UsageError("a new repository begins with a full backup: omit --type.")
     record = follow_job(
-        lambda cluster, progress: create_backup(cluster, BackupKind(kind), databases, progress, may_recreate=recreate)
+        lambda cluster, progress: create_backup(
+            cluster, BackupKind(kind), databases, progress, may_recreate=recreate, repo=repo
+        )
     )
     if record.kind != kind:
         echo("NOTICE: this is a full backup, because no earlier backup is usable as a base", err=True)
     sizes = f"{format_bytes(record.size_bytes)}, {format_bytes(record.stored_bytes)} in the repository"
-    hint = f"It is unverified until it has been restored: `holdfast backup verify {record.label}`"
+    option = "" if repo == 1 else f" --repo {repo}"
+    hint = f"It is unverified until it has been restored: `holdfast backup verify {record.label}{option}`"
     _report(record, as_json, f"{record.kind} backup {record.label} is complete ({sizes})", hint)
 
 
 @backup.command("list")
 @cluster_options
 @_cluster_id_option
+@_repo_option
 @json_option
-def list_backups(cluster_id: str | None, as_json: bool) -> None:
+def list_backups(cluster_id: str | None, repo: int, as_json: bool) -> None:
     """List the backups and the recoverable windows. With an agent's file or --dir, this needs no running cluster."""
     from holdfast.api.agent_client import AgentUnavailableError
     from holdfast.backup.operations import fetch_listing
@@ -92,14 +100,14 @@ def list_backups(cluster_id: str | None, as_json: bool) -> None:
     listing = None
     if cluster_id is None:
         try:
-            listing = run_with_cluster(fetch_listing)
+            listing = run_with_cluster(lambda cluster: fetch_listing(cluster, repo))
         except (AgentUnavailableError, DcsUnavailableError, ConfigurationError):
             if read_node_settings() is None:
                 raise
     if listing is None:
         from holdfast.backup.catalog import read_listing
 
-        listing = _use_repository(cluster_id, read_listing)
+        listing = _use_repository(cluster_id, repo, read_listing)
     _report(listing, as_json, *_format_listing(listing))
 
 
@@ -107,27 +115,41 @@ def list_backups(cluster_id: str | None, as_json: bool) -> None:
 @cluster_options
 @click.argument("label", required=False)
 @click.option("--node", help="Node on whose host the test runs.  [default: a standby]")
+@_repo_option
 @json_option
 @click.pass_context
-def verify(ctx: click.Context, label: str | None, node: str | None, as_json: bool) -> None:
-    """Restore a backup, by default the newest physical one, and check it. Exit with status 1 if it fails the test."""
-    from holdfast.backup.operations import request_verification
+def verify(ctx: click.Context, label: str | None, node: str | None, repo: int, as_json: bool) -> None:
+    """Restore a backup, by default the newest physical one, and read all other backups and WAL.
 
-    test = follow_job(lambda cluster, progress: request_verification(cluster, label, node, progress))
-    result = f"FAILED its test: {test.error}" if test.error else f"is verified ({format_duration(test.duration_ms)})"
+    Exit with status 1 if anything is damaged, and with status 2 if the backup could not be tested.
+    """
+    from holdfast.backup.operations import request_verification
+    from holdfast.backup.rules import describe_missed_objective
+
+    policy = run_with_cluster(lambda cluster: cluster.read_policy())
+    test = follow_job(lambda cluster, progress: request_verification(cluster, label, node, progress, repo))
+    if test.has_failed:
+        result = f"FAILED its test: {test.error}"
+    elif test.error is not None:
+        result = f"is intact, but the repository is DAMAGED: {test.error}. See `holdfast backup list --repo {repo}`"
+    else:
+        result = f"is verified ({format_duration(test.restore_ms or test.duration_ms)})"
     _report(test, as_json, f"backup {test.label} {result}")
+    if (warning := describe_missed_objective(test.restore_ms, policy)) is not None:
+        echo(f"WARNING: {warning}", err=True)
     ctx.exit(EXIT_FAILED if test.error else 0)
 
 
 @backup.command()
 @cluster_options
 @click.option("--dry-run", is_flag=True, help="List the backups that would be removed.")
+@_repo_option
 @json_option
-def expire(dry_run: bool, as_json: bool) -> None:
+def expire(dry_run: bool, repo: int, as_json: bool) -> None:
     """Remove the backups and the WAL that the policy's backup_retention_days no longer requires."""
     from holdfast.backup.operations import expire_backups
 
-    plan = follow_job(lambda cluster, progress: expire_backups(cluster, progress, dry_run=dry_run))
+    plan = follow_job(lambda cluster, progress: expire_backups(cluster, progress, dry_run=dry_run, repo=repo))
     removed = [f"{'would remove' if dry_run else 'removed'} {label}" for label in plan.expired]
     kept = [f"keeping {label}: {reason}" for label, reason in plan.kept.items()]
     _report(plan, as_json, *kept, *(removed or ["no backup has expired"]))
@@ -167,8 +189,9 @@ def cancel(as_json: bool) -> None:
 @click.argument("label")
 @click.option("--to", "directory", required=True, type=click.Path(path_type=Path), help="A new or empty directory.")
 @_cluster_id_option
+@_repo_option
 @json_option
-def fetch(label: str, directory: Path, cluster_id: str | None, as_json: bool) -> None:
+def fetch(label: str, directory: Path, cluster_id: str | None, repo: int, as_json: bool) -> None:
     """Write a logical backup to files for psql and pg_restore. This needs an agent's file or --dir, but no cluster."""
     from holdfast.backup.catalog import read_backups
     from holdfast.backup.logical import fetch_dumps
@@ -180,7 +203,7 @@ def fetch(label: str, directory: Path, cluster_id: str | None, as_json: bool) ->
             raise ConfigurationError(f"{label} is a physical backup: use `holdfast restore`")
         return await fetch_dumps(repository.store, entry.backup, directory, _ProgressPrinter())
 
-    paths = _use_repository(cluster_id, run)
+    paths = _use_repository(cluster_id, repo, run)
     if as_json:
         print_json({"label": label, "files": list(map(str, paths))})
         return
@@ -212,7 +235,7 @@ def follow_job(operation: Callable[[ClusterClient, JobProgress], Awaitable[T]]) 
         raise
 
 
-def _use_repository(cluster_id: str | None, operation: Callable[[Repository], Awaitable[T]]) -> T:
+def _use_repository(cluster_id: str | None, repo: int, operation: Callable[[Repository], Awaitable[T]]) -> T:
     from holdfast.backup.catalog import open_cluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
@@ -222,7 +245,7 @@ def _use_repository(cluster_id: str | None, operation: Callable[[Repository], Aw
         raise ConfigurationError("the selected file does not describe the repository: use an agent's file as --config")
 
     async def run() -> T:
-        async with open_cluster(settings.backup, settings.cluster.name, cluster_id) as repository:
+        async with open_cluster(settings.backup.select(repo), settings.cluster.name, cluster_id) as repository:
             return await operation(repository)
 
     return run_async(run())
@@ -237,7 +260,7 @@ def _report(record: JsonRecord, as_json: bool, *lines: str) -> None:
 
 
 def _format_listing(listing: BackupListing) -> Iterator[str]:
-    yield f"repository  {listing.repository}" + (f" ({listing.engine})" if listing.backups else "")
+    yield f"repository  {listing.repository}"
     if not listing.backups:
         yield "There is no backup: run `holdfast backup create`"
     else:
@@ -256,32 +279,37 @@ def _format_listing(listing: BackupListing) -> Iterator[str]:
 
 def _format_state(entry: ListedBackup) -> str:
     test = entry.verification
-    if test is None:
+    if test is None or (entry.is_damaged and not test.has_failed):
         return entry.state
     return f"{entry.state} {format_timestamp(test.finished_ms)}" + (f": {test.error}" if test.error else "")
 
 
 def _format_window(window: WindowBounds) -> str:
     end = f"LSN {window.end_lsn}" if window.end_ms is None else format_timestamp(max(window.start_ms, window.end_ms))
-    gap = "" if window.missing_segment is None else f", where {window.missing_segment} is missing"
+    gap = "" if window.missing_segment is None else f", where {window.missing_segment} is missing or damaged"
     return f"from {format_timestamp(window.start_ms)} to {end}{gap}"
 
 
 def format_backup_status(status: ClusterStatus) -> Iterator[str]:
     """Yield the lines of ``holdfast status`` about backups."""
-    backups = status.backups
-    if backups is None:
+    if status.backups is None:
         return
+    yield from _format_repository(status, status.backups, "")
+    if status.backups.second is not None:
+        yield from (f"repository 2: {line}" for line in _format_repository(status, status.backups.second, " --repo 2"))
+
+
+def _format_repository(status: ClusterStatus, backups: BackupStatus, option: str) -> Iterator[str]:
     if backups.newest is None and status.region is not None and status.region.role != "primary":
         yield f"none here: backups are taken in region {status.region.peer}"
     elif backups.newest is None:
-        yield expand_commands("none: run `holdfast backup create`")
+        yield expand_commands(f"none: run `holdfast backup create{option}`")
     else:
         record = backups.newest.backup
         yield f"newest: {record.label} ({record.kind}, {format_timestamp(record.finished_ms)}), {backups.newest.state}"
         yield from (f"recoverable {_format_window(window)}" for window in backups.windows)
         if not backups.windows and backups.newest.is_physical:
-            yield expand_commands("NOT RECOVERABLE: see `holdfast backup list`")
+            yield expand_commands(f"NOT RECOVERABLE: see `holdfast backup list{option}`")
     if backups.archive_lag_bytes is not None:
         age = "" if backups.archive_lag_ms is None else f", {format_duration(backups.archive_lag_ms)}"
         yield f"archive lag: {format_bytes(backups.archive_lag_bytes)}{age}"

@@ -154,7 +154,9 @@ class Policy(validation.DynamicSettings):
     `ROLE@DATABASE`, `@DATABASE` or `*`. Their clients must check the result of every statement. A session's
     `holdfast.survivable_errors` takes precedence."""
     objective_rto_ms: int | None = Field(None, ge=0, le=86_400_000)
-    """Recovery time objective, against which incident reports are evaluated."""
+    """Recovery time objective, against which incident reports and test restores are evaluated."""
+    objective_restore_ms: int | None = Field(None, ge=0)
+    """Recovery time objective for a restore from backups, if it differs from `objective_rto_ms`."""
     objective_rpo_ms: int | None = Field(None, ge=0, le=86_400_000)
     """Recovery point objective. 0 means that no acknowledged commit may be lost."""
     objective_availability_percent: float = Field(DEFAULT_AVAILABILITY_PERCENT, ge=0, lt=100)
@@ -174,7 +176,7 @@ class Policy(validation.DynamicSettings):
     backup_full_interval_h: int = Field(168, ge=0, le=8760)
     """Interval between scheduled full backups. 0 disables all scheduled backups."""
     backup_differential_interval_h: int = Field(24, ge=0, le=8760)
-    """Interval between the scheduled backups in between, which are full if the engine has no other. 0 disables them."""
+    """Interval between the scheduled differential backups in between. 0 disables them."""
     backup_time_utc: str | None = None
     """Time of day, such as `02:30`, at which scheduled backups start. Default: the time of the previous backup."""
     backup_verification_interval_h: int = Field(24, ge=0, le=8760)

@@ -400,13 +400,14 @@ class CaptureSettings(Section):
         return value
 
 
-class BackupSettings(Section):
-    """``[backup]``: the repository for backups and archived WAL. Use the same repository and key on every node."""
+class RepositorySettings(Section):
+    """The location, key and credentials of one backup repository."""
 
     repository: str | None = None
-    """An absolute path that all nodes share, such as an NFS mount, or `s3://BUCKET[/PREFIX]`. Default: no backups."""
-    engine: Literal["auto", "pgbackrest", "barman"] = "auto"
-    """Program that writes a new repository. `auto` is pgBackRest if it supports the server, and otherwise Barman."""
+    """An absolute path that all nodes share, such as an NFS mount, or `s3://BUCKET/PREFIX`, `gcs://BUCKET/PREFIX`,
+    `azure://CONTAINER/PREFIX` or `sftp://HOST/PATH`. Default: none."""
+    options_file: Path | None = None
+    """File with pgBackRest's options for storage, compression and the network, as lines of `NAME=VALUE`."""
     key_file: Path | None = None
     """File with the passphrase that encrypts the repository. Keep a copy outside the cluster."""
     key_command: tuple[str, ...] = ()
@@ -416,9 +417,48 @@ class BackupSettings(Section):
     s3_region: str = Field("us-east-1", min_length=1)
     """Region for which requests are signed."""
     s3_key_file: Path | None = None
-    """File with the access key ID and the secret key, separated by white space."""
+    """File with the access key ID and the secret key, separated by white space. Default: the instance's role."""
     s3_ca_file: Path | None = None
     """CA certificate for an https endpoint."""
+
+    @property
+    def is_s3(self) -> bool:
+        return (self.repository or "").startswith("s3://")
+
+    @property
+    def is_remote(self) -> bool:
+        """True if the repository is not a directory."""
+        return not (self.repository or "/").startswith("/")
+
+    @property
+    def uses_http(self) -> bool:
+        """True if the repository is reached without TLS."""
+        return self.is_s3 and str(self.s3_endpoint).startswith("http:")
+
+    def _check_location(self, name: str) -> None:
+        if self.repository is not None and not re.fullmatch(
+            r"/.+|(s3|gcs|azure|sftp)://[^/@:]+(/.*)?", self.repository
+        ):
+            raise ValueError(
+                f"{name} {self.repository!r} is invalid: write an absolute path or s3://BUCKET/PREFIX, "
+                "or a URL that begins with gcs://, azure:// or sftp://"
+            )
+        if self.is_s3 and self.s3_endpoint is None:
+            raise ValueError(f"an s3:// {name} requires s3_endpoint")
+
+    @model_validator(mode="after")
+    def _validate_repository(self) -> Self:
+        self._check_location("repository")
+        if self.key_file is not None and self.key_command:
+            raise ValueError("key_file and key_command exclude each other: remove one of them")
+        return self
+
+
+class BackupSettings(RepositorySettings):
+    """``[backup]``: the repository for backups and archived WAL. Use the same repository and key on every node."""
+
+    second: RepositorySettings = RepositorySettings()
+    """An independent second repository, with its own `repository`, `options_file`, `key_*` and `s3_*` settings."""
     peer_repository: str | None = None
     """The other region's repository, or a replica of it, with the same key and credentials. Default: `repository`."""
     peer_s3_endpoint: str | None = Field(None, pattern=HTTP_URL_PATTERN)
@@ -428,20 +468,15 @@ class BackupSettings(Section):
     processes: int = Field(2, ge=1, le=64)
     """Number of files that are compressed and transferred in parallel."""
     verification_queries: dict[str, tuple[str, ...]] = Field({})
-    """Queries, by database, that must return true in a test restore. They run as the superuser."""
+    """Queries, by database, that must return true in a test restore. They can read all data."""
     scheduled: bool = True
     """Run the backups, test restores and expiry that the policy schedules. If false, jobs run only on request."""
     delayed_standby_s: int = Field(0, ge=0, le=24 * 86400)
     """Delay of an additional, private standby on this node, which speeds up `holdfast rescue`. 0 removes it."""
 
-    @property
-    def is_s3(self) -> bool:
-        return (self.repository or "").startswith("s3://")
-
-    @property
-    def uses_http(self) -> bool:
-        """True if the repository is reached without TLS."""
-        return self.is_s3 and str(self.s3_endpoint).startswith("http:")
+    def select(self, number: int) -> Self:
+        """Return the settings with repository ``number``, 1 or 2, in the place of the first."""
+        return self if number == 1 else self.model_copy(update=dict(self.second))
 
     @property
     def peer(self) -> Self:
@@ -450,16 +485,17 @@ class BackupSettings(Section):
         return self.model_copy(update={name: getattr(self, f"peer_{name}") or getattr(self, name) for name in names})
 
     @model_validator(mode="after")
-    def _validate_repository(self) -> Self:
-        for name, section in (("repository", self), ("peer_repository", self.peer)):
-            if section.repository is not None and not re.fullmatch(r"/.+|s3://[^/]+(/.*)?", section.repository):
-                raise ValueError(
-                    f"{name} {section.repository!r} is invalid: write an absolute path or s3://BUCKET/PREFIX"
-                )
-            if section.is_s3 and (section.s3_endpoint is None or self.s3_key_file is None):
-                raise ValueError(f"an s3:// {name} requires s3_endpoint and s3_key_file")
-        if self.key_file is not None and self.key_command:
-            raise ValueError("key_file and key_command exclude each other: remove one of them")
+    def _validate_other_repositories(self) -> Self:
+        self.peer._check_location("peer_repository")
+        second = self.second
+        if second == RepositorySettings():
+            return self
+        if self.repository is None or second.repository is None:
+            raise ValueError("[backup.second] requires `repository` in both sections: put a single one in [backup]")
+        if Path(second.repository) == Path(self.repository) and second.s3_endpoint == self.s3_endpoint:
+            raise ValueError("second.repository equals repository: name another location")
+        if (self.key_file or self.key_command) and not (second.key_file or second.key_command):
+            raise ValueError("only the first repository would be encrypted: set second.key_file or second.key_command")
         return self
 
 

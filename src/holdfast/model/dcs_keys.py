@@ -79,6 +79,10 @@ class DcsKeys:
             self.move_reports,
         ]
 
+    def repository_summary(self, number: int) -> str:
+        """Return the key of the `BackupSummary` of repository 1 or 2."""
+        return self.backup_summary if number == 1 else f"{self.backup_summary}-{number}"
+
     def node(self, name: str) -> str:
         return f"{self.nodes}{name}"
 

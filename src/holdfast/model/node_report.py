@@ -175,6 +175,8 @@ class NodeReport(JsonRecord):
     """The voters in the newest valid cluster state that the agent has seen, even before a restart."""
     archive: ArchiveState | None = None
     """The newest known progress of archiving to the backup repository; None before the first backup."""
+    second_archive: ArchiveState | None = None
+    """The same for the second repository."""
     archive_fallback: ArchiveFallbackReport | None = None
     """None unless the node is the relay of a standby region and has a repository."""
     delayed_standby: DelayedStandbyReport | None = None

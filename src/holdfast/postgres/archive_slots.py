@@ -8,7 +8,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import SuperuserSession
-from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT
+from holdfast.postgres.wal.retention import ARCHIVE_SLOTS
 from holdfast.system.files import make_directory, write_durably
 
 SESSION = "archive"
@@ -63,7 +63,7 @@ class RetentionSlot:
 
 def read_slot_states(layout: InstanceLayout) -> dict[str, bytes]:
     """Return the state files of a stopped server's retention slots, by slot name. Raises `OSError`."""
-    paths = {name: layout.data_dir / "pg_replslot" / name / "state" for name in (ARCHIVE_SLOT, ARCHIVE_COMMAND_SLOT)}
+    paths = {name: layout.data_dir / "pg_replslot" / name / "state" for name in ARCHIVE_SLOTS}
     return {name: path.read_bytes() for name, path in paths.items() if path.is_file() and not path.is_symlink()}
 
 

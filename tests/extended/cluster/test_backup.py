@@ -49,11 +49,7 @@ async def test_expiry_keeps_the_last_verified_backup(cluster: LocalCluster) -> N
     assert (await run_json(cluster, "backup", "verify"))["label"] == verified
     await execute(cluster, "CREATE TABLE forbidden ()")
     done = await attempt(cluster, "backup", "create", "--type=incremental", "--json")
-    if "barman" in done.stderr:
-        assert_refused(done, "has no incremental backups")
-        done = await attempt(cluster, "backup", "create", "--json")
-    else:
-        assert json.loads(done.stdout)["parent"] == verified
+    assert json.loads(done.stdout)["parent"] == verified
     failed = json.loads(done.stdout)["label"]
     assert (await attempt(cluster, "backup", "verify")).returncode == 1
     await execute(cluster, "DROP TABLE forbidden")

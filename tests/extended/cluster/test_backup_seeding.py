@@ -25,6 +25,7 @@ async def reinitialize(cluster: LocalCluster, node: str, expected_event: str) ->
     events = await wait_for_events(cluster, lambda all_: any(e.kind == "clone.done" and e.source == node for e in all_))
     steps = [event for event in events if event.source == node and event.kind.startswith("seed.")]
     assert [event.kind for event in steps] == [expected_event], steps
+    assert expected_event == "seed.failed" or int(str(steps[0].detail["reused_files"])) > 100  # a delta restore
 
 
 async def test_node_is_seeded_across_timelines_or_else_cloned(cluster: LocalCluster) -> None:
@@ -46,6 +47,6 @@ async def test_node_is_seeded_across_timelines_or_else_cloned(cluster: LocalClus
         assert await (await connection.execute("SELECT count(*) FROM orders")).fetchone() == (4,)
 
     backups = cluster.layout.backups
-    for directory in (*backups.glob("*/barman/base/*"), *backups.glob("*/pgbackrest/backup/*/*F/bundle")):
+    for directory in backups.glob("*/pgbackrest/backup/*/*F/bundle"):
         shutil.rmtree(directory)
     await reinitialize(cluster, other_node(cluster, seeded), "seed.failed")

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 
 @pytest.mark.parametrize("repository", ["directory", "s3"])
 @pytest.mark.parametrize("installation", oldest_and_newest(), ids=version_id)
-@pytest.mark.parametrize("name", BACKUP_DRILLS)
+@pytest.mark.parametrize("name", [name for name, drill in BACKUP_DRILLS.items() if not drill.needs_hosts])
 async def test_backup_drill_finds_no_problem(
     name: str, installation: Installation, repository: RepositoryKind, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ from tests.extended.drill.test_hosts import start
 pytestmark = [pytest.mark.live, pytest.mark.timeout(700)]
 
 
-@pytest.mark.parametrize("name", ["disk-filling", "lag-rising"])
+@pytest.mark.parametrize("name", ["disk-filling", "lag-rising", "repository-loss"])
 def test_drill_passes(name: str, tmp_path: Path) -> None:
     result_file = tmp_path / "result.json"
     drill = start(tmp_path, name, "--output", str(result_file))

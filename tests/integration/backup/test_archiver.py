@@ -143,6 +143,7 @@ async def test_missing_segment_is_fetched_from_a_peer_or_recorded_as_gap(lab: La
     await wait_until(lambda: "wal_archive_gap" in primary.findings and not standby.findings)
     await repository.add_backup(BackupRecord("later", BackupKind.FULL, 0, 0, 1, lsn, lsn, 0, 0))
     await wait_until(lambda: not primary.findings)
+    assert await repository.list_closed_gaps() == list(state.gaps)
 
 
 @pytest.mark.extended

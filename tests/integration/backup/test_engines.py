@@ -1,56 +1,37 @@
-"""The contract of a backup engine, checked against real servers and the real programs."""
+"""pgBackRest and the storage of a repository, with real servers."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import io
 import os
 import re
 import secrets
 import shutil
 import subprocess
-import sys
-import tarfile
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import aiohttp
 import psutil
 import pytest
 
-from holdfast.backup.engines import barman
-from holdfast.backup.engines.barman_endpoint import Endpoint
-from holdfast.backup.engines.interface import BackupSource, Engine, EngineContext
-from holdfast.backup.engines.programs import FETCHED_DIR, find_pgbackrest_problem, find_program
+from holdfast.backup.engines.pgbackrest import PgBackRest
 from holdfast.backup.repository import CommittedHistory, Repository, create_repository, list_clusters, open_repository
 from holdfast.backup.store import ObjectStore, open_store
-from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
+from holdfast.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
 from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.postgres.wal.timelines import format_segment_name
 from holdfast.sandbox.s3_server import S3Server
-from holdfast.storage.s3 import S3Credentials
 from tests.support.drill.servers import Server
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.ports import free_port
-from tests.support.project_files import ROOT
 
 pytestmark = pytest.mark.live
 SEGMENT_BYTES = 4 * 1024**2
 TIMELINE = 0x1A
-INSTALLATIONS = {
-    engine: installation
-    for installation in oldest_and_newest()
-    for engine in ("barman", "pgbackrest")
-    if engine == "barman" or find_pgbackrest_problem(installation.major) is None
-}
-"""The newest PostgreSQL for each engine. The host's pgBackRest may support none."""
-VARIANTS = [
-    f"{e}-{place}-{key}" for e in INSTALLATIONS for place in ("directory", "s3") for key in ("plain", "encrypted")
-]
+VARIANTS = [f"{place}-{key}" for place in ("directory", "s3") for key in ("plain", "encrypted")]
 
 
 def use_variants(pattern: str = "", *, default: str = "") -> pytest.MarkDecorator:
@@ -68,7 +49,7 @@ class Setup:
     repository: Repository
 
     @property
-    def engine(self) -> Engine:
+    def engine(self) -> PgBackRest:
         return self.repository.engine
 
     @property
@@ -128,19 +109,19 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 
 @pytest.fixture
 def settings(request: pytest.FixtureRequest, tmp_path: Path) -> BackupSettings:
-    engine, place, key = request.param.split("-")
+    place, key = request.param.split("-")
     (tmp_path / "repository").mkdir()
     (tmp_path / "key").write_text("correct passphrase\n")
     values = {"repository": str(tmp_path / "repository"), "key_file": tmp_path / "key" if key == "encrypted" else None}
     if place == "s3":
         values |= request.getfixturevalue("s3").settings
         values["repository"] = f"{values['repository']}/{secrets.token_hex(4)}"
-    return BackupSettings.model_validate(values | {"engine": engine})
+    return BackupSettings.model_validate(values)
 
 
 @pytest.fixture
 async def setup(settings: BackupSettings, open_path: Path, tmp_path: Path) -> AsyncIterator[Setup]:
-    installation = readable(INSTALLATIONS[settings.engine])
+    installation = readable(oldest_and_newest()[-1])
     server = Server(open_path, "n1", installation.bin_dir)
     server.init()
     server.run("pg_resetwal", "--wal-segsize=4", f"--next-wal-file={TIMELINE:08X}{9:016X}", str(server.data))
@@ -188,26 +169,25 @@ async def test_backup_restores_with_its_tablespace_in_a_new_location(setup: Setu
 async def test_expiry_keeps_only_the_wal_of_remaining_backups(setup: Setup, tmp_path: Path) -> None:
     first, second = await setup.back_up(), await setup.back_up()
     newest = await setup.back_up(BackupKind.INCREMENTAL)
-    is_supported = BackupKind.INCREMENTAL in setup.engine.kinds
-    assert (newest.kind, newest.parent) == (("incremental", second.label) if is_supported else ("full", None))
-    await setup.engine.expire([first.label])
+    assert (newest.kind, newest.parent) == ("incremental", second.label)
+    await setup.engine.expire([first.label, second.label])  # the newest depends on the second
     assert await setup.engine.list_labels() == {second.label, newest.label}
     assert await setup.engine.list_wal() == {*list_segments(second), *list_segments(newest)}
     assert not await setup.engine.fetch_wal(list_segments(first)[0], tmp_path / "missing")
     await setup.restore(newest.label)
 
 
-@use_variants("directory-plain|s3-encrypted|barman-directory")
+@use_variants("directory-plain|s3-encrypted")
 async def test_damaged_backup_is_not_restored(setup: Setup) -> None:
     backup = await setup.back_up()
     name, content = await setup.read_largest_file(backup.label)
     for damaged in (corrupt(content), content[: len(content) // 2], None):
         await (setup.files.delete(name) if damaged is None else setup.files.put(name, damaged))
-        with pytest.raises(BackupError, match=backup.label):
+        with pytest.raises(RepositoryDamageError, match=backup.label):
             await setup.restore(backup.label)
 
 
-@use_variants("directory-plain|s3-encrypted|barman-directory", default="barman-directory-plain")
+@use_variants("directory-plain|s3-encrypted", default="directory-plain")
 async def test_damaged_segment_is_an_error_and_a_segment_is_never_replaced(setup: Setup, tmp_path: Path) -> None:
     segment, other = await setup.complete_segment(), await setup.complete_segment()
     for path in (segment, segment, other):
@@ -225,12 +205,12 @@ async def test_damaged_segment_is_an_error_and_a_segment_is_never_replaced(setup
         (await setup.read_largest_file(other.name))[1],
     ):
         await setup.files.put(name, damaged)
-        with pytest.raises(BackupError, match=segment.name):
+        with pytest.raises(RepositoryDamageError, match=segment.name):
             await setup.engine.fetch_wal(segment.name, tmp_path / "fetched")
         assert not (tmp_path / "fetched").exists()
 
 
-@use_variants("plain", default="barman-directory")
+@use_variants("plain", default="directory")
 async def test_missing_volume_or_bucket_is_not_mistaken_for_a_missing_file(setup: Setup, tmp_path: Path) -> None:
     segment, repository = await setup.complete_segment(), setup.repository
     await open_store(setup.settings).delete_directory("main-0a")  # leaves an empty mount point
@@ -256,7 +236,7 @@ async def test_unusable_endpoint_or_bucket_is_an_error(setup: Setup, tmp_path: P
         with pytest.raises(BackupError, match="could not read"):
             await open_repository(settings, "main", "0a", tmp_path)
         store = open_store(settings).descend(f"main-0a/{setup.engine.name}")
-        engine = type(setup.engine)(EngineContext(settings, setup.repository.record.cluster, store, None, tmp_path))
+        engine = PgBackRest(settings, store, None, tmp_path)
         calls = (engine.fetch_wal(segment.name, tmp_path / "fetched"), engine.push_wal(segment), engine.list_labels())
         assert [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)] == [BackupError] * 3
 
@@ -279,90 +259,36 @@ async def test_cancelled_backup_leaves_no_process_and_can_be_expired(setup: Setu
     await setup.restore((await setup.back_up()).label)
 
 
-@use_variants("barman-directory-plain")
-async def test_barman_does_not_wait_forever_for_archive_command(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(barman, "ARCHIVE_COMMAND_TIMEOUT_S", 1)
-    for setting in ("archive_mode = on", "archive_command = 'false'"):
-        await setup.server.sql(f"ALTER SYSTEM SET {setting}")
-    setup.server.kill()
-    await setup.server.start()
-    with pytest.raises(BackupError, match="waits for archive_command"):
-        await setup.back_up()
-    await setup.server.until("SELECT 1 FROM pg_stat_activity HAVING NOT bool_or(application_name ~ 'barman')")
+@use_variants(default="directory-plain")
+async def test_store_writes_whole_objects_or_nothing(setup: Setup, tmp_path: Path) -> None:
+    class FailingSource:
+        def read(self, size: int = -1, /) -> bytes:
+            if not chunks:
+                raise OSError("source failed")
+            return chunks.pop()
+
+    store = setup.repository.store.descend("objects")
+    chunks = [b"x" * 4096] * 100
+    content = secrets.token_bytes(12_000_000)
+    (tmp_path / "large").write_bytes(content)
+    with (tmp_path / "large").open("rb") as source, (tmp_path / "copy").open("wb") as target:
+        store.write_stream("a/large", source)
+        with pytest.raises(BackupError, match="source failed"):
+            store.write_stream("a/large", FailingSource())
+        assert store.read_stream("a/large", target)
+        assert not store.read_stream("a/missing", target)
+    assert (tmp_path / "copy").read_bytes() == content
+    await store.put("b/empty", b"")
+    assert (await store.get("b/empty"), await store.get("missing")) == (b"", None)
+    assert await store.list_directories() == ["a", "b"]
+    assert list(await store.list_objects()) == ["a/large", "b/empty"]
+    for _ in range(2):
+        await store.delete("b/empty")
+        await store.delete_directory("a")
+    assert await store.list_objects() == {}
 
 
-@use_variants("barman-directory-plain")
-async def test_barman_extracts_nothing_outside_the_destination(setup: Setup, tmp_path: Path) -> None:
-    directory = f"base/{(await setup.back_up()).label}"
-    await setup.files.delete(f"{directory}/data.tar.lz4")
-    info = await setup.files.get(f"{directory}/backup.info") or b""
-    link = tarfile.TarInfo("link")
-    link.type, link.linkname = tarfile.SYMTYPE, str(tmp_path)
-    for name in (f"{tmp_path}/escaped", f"../../../..{tmp_path}/escaped", "link/escaped"):
-        content = io.BytesIO()
-        with tarfile.open(fileobj=content, mode="w") as archive:
-            archive.addfile(link)
-            archive.addfile(tarfile.TarInfo(name))
-        files = {"backup.info": info, "data.tar": content.getvalue()}
-        files["SHA256SUMS"] = "".join(f"{hashlib.sha256(c).hexdigest()}  {n}\n" for n, c in files.items()).encode()
-        for file_name, data in files.items():
-            await setup.files.put(f"{directory}/{file_name}", data)
-        with pytest.raises(BackupError, match="outside the destination"):
-            await setup.restore(Path(directory).name)
-        assert not (tmp_path / "escaped").exists()
-
-
-@use_variants("barman-s3-plain")
-async def test_bare_barman_tools_read_the_repository(setup: Setup, tmp_path: Path) -> None:
-    backup, settings = await setup.back_up(), setup.settings
-    assert settings.s3_key_file is not None
-    credentials, segment = S3Credentials.read(settings.s3_key_file), list_segments(backup)[0]
-    variables = {"AWS_ACCESS_KEY_ID": credentials.access_key_id, "AWS_SECRET_ACCESS_KEY": credentials.secret}
-    variables["AWS_CA_BUNDLE"] = str(settings.s3_ca_file)
-    for tool, name in (("restore", backup.label), ("wal-restore", segment)):
-        command = [str(find_program("barman", f"barman-cloud-{tool}")), f"--endpoint-url={settings.s3_endpoint}"]
-        command += [setup.repository.store.url, "barman", name, str(tmp_path / name)]
-        await asyncio.to_thread(subprocess.run, command, env=variables, check=True)
-    assert backup.label in (tmp_path / backup.label / "backup_label").read_text()
-    assert (tmp_path / segment).read_bytes() == (setup.server.data / "pg_wal" / segment).read_bytes()
-
-
-@use_variants("directory-encrypted")
-async def test_documented_commands_restore_without_holdfast(setup: Setup, tmp_path: Path) -> None:
-    backup, data_dir = await setup.back_up(), tmp_path / "restored"
-    data_dir.mkdir()
-    section = (ROOT / "docs/admin/backup.md").read_text().split("### Restoring without Holdfast")[1].split("\n## ")[0]
-    blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
-    script = "".join(blocks[:1] if setup.engine.name == "pgbackrest" else blocks[1:])
-    script += """
-        cd "$PGDATA"
-        command=$(sed -n "s/^restore_command = '\\(.*\\)'/\\1/p" postgresql.auto.conf)
-        fetch() { sh -c "$(echo "$command" | sed "s/%f/$1/; s|%p|$PGDATA/$1|")"; }
-        fetch "$SEGMENT"
-        ! fetch 00000099.history
-    """
-    segment = list_segments(backup)[0]
-    path = f"{Path(sys.executable).parent}:{FETCHED_DIR}/pgbackrest/bin:{os.environ['PATH']}"
-    variables = {"PATH": path, "CLUSTER": setup.repository.store.url, "PGDATA": str(data_dir), "SEGMENT": segment}
-    variables |= {"KEY_FILE": str(setup.settings.key_file), "LABEL": backup.label}
-    await asyncio.to_thread(subprocess.run, ["sh", "-ec", script], env=variables, check=True)
-    assert segment in (data_dir / "backup_label").read_text()
-    assert (data_dir / "recovery.signal").exists()
-    assert (data_dir / segment).read_bytes() == (setup.server.data / "pg_wal" / segment).read_bytes()
-
-
-async def test_loopback_endpoint_requires_its_key(tmp_path: Path) -> None:
-    store = open_store(BackupSettings(repository=str(tmp_path)))
-    endpoint = Endpoint(store)
-    async with endpoint.serve() as url, aiohttp.ClientSession() as session:
-        for key, status in (("", 403), ("guess", 403), (endpoint.access_key, 200)):
-            headers = {"Authorization": f"AWS4-HMAC-SHA256 Credential={key}/20260101/us-east-1/s3/aws4_request"}
-            async with session.put(f"{url}/repository/barman/{status}", data=b"", headers=headers) as response:
-                assert response.status == status
-    assert await store.list_objects() == {"200": 0}
-
-
-@use_variants("barman-directory-encrypted", default="barman")
+@use_variants("directory-encrypted", default="directory")
 async def test_repository_opens_only_with_its_key(setup: Setup, tmp_path: Path) -> None:
     history = CommittedHistory(18, "1\t0/3000000\tno recovery target specified\n")
     for written in (history, CommittedHistory(1, "")):

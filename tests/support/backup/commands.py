@@ -43,7 +43,7 @@ async def suspend_engine(cluster: LocalCluster, node: str) -> psutil.Process:
         while True:
             for child in agent.children():
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    if {"--start-fast", "--immediate-checkpoint"} & set(child.cmdline()):
+                    if "--start-fast" in child.cmdline():
                         child.suspend()
                         return child
             await asyncio.sleep(0.02)

@@ -12,11 +12,10 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from holdfast.backup.engines.interface import BackupSource
 from holdfast.backup.planning import RestoreTarget
 from holdfast.backup.recovery import Recovery, open_recovery
 from holdfast.backup.repository import Repository, create_repository
-from holdfast.backup.types import BackupKind, BackupRecord, ClusterIdentity
+from holdfast.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
 from holdfast.config.settings import BackupSettings
 from holdfast.model.archive import ArchiveState
 from holdfast.model.lsn import Lsn
@@ -40,13 +39,13 @@ class Source:
     archived_lsn: int = 0
 
     @classmethod
-    async def start(cls, lab: Lab) -> Source:
+    async def start(cls, lab: Lab, **backup: Any) -> Source:
         server = await lab.primary()
         (lab.root / "repository").mkdir()
         segment_bytes = lab.settings_of("a").wal_segment_mib * 1024**2
         identifier = str(server.instance.layout.read_system_identifier())
         cluster = ClusterIdentity("main", "0a", identifier, lab.installation.major, segment_bytes)
-        settings = BackupSettings(repository=str(lab.root / "repository"))
+        settings = BackupSettings(repository=str(lab.root / "repository"), **backup)
         source = cls(lab, server, await create_repository(settings, cluster, describe(server), lab.root / "engine"))
         await source.query("CREATE TABLE t (n int); INSERT INTO holdfast.heartbeat VALUES (1, 1, now()); SELECT 1")
         return source
@@ -64,8 +63,8 @@ class Source:
     async def insert(self, number: int) -> int:
         return int(await self.query(f"INSERT INTO t VALUES ({number}) RETURNING pg_current_xact_id()::text"))
 
-    async def back_up(self) -> BackupRecord:
-        backup = await self.repository.engine.backup(describe(self.server), BackupKind.FULL, ignore)
+    async def back_up(self, kind: BackupKind = BackupKind.FULL) -> BackupRecord:
+        backup = await self.repository.engine.backup(describe(self.server), kind, ignore)
         self.archived_lsn = self.archived_lsn or backup.start_lsn
         await self.archive()
         await self.repository.add_backup(backup)

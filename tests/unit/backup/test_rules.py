@@ -45,7 +45,7 @@ def view(day: float, *backups: ListedBackup, policy: dict[str, Any] | None = Non
     )
 
 
-def run_schedule(days: int, supported: set[BackupKind], **policy: Any) -> list[tuple[int, BackupKind]]:
+def run_schedule(days: int, **policy: Any) -> list[tuple[int, BackupKind]]:
     """Return the hour and the kind of each backup, with a failover every five hours."""
     backups = list[ListedBackup]()
     for step in range(days * 24 * 6):
@@ -53,17 +53,17 @@ def run_schedule(days: int, supported: set[BackupKind], **policy: Any) -> list[t
         policy["backup_verification_interval_h"] = 0
         current = view(day, *backups, policy=policy, epoch=epoch, epoch_seen_ms=START_MS + epoch * 5 * HOUR_MS)
         if find_due_job(current) is JobKind.BACKUP:
-            backups.append(entry(day, choose_scheduled_kind(current, supported)))
+            backups.append(entry(day, choose_scheduled_kind(current)))
     return [((e.backup.started_ms - START_MS) // HOUR_MS, e.backup.kind) for e in backups]
 
 
 def test_default_schedule_neither_repeats_nor_skips_across_failovers() -> None:
-    assert run_schedule(9, {FULL, DIFFERENTIAL}) == [(24 * d, DIFFERENTIAL if d % 7 else FULL) for d in range(9)]
+    assert run_schedule(9) == [(24 * d, DIFFERENTIAL if d % 7 else FULL) for d in range(9)]
 
 
-def test_schedule_keeps_the_time_of_day_and_falls_back_to_full_backups() -> None:
-    assert run_schedule(3, {FULL}, backup_time_utc="02:30") == [(0, FULL), (2, FULL), (26, FULL), (50, FULL)]
-    hours = [hour for hour, _ in run_schedule(1, {FULL}, backup_time_utc="3:00", backup_differential_interval_h=8)]
+def test_schedule_keeps_the_time_of_day() -> None:
+    assert run_schedule(3, backup_time_utc="02:30") == [(0, FULL), *((hour, DIFFERENTIAL) for hour in (2, 26, 50))]
+    hours = [hour for hour, _ in run_schedule(1, backup_time_utc="3:00", backup_differential_interval_h=8)]
     assert hours == [0, 3, 11, 19]
 
 
@@ -161,7 +161,7 @@ def test_findings_name_overdue_and_failed_jobs() -> None:
 def test_backup_that_cannot_be_restored_does_not_replace_an_older_one() -> None:
     def expire(*recoverable: str, problem: str | None = None) -> tuple[str, ...]:
         windows = (WindowBounds(0, Lsn(0), None, Lsn(0), None, recoverable),)
-        listing = BackupListing("", "", (entry(1), entry(2), entry(3)), windows=windows, problem=problem)
+        listing = BackupListing("", (entry(1), entry(2), entry(3)), windows=windows, problem=problem)
         return plan_expiry(listing, 14, START_MS + 100 * DAY_MS).expired
 
     assert expire("01", "02", "03") == ("01", "02")
@@ -172,5 +172,23 @@ def test_backup_that_cannot_be_restored_does_not_replace_an_older_one() -> None:
 def test_backup_with_discarded_wal_is_replaced_by_a_full_one_and_not_tested() -> None:
     kept, discarded = (view(0.1, entry(0), epoch=4, history=(TimelineSwitch(1, Lsn(lsn)),)) for lsn in (200, 199))
     assert [find_due_job(current) for current in (kept, discarded)] == [JobKind.VERIFICATION, JobKind.BACKUP]
-    assert choose_scheduled_kind(discarded, {FULL, DIFFERENTIAL}) is FULL
+    assert choose_scheduled_kind(discarded) is FULL
     assert find_due_job(replace(discarded, is_primary=False)) is None
+
+
+def test_restore_that_misses_the_objective_is_reported() -> None:
+    tested = replace(entry(0), verification=VerificationRecord("00", START_MS, 9000, restore_ms=5000))
+    for policy, codes in (
+        ({}, []),
+        ({"objective_rto_ms": 5000}, []),
+        ({"objective_rto_ms": 4999}, ["backup_restore_too_slow"]),
+        ({"objective_rto_ms": 4999, "objective_restore_ms": 5000}, []),
+    ):
+        assert [f.code for f in list_findings(view(0.1, tested, policy=policy), is_scheduled=True)] == codes
+
+
+def test_damaged_wal_after_the_newest_backup_causes_a_backup() -> None:
+    current = view(0.1, entry(0, state="verified"))
+    window = WindowBounds(START_MS, Lsn(200), None, Lsn(300), "segment", ("00",))
+    assert find_due_job(current) is None
+    assert find_due_job(replace(current, summary=replace(current.summary, windows=(window,)))) is JobKind.BACKUP

@@ -51,6 +51,7 @@ class BackupDrill:
     settings: dict[str, int] = field(default_factory=dict)
     """Additional settings of ``[backup]``."""
     needs_hosts: bool = False
+    has_second_repository: bool = False
 
     async def execute(self, options: StandaloneOptions) -> BackupDrillResult:
         return await run_backup_drill(
@@ -196,7 +197,11 @@ async def run_backup_drill(
         (directory / "repository").mkdir()
         settings = {"repository": str(directory / "repository")} if s3 is None else s3.settings
         settings["key_file"] = str(directory / "key")
-        backup: dict[str, str | int] = {**settings, **drill.settings}
+        backup: dict[str, Any] = {**settings, **drill.settings}
+        if drill.has_second_repository:
+            (directory / "second").mkdir()
+            write_durably(directory / "second-key", secrets.token_hex(32), None)
+            backup["second"] = {"repository": str(directory / "second"), "key_file": str(directory / "second-key")}
         cluster = await stack.enter_async_context(temporary_cluster(nodes=3, progress=report, backup=backup))
         await send_request(cluster, "/policy", {"capture_timeout_s": 0})  # other drills cover captures
         load, result = CommitLoad(cluster.write_dsn), BackupDrillResult(cluster.postgresql_version, repository)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -39,6 +41,16 @@ def mount(volume: Volume, disk: Path) -> None:
         _bind(mount_point / "log", disk / "var/log/journal")
     else:
         _bind(disk / "var/lib/holdfast-state", mount_point / "state")
+
+
+@contextmanager
+def mount_small_volume(mount_point: Path, size_mb: int) -> Iterator[None]:
+    """Mount a tmpfs on an existing directory. Its content is lost when the block ends."""
+    _run("mount", "-t", "tmpfs", "-o", f"size={size_mb}m,mode=0711", "tmpfs", str(mount_point))
+    try:
+        yield
+    finally:
+        _run("umount", "--lazy", str(mount_point))
 
 
 def _bind(source: Path, target: Path) -> None:

@@ -18,7 +18,9 @@ ARCHIVE_SLOT = f"{SLOT_PREFIX}_archive"
 """Retains WAL for the backup repository. Its existence also records that archiving has begun."""
 ARCHIVE_COMMAND_SLOT = f"{ARCHIVE_SLOT}_command"
 """Retains WAL for the operator's ``archive_command``."""
-AGENT_SLOTS = (REWIND_SLOT, ARCHIVE_SLOT, ARCHIVE_COMMAND_SLOT)
+SECOND_ARCHIVE_SLOT = f"{ARCHIVE_SLOT}_second"
+ARCHIVE_SLOTS = (ARCHIVE_SLOT, SECOND_ARCHIVE_SLOT, ARCHIVE_COMMAND_SLOT)
+AGENT_SLOTS = (REWIND_SLOT, *ARCHIVE_SLOTS)
 """The slots that belong to no node, and that only the agent advances."""
 _MAX_CHECKPOINTS = 10_000
 

@@ -97,7 +97,7 @@ def _validate_checkpoint_record(page: bytes, checkpoint: int, timeline: int) -> 
     expected = (_DATA_SHORT, length - _RECORD_HEADER.size - 2, checkpoint, timeline)
     if _MAIN_DATA.unpack_from(page, _RECORD_HEADER.size) != expected:
         return None
-    actual_crc = _crc32c(page[_RECORD_HEADER.size : length] + page[:_CRC_OFFSET])
+    actual_crc = compute_crc32c(page[_RECORD_HEADER.size : length] + page[:_CRC_OFFSET])
     return (length + 7) & ~7 if actual_crc == crc else None
 
 
@@ -119,7 +119,7 @@ def _build_crc_table() -> tuple[int, ...]:
 _CRC_TABLE = _build_crc_table()
 
 
-def _crc32c(data: bytes) -> int:
+def compute_crc32c(data: bytes) -> int:
     value = 0xFFFFFFFF
     for byte in data:
         value = value >> 8 ^ _CRC_TABLE[(value ^ byte) & 0xFF]

@@ -1,0 +1,202 @@
+"""Verification passes only if every point in the recoverable window can be restored."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from holdfast.backup import catalog, rules
+from holdfast.backup.planning import RestoreTarget
+from holdfast.backup.repository import CommittedHistory, Repository, open_repository
+from holdfast.backup.types import BackupKind, VerificationRecord
+from holdfast.backup.verification import verify_backup
+from holdfast.model.errors import BackupError, HoldfastError, HostEnvironmentError
+from holdfast.model.lsn import Lsn
+from tests.support.backup.source import Source, ignore
+from tests.support.postgres.fixtures import installation, lab, template
+from tests.support.postgres.lab import Lab
+
+__all__ = ["installation", "lab", "template"]
+pytestmark = pytest.mark.live
+
+EVENT_TRIGGER = """
+CREATE TABLE ddl_log (tag text);
+CREATE FUNCTION log_ddl() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO ddl_log VALUES (tg_tag); END';
+CREATE EVENT TRIGGER log_ddl ON ddl_command_end EXECUTE FUNCTION log_ddl();
+ALTER EVENT TRIGGER log_ddl ENABLE ALWAYS
+"""
+TRIALS = 25
+
+
+async def reopen(source: Source) -> Repository:
+    return await open_repository(source.repository.engine.settings, "main", "0a", source.lab.root / "engine")
+
+
+async def verify(source: Source, *queries: str) -> VerificationRecord:
+    """Test the newest backup and store the result, as the agent does."""
+    lab = source.lab
+    repository = await reopen(source)
+    backup = rules.find_backup(await catalog.read_backups(repository), None).backup
+    test = await verify_backup(
+        repository, backup, lab.installation, lab.root / "scratch", ignore, user=source.server.instance.user,
+        queries=[("postgres", query) for query in queries],
+    )  # fmt: skip
+    await repository.add_verification(test)
+    return test
+
+
+async def add_row(source: Source, number: int) -> Lsn:
+    """Insert and archive a row, and return the LSN after its commit."""
+    await source.insert(number)
+    lsn = Lsn.parse(await source.query("SELECT pg_current_wal_lsn()::text"))
+    await source.archive()
+    return lsn
+
+
+def list_files(source: Source, pattern: str) -> list[Path]:
+    return sorted(path for path in (source.lab.root / "repository").rglob(pattern) if path.is_file())
+
+
+async def find_segment(source: Source, lsn: Lsn) -> Path:
+    (path,) = list_files(source, await source.query(f"SELECT pg_walfile_name('{lsn}') || '-*'"))
+    return path
+
+
+@contextmanager
+def damage(path: Path, method: str, fraction: float = 0.5) -> Iterator[None]:
+    original = path.read_bytes()
+    offset = int(fraction * len(original))
+    flipped = bytes(byte ^ 1 for byte in original[offset : offset + 1])
+    contents = {
+        "empty": b"",
+        "truncate": original[:offset],
+        "flip": original[:offset] + flipped + original[offset + 1 :],
+    }
+    if method == "remove":
+        path.unlink()
+    else:
+        path.write_bytes(contents[method])
+    yield
+    path.write_bytes(original)
+
+
+async def test_damaged_last_segment_is_found_but_an_event_trigger_is_no_damage(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.query(EVENT_TRIGGER)
+    await source.back_up()
+    await add_row(source, 1)
+    segment = await find_segment(source, await add_row(source, 2))
+    with damage(segment, "empty"):
+        test = await verify(source, "SELECT max(n) = 1 FROM t")
+        assert test.damaged == (segment.name[:24],)
+        listing = await catalog.read_listing(source.repository)
+        assert [window.missing_segment for window in listing.windows] == [segment.name[:24]]
+    assert (await verify(source, "SELECT max(n) = 2 FROM t")).error is None
+    assert (await catalog.read_listing(source.repository)).windows[0].missing_segment is None
+
+
+@pytest.mark.extended
+async def test_damage_before_the_newest_backup_is_found_and_avoided_by_a_restore(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.back_up()
+    segment = await find_segment(source, await add_row(source, 1))
+    middle = await source.back_up(BackupKind.INCREMENTAL)
+    lsn = await add_row(source, 2)
+    await source.back_up()
+    with damage(segment, "remove"):
+        assert (await verify(source)).damaged == (segment.name[:24],)
+    with damage(list_files(source, f"{middle.label}/bundle/*")[0], "truncate"):
+        assert (await verify(source)).damaged == (middle.label,)
+        states = [entry.state for entry in await catalog.read_backups(source.repository)]
+        assert states == ["unverified", "failed", "intact"]
+        assert await source.restore(RestoreTarget(lsn=lsn)) == [1, 2]
+
+
+@pytest.mark.extended
+async def test_fault_of_the_host_or_the_test_is_not_damage(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.back_up()
+    with pytest.raises(HostEnvironmentError, match=r"could not be tested.*syntax error"):
+        await verify(source, "SELEC true")
+    await source.query("ALTER SYSTEM SET shared_preload_libraries = 'not_installed'")
+    await source.back_up(BackupKind.INCREMENTAL)
+    with pytest.raises(HostEnvironmentError, match=r"could not be tested.*not_installed"):
+        await verify(source)
+    assert {entry.state for entry in await catalog.read_backups(source.repository)} == {"unverified"}
+
+
+@pytest.mark.extended
+async def test_expiry_spares_a_backup_that_is_being_restored(lab: Lab) -> None:
+    source = await Source.start(lab)
+    old = await source.back_up()
+    lsn = await add_row(source, 1)
+    newest = await source.back_up()
+
+    async def expire() -> tuple[str, ...]:
+        listing = await catalog.read_listing(source.repository)
+        plan = rules.plan_expiry(listing, 0, newest.finished_ms)
+        await catalog.remove_backups(source.repository, listing, plan)
+        return plan.expired
+
+    async with source.open() as recovery:
+        plan = await recovery.plan(RestoreTarget(lsn=lsn))
+        assert await expire() == ()
+        await recovery.restore_files(plan)
+        assert await expire() == ()
+        await recovery.replay(plan)
+        assert await (await (await recovery.server.connect()).execute("TABLE public.t")).fetchall() == [(1,)]
+    async with source.open() as recovery:  # without a pin, as on a host that can only read the repository
+        assert await expire() == (old.label,)
+        with pytest.raises(BackupError, match="has expired during the restore"):
+            await recovery.restore_files(plan)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("key_command", [(), ("echo", "passphrase")], ids=["plain", "encrypted"])
+async def test_random_damage_never_passes_if_a_restore_fails(lab: Lab, key_command: tuple[str, ...]) -> None:
+    source = await Source.start(lab, key_command=key_command)
+    standby, _ = await lab.standby("b")
+    await source.back_up()
+    points = [await add_row(source, 0)]
+    await source.back_up(BackupKind.INCREMENTAL)
+    await source.query("SELECT pg_logical_emit_message(true, 'test', '')")
+    await lab.until_equal(source.server, standby)
+    await standby.stop_streaming()
+    await lab.replace(source.server, standby)
+    source = replace(source, server=standby, timeline=2)
+    history = standby.instance.layout.wal_dir / "00000002.history"
+    await source.repository.write_history(CommittedHistory(2, history.read_text()))
+    await source.repository.engine.push_wal(history)
+    points.append(await add_row(source, 1))
+    await source.query("CHECKPOINT")
+    await source.back_up()
+    points.append(await add_row(source, 2))
+    assert (await verify(source)).error is None
+
+    generator = random.Random(len(key_command))
+    for path in generator.sample(list_files(source, "*"), TRIALS):
+        method = generator.choice(["remove", "empty", "truncate", "flip"])
+        with damage(path, method, generator.random()):
+            try:
+                error = (await verify(source)).error
+            except HoldfastError as failure:
+                error = f"{type(failure).__name__}: {failure}"
+            print(method, path.relative_to(source.repository.store.url), error or "passed")
+            if error is None:
+                await restore_reported_points(replace(source, repository=await reopen(source)), points)
+    assert (await verify(source)).error is None
+
+
+async def restore_reported_points(source: Source, points: list[Lsn]) -> None:
+    """Restore the end, and a point after each earlier backup."""
+    (window,) = (await catalog.read_listing(source.repository)).windows
+    assert await source.restore(RestoreTarget()) == list(range(len(points)))
+    for number, lsn in enumerate(points[:-1]):
+        if lsn >= window.start_lsn:
+            assert await source.restore(RestoreTarget(lsn=lsn)) == list(range(number + 1))
