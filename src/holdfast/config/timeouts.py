@@ -85,6 +85,12 @@ DELAYED_STANDBY_INTERVAL_S = 1.0
 DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
 STATISTICS_INTERVAL_S = 5
 """Interval at which an agent samples the server's statistics and the host for its metrics."""
+INVENTORY_TIMEOUT_S = 60
+"""Time for connecting to one database and listing its objects."""
+INVENTORY_REQUEST_TIMEOUT_MS = 600_000
+"""The same for all databases of a server."""
+DUMP_CATCH_UP_TIMEOUT_S = 10
+"""Time for which a logical backup waits for the replay of a standby before it uses the primary."""
 DOCTOR_TIMEOUT_S = 10
 """Time for one connection attempt or query of `holdfast doctor`."""
 ADVICE_QUERY_TIMEOUT_MS = 20_000

@@ -1,0 +1,128 @@
+"""Reading of the inventory from a primary or a standby.
+
+The queries use only catalogs and built-in functions. They run no code of a database's owner, and wait for no lock on a
+user's table.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import psycopg
+
+from holdfast.config.timeouts import INVENTORY_TIMEOUT_S
+from holdfast.model.errors import PostgresError
+from holdfast.model.inventory import DatabaseInventory, Inventory, Tablespace
+from holdfast.model.quoting import format_name
+from holdfast.postgres.session import APPLICATION_NAME, DATABASE, SUPERUSER_SETTINGS, connect, format_error
+
+Fetch = Callable[[str], Awaitable[list[tuple[Any, ...]]]]
+"""A function that returns the rows of a query, with only ``pg_catalog`` and ``pg_temp`` in the search path."""
+
+_DATABASES: Final = "SELECT datname, datallowconn FROM pg_database d WHERE datconnlimit <> -2"
+"""A connection limit of -2 marks a database whose DROP was interrupted."""
+_HAS_INIT_FORK: Final = """EXISTS (
+SELECT FROM pg_tablespace t, pg_control_system(), pg_ls_dir(CASE spcname WHEN 'pg_default' THEN 'base/' || d.oid
+       ELSE format('pg_tblspc/%s/PG_%s_%s/%s', t.oid, current_setting('server_version_num')::int / 10000,
+                   catalog_version_no, d.oid) END, true, false) AS file
+ WHERE right(file, 5) = '_init')
+"""
+"""Each unlogged relation has such a file (PostgreSQL manual, "The Initialization Fork")."""
+_TABLESPACES_QUERY: Final = (
+    "SELECT spcname, pg_tablespace_location(oid) FROM pg_tablespace WHERE oid >= 16384 ORDER BY 1"
+)
+# pg_publication_namespace does not exist in PostgreSQL 14, but each of its rows depends on its publication and schema.
+_DATABASE_QUERY: Final = """
+SELECT json_build_object(
+    'name', current_database(),
+    'encoding', getdatabaseencoding(),
+    'publications', ARRAY(
+        SELECT json_build_object('name', pubname, 'has_all_tables', puballtables, 'schemas', ARRAY(
+            SELECT nspname FROM pg_depend a JOIN pg_depend b USING (classid, objid)
+              JOIN pg_namespace n ON (n.tableoid, n.oid) = (b.refclassid, b.refobjid)
+             WHERE (a.refclassid, a.refobjid) = (p.tableoid, p.oid) ORDER BY 1))
+          FROM pg_publication p ORDER BY pubname),
+    'subscriptions', ARRAY(
+        SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
+         WHERE datname = current_database() ORDER BY 1),
+    'unlogged_relations', ARRAY(
+        SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class c
+         WHERE oid >= 16384 AND relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (
+               SELECT FROM pg_depend JOIN pg_class t ON (t.tableoid, t.oid) = (refclassid, refobjid)
+                WHERE (classid, objid) = (c.tableoid, c.oid) AND t.relpersistence = 'u' AND t.relkind = 'r'))
+         ORDER BY 1),
+    'event_triggers', ARRAY(
+        SELECT json_build_object('name', evtname, 'mode', evtenabled, 'tags', coalesce(evttags, '{}'))
+          FROM pg_event_trigger WHERE evtenabled <> 'D' AND evtevent <> 'login'
+           AND evtname <> 'holdfast_subscriptions' ORDER BY evtname),
+    'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
+    'materialized_views', ARRAY(
+        SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class
+         WHERE oid >= 16384 AND relkind = 'm' ORDER BY 1),
+    'has_large_objects', EXISTS (SELECT FROM pg_largeobject_metadata))::text
+"""
+
+
+def bind_fetch(connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> Fetch:
+    """Return the `Fetch` of a connection from `holdfast.postgres.session.connect`. It raises psycopg.Error."""
+
+    async def fetch(query: str) -> list[tuple[Any, ...]]:
+        return await (await connection.execute(query.encode())).fetchall()
+
+    return fetch
+
+
+async def read_database_inventory(fetch: Fetch) -> DatabaseInventory:
+    """Return the objects of the current database, in one snapshot. Any role can read them. Raises like ``fetch``."""
+    ((document,),) = await fetch(_DATABASE_QUERY)
+    return DatabaseInventory.from_json(document.encode())
+
+
+async def read_inventory(conninfo: str, only: Collection[str] = ()) -> Inventory:
+    """Return the objects of all databases, or ``only`` of some, as a superuser. Raises `PostgresError`."""
+    async with _open(conninfo, DATABASE) as fetch:
+        rows = await fetch(f"{_DATABASES} AND datname <> 'template0' ORDER BY 1")
+        tablespaces = tuple(Tablespace(*row) for row in await fetch(_TABLESPACES_QUERY))
+    if only:
+        rows = [row for row in rows if row[0] in only]
+    databases = [await _read_database(conninfo, name) for name, is_open in rows if is_open]
+    closed = tuple(name for name, is_open in rows if not is_open)
+    return Inventory(tuple(databases), closed, tablespaces)
+
+
+async def list_unlogged_relations(conninfo: str) -> list[str]:
+    """Return ``database.schema.name`` of each unlogged relation, as a superuser. Raises `PostgresError`.
+
+    Only the databases that have one are opened. If one of them accepts no connections, its entry is ``database.*``.
+    """
+    async with _open(conninfo, DATABASE) as fetch:
+        rows = await fetch(f"{_DATABASES} AND {_HAS_INIT_FORK} ORDER BY 1")
+    names = []
+    for database, is_open in rows:
+        relations = (await _read_database(conninfo, database)).unlogged_relations if is_open else ("*",)
+        names += [f"{format_name(database)}.{relation}" for relation in relations]
+    return names
+
+
+async def _read_database(conninfo: str, database: str) -> DatabaseInventory:
+    async with _open(conninfo, database) as fetch:
+        return await read_database_inventory(fetch)
+
+
+@asynccontextmanager
+async def _open(conninfo: str, database: str) -> AsyncIterator[Fetch]:
+    failure = f'could not list the objects of database "{database}"'
+    try:
+        async with asyncio.timeout(INVENTORY_TIMEOUT_S):
+            connection = await connect(
+                conninfo, SUPERUSER_SETTINGS, dbname=database, application_name=APPLICATION_NAME, close_on_cancel=True
+            )
+            async with connection:
+                yield bind_fetch(connection)
+    except TimeoutError:
+        raise PostgresError(f"{failure}: no response within {INVENTORY_TIMEOUT_S} s") from None
+    except psycopg.Error as error:
+        raise PostgresError(f"{failure}: {format_error(error)}") from error

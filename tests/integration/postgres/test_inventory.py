@@ -1,0 +1,50 @@
+"""The inventory of the fixture database."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
+from holdfast.model.inventory import Tablespace
+from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations, read_database_inventory, read_inventory
+from holdfast.postgres.session import connect
+from tests.support.postgres.fixtures import installation, lab, template
+from tests.support.postgres.lab import Lab
+
+__all__ = ["installation", "lab", "template"]
+pytestmark = pytest.mark.live
+
+
+async def test_inventory_lists_every_kind_of_object_on_primary_and_standby(lab: Lab) -> None:
+    primary = (await lab.primary()).instance.build_superuser_conninfo()
+    standby = (await lab.standby("b"))[0].instance.build_superuser_conninfo()
+    assert await list_unlogged_relations(primary) == []
+    await create_fixture_database(primary, [standby])
+    fingerprint = await read_fingerprint(primary)
+    assert await read_fingerprint(standby) == fingerprint
+
+    inventory = await read_inventory(standby)
+    assert inventory.tablespaces == (Tablespace("fixture_space", f"{lab.data_dir('b')}.fixture_space"),)
+    assert inventory.extensions >= {"citext", "hstore"}
+    fixture, other, _ = inventory.databases
+    since_15 = lab.installation.major >= 15
+    assert list(fixture.unlogged_relations) == ["public.staging"] + ["public.staging_batch"] * since_15
+    assert fixture.list_publications_of_new_table("public") == ["all_tables"] + ["one_schema"] * since_15
+    assert fixture.list_publications_of_new_table("other") == ["all_tables"]
+    assert [trigger.name for trigger in fixture.replica_event_triggers] == ["log_ddl_always"]
+    assert (fixture.subscriptions, other.subscriptions) == (("upstream",), ())
+    assert (fixture.has_large_objects, other.has_large_objects) == (True, False)
+
+    async with await connect(primary, {"role": "fixture_owner"}, dbname=FIXTURE_DATABASE) as owner:
+        assert await read_database_inventory(bind_fetch(owner)) == fixture
+        await owner.execute("SELECT lo_put(content, 0, 'x') FROM public.documents")
+        assert await read_fingerprint(primary) != fingerprint
+        await owner.execute("BEGIN; LOCK public.staging, public.orders")
+        assert "fixture.public.staging" in await list_unlogged_relations(primary)
+
+    await lab.execute("a", "ALTER DATABASE fixture ALLOW_CONNECTIONS false")
+    await lab.execute("a", "CREATE UNLOGGED TABLE moved (n serial) TABLESPACE fixture_space")
+    assert await list_unlogged_relations(primary) == ["fixture.*", "postgres.public.moved"]
+    await lab.execute("a", "ALTER TABLE moved DROP n")  # its sequence was in the default tablespace
+    assert await list_unlogged_relations(primary) == ["fixture.*", "postgres.public.moved"]
+    assert (await read_inventory(primary)).closed_databases == ("fixture",)
