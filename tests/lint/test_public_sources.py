@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.project_files import ROOT, project_files, relative
 
-LOCKS = ("requirements.lock", *(f"requirements-{kind}.lock" for kind in ("dev", "build", "barman", "extras", "shop")))
+LOCKS = ("requirements.lock", *(f"requirements-{kind}.lock" for kind in ("dev", "build", "extras", "shop")))
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
 # The groups keep this pattern from matching its own source.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")

@@ -8,14 +8,17 @@ import time
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 MARKER = "holdfast-environment.json"  # written last, so an environment without it is incomplete
 FORMAT = "2"  # increment when the layout of an environment changes
-RUN, DEV, BUILD, BARMAN, SHOP = "run", "dev", "build", "barman", "shop"
-LOCKS = {RUN: "requirements.lock", **{kind: f"requirements-{kind}.lock" for kind in (DEV, BUILD, BARMAN, SHOP)}}
+RUN = "run"
+DEV = "dev"
+BUILD = "build"
+SHOP = "shop"
+LOCKS = {RUN: "requirements.lock", **{kind: f"requirements-{kind}.lock" for kind in (DEV, BUILD, SHOP)}}
 EXTRAS_LOCK = "requirements-extras.lock"
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """Server programs, and the variables that override their location."""
 SERVER_COMMANDS = ("demo", "drill", "test", "up")  # commands that start these servers
-ENGINE_COMMANDS = ("backup", "drill", "rescue", "restore")  # commands that need a backup engine
+ENGINE_COMMANDS = ("backup", "drill", "rescue", "restore")  # commands that need pgBackRest
 SHOP_PROGRAMS = ["nginx", "valkey"]
 BIN_DIR_VARIABLES = ("HOLDFAST_PG_BINDIR", "HOLDFAST_TESTED_PG_BINDIR")
 PROXY_COMMANDS = ("demo", "drill", "proxy", "up")  # commands that start a proxy
@@ -175,21 +178,22 @@ def needs_servers(env: str, argv: "list[str]") -> bool:
 
 
 def wanted_programs(argv: "list[str]") -> "list[str]":
-    """Return the further programs that the command needs; "engine" is any suitable backup engine."""
+    """Return the further programs that the command needs, or needs in a recent release."""
     if runs_shop(argv):
         return SHOP_PROGRAMS
     if argv[:1] == ["test"]:
         is_extended = any(word == "--all" or "extended" in word for word in argv)
-        return ["engine", "barman", *SHOP_PROGRAMS] + ["seaweedfs"] * is_extended
+        etcd = [] if os.environ.get(SERVERS["etcd"]) else ["etcd"]
+        return [*etcd, "pgbackrest", *SHOP_PROGRAMS] + ["seaweedfs"] * is_extended
     if set(argv[:1]) & set(ENGINE_COMMANDS):
-        return ["engine"] + ["seaweedfs"] * (argv[0] == "drill" and any(word.endswith("s3") for word in argv))
+        return ["pgbackrest"] + ["seaweedfs"] * (argv[0] == "drill" and any(word.endswith("s3") for word in argv))
     # A later `backup` command may lack the variable that selected this cluster's PostgreSQL.
-    return ["engine"] * (argv[:1] == ["up"] and bool(os.environ.get(SERVERS["postgresql"])))
+    return ["pgbackrest"] * (argv[:1] == ["up"] and bool(os.environ.get(SERVERS["postgresql"])))
 
 
 def engine_record_path(env: str, argv: "list[str]") -> str:
     """Return the file that lists the programs found for this command and PostgreSQL, with "" for a failure."""
-    parts = [environment_name(BARMAN), *wanted_programs(argv), *(os.environ.get(v, "") for v in BIN_DIR_VARIABLES)]
+    parts = [*wanted_programs(argv), *(os.environ.get(v, "") for v in BIN_DIR_VARIABLES)]
     digest = hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]
     return os.path.join(os.path.dirname(env), PROGRAMS_DIR, "engines", digest)
 

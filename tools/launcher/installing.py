@@ -14,7 +14,6 @@ import sys
 import time
 
 from tools.launcher.environment import (
-    BARMAN,
     BUILD,
     LOCKS,
     MARKER,
@@ -55,6 +54,12 @@ class InstallError(Exception):
         super().__init__(step)
         self.step = step
         self.output = output
+
+    def summarize(self) -> str:
+        """Return the step with apt's first error, or else with the last line of the output."""
+        lines = self.output.strip().splitlines() or [""]
+        reason = next((line for line in lines if line.startswith("E: ")), lines[-1])
+        return f"{self.step}: {reason[:300]}"
 
 
 def which(name: str, mode: int = os.F_OK | os.X_OK) -> str:
@@ -238,13 +243,12 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
     shutil.rmtree(env, ignore_errors=True)
     for step, command in install_commands(env, kind, python, installer):
         run_step(step, command, lock_fd)
-    packages = {BUILD: "Cython", BARMAN: "boto3, lz4, psycopg2"}.get(kind, "aiohttp, click, psycopg, pydantic")
+    packages = "Cython" if kind == BUILD else "aiohttp, click, psycopg, pydantic"
     code = f"import {packages}, sysconfig; print(sysconfig.get_path('purelib'))"
     site = capture_output([python_path(env), "-c", code])
     if not site:
         raise InstallError("checking the packages", capture_output([python_path(env), "-c", code], errors=True))
-    if kind != BARMAN:
-        link_sources(env, site)
+    link_sources(env, site)
     metadata = {"python": python, "installer": installer[0], "lock": LOCKS[kind]}
     with open(os.path.join(env, MARKER + ".new"), "w", encoding="utf-8") as stream:
         json.dump(metadata, stream)

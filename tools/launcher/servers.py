@@ -12,6 +12,7 @@ import re
 import shutil
 from typing import Callable
 
+from tools.launcher.apt import APT, create_private_lists, download_from_debian_13, list_debian_12_mirrors
 from tools.launcher.environment import (
     BIN_DIR_VARIABLES,
     PROGRAMS_DIR,
@@ -42,8 +43,8 @@ PACKAGES = {  # Debian, Ubuntu
     "valkey": ["redis-server", "redis-tools"],  # older releases have no Valkey; the first links to the second's program
 }
 CONDA_PACKAGES = {"valkey": "valkey-server", **{name: name for name in ("postgresql", "etcd", "seaweedfs", "nginx")}}
-APT = ["env", "LC_ALL=C", "apt-get", "--quiet", "-o", "APT::Sandbox::User=root", "-o", "Acquire::Retries=1"]
-APT += ["-o", "Acquire::http::Timeout=20", "-o", "Acquire::https::Timeout=20"]
+FROM_DEBIAN_13 = {"etcd": [], "pgbackrest": ["pgbackrest", "libssh2-1"]}
+"""Programs of Debian 13 that run on Debian 12, each with the packages of Debian 12 that bring its libraries."""
 NEEDS_LISTS = re.compile(r"unable to locate package|no installation candidate|can't find a source|404 +not found", re.I)
 CONDA_PROGRAMS = ("micromamba", "mamba", "conda")
 FetchMethod = Callable[[str, str, int], None]
@@ -119,7 +120,7 @@ def fetch(name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[
         try:
             return fetch_with(method, name, env, before, lock_fd)
         except InstallError as failure:
-            reasons.append("{}: {}".format(failure.step, (failure.output.strip().splitlines() or [""])[-1][:200]))
+            reasons.append(failure.summarize())
     print_status("note: " + before["lacks"])
     print_status(
         "  It could not be fetched: "
@@ -129,10 +130,13 @@ def fetch(name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[
 
 
 def fetch_with(method: "FetchMethod", name: str, env: str, before: "dict[str, str]", lock_fd: int) -> "dict[str, str]":
-    """Download a server by one method. Unless it improves on ``before``, remove it and raise InstallError."""
+    """Download a server by one method. Unless it improves on ``before``, undo that and raise InstallError."""
     target = os.path.join(os.path.dirname(env), PROGRAMS_DIR, name)
     os.makedirs(os.path.dirname(target), exist_ok=True)
-    shutil.rmtree(target, ignore_errors=True)  # left by an interrupted launcher
+    previous = target + ".previous"
+    shutil.rmtree(previous, ignore_errors=True)  # left by a launcher that was killed
+    with contextlib.suppress(FileNotFoundError):
+        os.rename(target, previous)
     better = False
     try:
         method(name, target, lock_fd)
@@ -142,13 +146,24 @@ def fetch_with(method: "FetchMethod", name: str, env: str, before: "dict[str, st
             raise InstallError("checking the download", now["lacks"])
         return now
     finally:
-        if not better:
+        if better:
+            shutil.rmtree(previous, ignore_errors=True)
+        else:
             shutil.rmtree(target, ignore_errors=True)
+            with contextlib.suppress(FileNotFoundError):
+                os.rename(previous, target)
+
+
+def list_upgrade_methods(name: str) -> "list[tuple[str, FetchMethod]]":
+    """Return the download methods that provide a newer release than this machine's distribution has."""
+    if name in FROM_DEBIAN_13 and which("dpkg-deb") and list_debian_12_mirrors():
+        return [("from Debian 13", fetch_from_debian_13)]
+    return []
 
 
 def list_fetch_methods(name: str) -> "list[tuple[str, FetchMethod]]":
     """Return the download methods available on this machine, in order of preference."""
-    methods = []  # type: list[tuple[str, FetchMethod]]
+    methods = list_upgrade_methods(name)
     if name in PACKAGES and which("apt-get") and which("dpkg-deb"):
         methods.append(("with apt-get", fetch_from_debian))
     if name in CONDA_PACKAGES and any(map(which, CONDA_PROGRAMS)):
@@ -159,18 +174,24 @@ def list_fetch_methods(name: str) -> "list[tuple[str, FetchMethod]]":
 def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
     """Download and unpack the distribution's packages. Raises InstallError on failure."""
     work = os.path.join(target, "packages")
-    lists = os.path.join(work, "lists")
-    os.makedirs(os.path.join(lists, "partial"))
-    try:
-        download(name, work, [], lock_fd)
-    except InstallError as failure:
-        if not NEEDS_LISTS.search(failure.output):
-            raise
-        # Package lists are often missing in containers, or stale. Download a private copy.
-        list_options = ["-o", "Dir::State::Lists=" + lists, "-o", "Dir::Cache=" + work]
-        with contextlib.suppress(InstallError):  # other sources may have succeeded; the download decides
-            run_step("updating package lists", [*APT, *list_options, "update"], lock_fd, work)
-        download(name, work, list_options, lock_fd)
+    os.makedirs(work)
+    download(lambda options: choose_packages(name, work, options, lock_fd), work, lock_fd)
+    unpack(name, work, target, lock_fd)
+
+
+def fetch_from_debian_13(name: str, target: str, lock_fd: int) -> None:
+    """Download and unpack Debian 13's program with Debian 12's libraries. Raises InstallError on failure."""
+    work = os.path.join(target, "packages")
+    os.makedirs(work)
+    download_from_debian_13(PACKAGES[name], work, lock_fd)
+    needed = FROM_DEBIAN_13[name]
+    if needed:
+        download(lambda options: library_packages(plan_installation(needed, work, options, lock_fd)), work, lock_fd)
+    unpack(name, work, target, lock_fd)
+
+
+def unpack(name: str, work: str, target: str, lock_fd: int) -> None:
+    """Unpack the packages in ``work`` into ``target``, provide the programs in its ``bin``, and remove ``work``."""
     for package in sorted(glob.glob(os.path.join(work, "*.deb"))):
         run_step("unpacking " + os.path.basename(package), ["dpkg-deb", "--extract", package, target], lock_fd)
     shutil.rmtree(work)
@@ -182,14 +203,39 @@ def fetch_from_debian(name: str, target: str, lock_fd: int) -> None:
         wrap_programs(target, "usr/*bin/" + PACKAGES[name][0])
 
 
-def download(name: str, work: str, options: "list[str]", lock_fd: int) -> None:
-    """Download a server's packages and the libraries that are not installed."""
+def download(choose: "Callable[[list[str]], list[str]]", work: str, lock_fd: int) -> None:
+    """Download from the machine's own sources the packages that ``choose`` returns for the given options of apt."""
+
+    def attempt(options: "list[str]") -> None:
+        packages = choose(options)
+        if packages:
+            run_step("downloading " + packages[0], [*APT, *options, "download", *packages], lock_fd, work)
+
+    try:
+        attempt([])
+    except InstallError as failure:
+        if not NEEDS_LISTS.search(failure.output):
+            raise
+        # Package lists are often missing in containers, or stale. Download a private copy.
+        list_options = create_private_lists(os.path.join(work, "apt"))
+        with contextlib.suppress(InstallError):  # other sources may have succeeded; the download decides
+            run_step("updating package lists", [*APT, *list_options, "update"], lock_fd, work)
+        attempt(list_options)
+
+
+def choose_packages(name: str, work: str, options: "list[str]", lock_fd: int) -> "list[str]":
+    """Return a server's packages and the libraries that are not installed."""
     packages = PACKAGES[name]
-    if name not in ("etcd", "pip"):
-        plan = [*APT, *options, "--simulate", "--no-install-recommends", "install", *packages]
-        output = run_step("choosing packages", plan, lock_fd, work)
-        packages = postgresql_packages(output) if name == "postgresql" else packages + library_packages(output)
-    run_step("downloading " + packages[0], [*APT, *options, "download", *packages], lock_fd, work)
+    if name in ("etcd", "pip"):
+        return packages
+    plan = plan_installation(packages, work, options, lock_fd)
+    return postgresql_packages(plan) if name == "postgresql" else packages + library_packages(plan)
+
+
+def plan_installation(packages: "list[str]", work: str, options: "list[str]", lock_fd: int) -> str:
+    """Return the output of `apt-get --simulate install`."""
+    command = [*APT, *options, "--simulate", "--no-install-recommends", "install", *packages]
+    return run_step("choosing packages", command, lock_fd, work)
 
 
 def postgresql_packages(plan: str) -> "list[str]":

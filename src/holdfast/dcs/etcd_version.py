@@ -9,6 +9,9 @@ EtcdVersion = tuple[int, int, int]
 MIN_VERSION: EtcdVersion = (3, 4, 0)
 """First version with the /v3 gateway paths, progress requests and non-blocking reads."""
 
+TESTED_SERIES = (3, 5)
+"""The series that the launcher obtains for the tests if the machine has an older one."""
+
 _DURABLE_FROM: dict[tuple[int, int], EtcdVersion] = {(3, 4): (3, 4, 22), (3, 5): (3, 5, 6)}
 """Earlier releases of these series can lose data or become inconsistent when they are killed."""
 

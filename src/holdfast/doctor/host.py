@@ -12,8 +12,8 @@ from typing import Final
 import psutil
 
 from holdfast import __version__
-from holdfast.backup.engines.programs import find_barman_problem, find_pgbackrest_problem
-from holdfast.config.settings import BackupSettings, NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
+from holdfast.backup.engines.programs import find_pgbackrest_advice, find_pgbackrest_problem
+from holdfast.config.settings import NodeSettings, PostgresSettings, TlsSettings, WitnessSettings
 from holdfast.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, find_default_installation, find_installation
@@ -31,7 +31,9 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
     if isinstance(settings, NodeSettings):
         postgres, data_dir = _inspect_postgres(settings.postgres), settings.postgres.data_dir
         if settings.backup.repository is not None and settings.backup.scheduled and postgres.version is not None:
-            postgres = replace(postgres, backup_problem=_inspect_backup_engines(settings.backup, postgres.version[0]))
+            major = postgres.version[0]
+            problem = find_pgbackrest_problem(major, uses_http=settings.backup.uses_http)
+            postgres = replace(postgres, backup_problem=problem or "", backup_advice=find_pgbackrest_advice(major))
         for path in filter(None, (data_dir, data_dir / "pg_wal", settings.node.state_dir, settings.capture.directory)):
             disks.setdefault(*_inspect_disk(path))
     certificate = None if settings.tls is None else inspect_certificate(settings.tls, settings.api.host)
@@ -66,15 +68,6 @@ def _inspect_postgres(settings: PostgresSettings) -> PostgresFacts:
     except HoldfastError as error:
         return PostgresFacts(settings.host, settings.port, problem=str(error), data_major=major)
     return PostgresFacts(settings.host, settings.port, installation.version, data_major=major)
-
-
-def _inspect_backup_engines(settings: BackupSettings, major: int) -> str:
-    problems = []
-    if settings.engine != "barman":
-        problems.append(find_pgbackrest_problem(major, uses_http=settings.uses_http))
-    if settings.engine != "pgbackrest" and all(problems):
-        problems.append(find_barman_problem())
-    return ". ".join(map(str, problems)) if all(problems) else ""
 
 
 def _inspect_disk(path: Path) -> tuple[object, DiskFacts]:

@@ -232,12 +232,21 @@ def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
     if host.postgres is not None:
         yield _check_postgres(name, host.postgres)
         yield _check_overcommit(name, host.overcommit_mode)
-        if (problem := host.postgres.backup_problem) is not None:
-            check, hint = _Check(CheckArea.VERSIONS, "backup_engine", name), "Install the same engine on every node."
-            yield check.error(problem, hint) if problem else check.passed("a backup engine is installed")
+        if host.postgres.backup_problem is not None:
+            yield _check_pgbackrest(name, host.postgres)
     for disk in host.disks:
         subject = f"{name} {disk.path}"
         yield from (_check_space(subject, disk), _check_inodes(subject, disk), _check_encryption(subject, disk))
+
+
+def _check_pgbackrest(name: str, postgres: PostgresFacts) -> CheckResult:
+    check = _Check(CheckArea.VERSIONS, "backup_engine", name)
+    hint = "Install the same release on every node."
+    if postgres.backup_problem:
+        return check.error(postgres.backup_problem, hint)
+    if postgres.backup_advice:
+        return check.warning(postgres.backup_advice, hint)
+    return check.passed("pgBackRest supports this version of PostgreSQL")
 
 
 def _check_repositories(repositories: Mapping[str, str | None]) -> Results:

@@ -73,7 +73,9 @@ class PostgresFacts:
     """The reason why there are no usable programs."""
     data_major: int | None = None
     backup_problem: str | None = None
-    """The reason why no backup engine is usable: empty if one is, and None if no backups are scheduled."""
+    """The reason why pgBackRest is unusable: empty if it is usable, and None if no backups are scheduled."""
+    backup_advice: str | None = None
+    """The reason to install a newer release of pgBackRest."""
 
 
 @dataclass(frozen=True, slots=True)

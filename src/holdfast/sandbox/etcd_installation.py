@@ -16,7 +16,7 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 
 ENVIRONMENT_VARIABLE = "HOLDFAST_ETCD"
 FETCHED_ETCD_PATH = Path(sys.prefix, "holdfast-programs", "etcd", "bin", "etcd")
-"""The location to which the ./holdfast launcher downloads etcd if the host has none."""
+"""The location to which the ./holdfast launcher downloads etcd."""
 _INSTALL_HINT = (
     "install etcd 3.4.22, 3.5.6 or newer (Debian, Ubuntu: `apt install etcd-server`; Fedora: `dnf install etcd`; "
     f"macOS: `brew install etcd`), or set {ENVIRONMENT_VARIABLE} to the executable of one"
@@ -38,6 +38,11 @@ class EtcdInstallation:
         version = parse_version(self.version)
         return version is not None and survives_kill(version)
 
+    @property
+    def series(self) -> tuple[int, ...]:
+        """The first two numbers of the version."""
+        return (parse_version(self.version) or ())[:2]
+
     def __str__(self) -> str:
         return f"etcd {self.version} ({self.source}: {self.path})"
 
@@ -47,9 +52,9 @@ def find_etcd(
 ) -> EtcdInstallation:
     """Find etcd: ``explicit``, else HOLDFAST_ETCD, else the first on PATH, else the launcher's download.
 
-    Of the last two, a version that survives SIGKILL is preferred. An executable that ``os_user`` cannot run in place is
-    copied to ``copy_dir``. Raises `ConfigurationError` if a configured path does not work, and `HostEnvironmentError`
-    if none is configured and none is found.
+    Of the last two, a version that survives SIGKILL is preferred, and then the newer series. An executable that
+    ``os_user`` cannot run in place is copied to ``copy_dir``. Raises `ConfigurationError` if a configured path does not
+    work, and `HostEnvironmentError` if none is configured and none is found.
     """
     if (configured := _get_configured_path(explicit)) is not None:
         path, source = configured
@@ -57,18 +62,15 @@ def find_etcd(
             return _probe_executable(path, source, os_user, copy_dir)
         except HostEnvironmentError as error:
             raise ConfigurationError(f"{source}: {error}; {_INSTALL_HINT}") from error
-    problems, fallbacks = [], []
+    problems = []
+    usable = []
     for path, source in _list_candidates():
         try:
-            result = _probe_executable(path, source, os_user, copy_dir)
+            usable.append(_probe_executable(path, source, os_user, copy_dir))
         except HostEnvironmentError as error:
             problems.append(str(error))
-            continue
-        if result.survives_kill:
-            return result
-        fallbacks.append(result)
-    if fallbacks:
-        return fallbacks[0]
+    if usable:
+        return max(usable, key=lambda installation: (installation.survives_kill, installation.series))
     raise HostEnvironmentError(f"no usable etcd ({'; '.join(problems) or 'none on PATH'}): {_INSTALL_HINT}")
 
 

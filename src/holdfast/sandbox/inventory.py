@@ -14,19 +14,29 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from holdfast.backup.engines.programs import FETCHED_DIR, find_barman_problem, find_pgbackrest_problem, find_program
+from holdfast.backup.engines.programs import (
+    FETCHED_DIR,
+    TESTED_RELEASE,
+    find_pgbackrest_problem,
+    find_program,
+    format_release,
+    read_pgbackrest_release,
+)
+from holdfast.dcs.etcd_version import TESTED_SERIES
 from holdfast.model.errors import HoldfastError
 from holdfast.postgres.installation import Installation, find_default_installation, inspect_bin_dir
 from holdfast.sandbox.etcd_installation import find_etcd
 
 
 def take_inventory(names: list[str], bin_dirs: list[Path]) -> dict[str, dict[str, str]]:
-    """Return each program's ``path`` and, in ``lacks``, the reason to download another. Either may be empty."""
+    """Return each program's ``path`` and, in ``lacks``, the reason to download another. Either may be empty.
+
+    A usable program that is older than the tested release also has a message in ``outdated``.
+    """
     probes: dict[str, Callable[[], dict[str, str]]] = {
         "postgresql": _probe_postgresql,
         "etcd": _probe_etcd,
         "pgbackrest": lambda: _probe_pgbackrest(bin_dirs),
-        "barman": lambda: _describe_program("barman", "barman-cloud-backup", find_barman_problem()),
         "seaweedfs": lambda: _describe_program("seaweedfs", "weed", None),
         "nginx": lambda: _probe_application_server("nginx"),
         "valkey": lambda: _probe_application_server("valkey"),
@@ -52,15 +62,18 @@ def _describe_program(package: str, name: str, problem: str | None) -> dict[str,
 
 
 def _probe_pgbackrest(bin_dirs: list[Path]) -> dict[str, str]:
-    """Describe pgBackRest for the oldest PostgreSQL, and in ``unsupported`` why the newest needs another engine."""
+    """Describe pgBackRest for the newest PostgreSQL."""
     installations = [inspect_bin_dir(directory, "environment") for directory in bin_dirs]
     with suppress(HoldfastError):
         installations.append(find_default_installation())
     majors = [installation.major for installation in installations if isinstance(installation, Installation)]
     if not majors:
         return {"path": "", "lacks": ""}
-    entry = _describe_program("pgbackrest", "pgbackrest", find_pgbackrest_problem(min(majors)))
-    return entry | {"unsupported": find_pgbackrest_problem(max(majors)) or ""}
+    entry = _describe_program("pgbackrest", "pgbackrest", find_pgbackrest_problem(max(majors)))
+    release = read_pgbackrest_release() if entry["path"] else None
+    if release is not None and release < TESTED_RELEASE:
+        entry["outdated"] = f"using pgBackRest {format_release(release)} instead of {format_release(TESTED_RELEASE)}"
+    return entry
 
 
 def _probe_postgresql() -> dict[str, str]:
@@ -76,7 +89,10 @@ def _probe_etcd() -> dict[str, str]:
     except HoldfastError as error:
         return {"path": "", "lacks": str(error)}
     warning = f"{installation} can lose consistency when it is killed; 3.4.22, 3.5.6 and newer do not"
-    return {"path": str(installation.path), "lacks": "" if installation.survives_kill else warning}
+    entry = {"path": str(installation.path), "lacks": "" if installation.survives_kill else warning}
+    if installation.series < TESTED_SERIES:
+        entry["outdated"] = f"using {installation} instead of {format_release(TESTED_SERIES)}"
+    return entry
 
 
 if __name__ == "__main__":

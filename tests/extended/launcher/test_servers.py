@@ -1,4 +1,4 @@
-"""The launcher's download of PostgreSQL, etcd and the backup engines, with stubs of apt-get and conda."""
+"""The launcher's download of PostgreSQL, etcd and pgBackRest, with stubs of apt-get and conda."""
 
 from __future__ import annotations
 
@@ -29,10 +29,11 @@ if "download" in sys.argv:
 DPKG_DEB = """
 import pathlib, sys
 _, package, target = sys.argv[1:]
-etcd = pathlib.Path(target, "usr/bin/etcd")
-etcd.parent.mkdir(parents=True)
-etcd.write_text("#!/bin/sh\\necho etcd Version: " + open(package).read())
-etcd.chmod(0o755)
+name = pathlib.Path(package).name.split("_")[0].split("-")[0]
+program = pathlib.Path(target, "usr/bin", name)
+program.parent.mkdir(parents=True)
+program.write_text(f"#!/bin/sh\\necho {name} Version: " + open(package).read())
+program.chmod(0o755)
 """
 CONDA = """
 import pathlib
@@ -41,6 +42,7 @@ etcd.parent.mkdir(parents=True)
 etcd.write_text("#!/bin/sh\\necho etcd Version: " + {version!r})
 etcd.chmod(0o755)
 """
+MIRROR = "http://mirror.invalid/debian/"
 OFFLINE = "sys.exit('E: Failed to fetch: temporary failure resolving the name')"
 
 
@@ -51,8 +53,9 @@ class Fetchers:
         self._machine = machine
         self._log = machine.bin.parent / "asked"
 
-    def install_apt(self, text: str) -> None:
-        write_program(self._machine.bin / "apt-get", RECORD_CALL.format(log=str(self._log)) + text)
+    def install_apt(self, text: str, debian_12_mirror: str = "") -> None:
+        sources = f"import sys\nif 'indextargets' in sys.argv: sys.exit(print({debian_12_mirror!r}))\n"
+        write_program(self._machine.bin / "apt-get", sources + RECORD_CALL.format(log=str(self._log)) + text)
         write_program(self._machine.bin / "dpkg-deb", DPKG_DEB)
 
     def install_conda(self, name: str, version: str) -> None:
@@ -184,27 +187,45 @@ def test_signal_stops_download_and_removes_partial_files(clone: Clone, fetchers:
     assert len(clone.environments) == 1, "the environment is kept"
 
 
-def test_barman_is_installed_on_first_backup_if_pgbackrest_is_unusable(clone: Clone, machine: Machine) -> None:
-    (machine.bin / "barman-cloud-backup").unlink()
+def test_only_tests_replace_an_installed_etcd_3_4(clone: Clone, fetchers: Fetchers, machine: Machine) -> None:
+    machine.install_etcd("3.4.23")
+    fetchers.install_apt(APT_GET.format(lists=True, version="3.5.16"), MIRROR)
+    clone.run("test", HOLDFAST_ETCD=str(machine.bin / "etcd"))
+    clone.run("demo")
+    assert fetchers.calls() == []
+    assert "fetching etcd from Debian 13" in clone.run("test").errors
+    assert version_of(etcd_of(clone)) == "etcd Version: 3.5.16"
+    assert clone.run("test").errors == ""
+
+
+def test_failed_upgrade_keeps_the_earlier_download_and_is_retried(clone: Clone, fetchers: Fetchers) -> None:
+    fetchers.install_apt(APT_GET.format(lists=True, version="3.4.23"))
+    assert "note:" not in clone.run("test").errors, "other distributions have no newer release to offer"
+    (record,) = (clone.programs / "engines").iterdir()
+    record.unlink()
+    fetchers.install_apt(OFFLINE, MIRROR)
+    assert "note: using etcd 3.4.23" in clone.run("test").errors
+    assert version_of(etcd_of(clone)) == "etcd Version: 3.4.23"
+    fetchers.install_apt(APT_GET.format(lists=True, version="3.5.16"), MIRROR)
+    os.utime(record, (0, 0))
+    clone.run("test")
+    assert version_of(etcd_of(clone)) == "etcd Version: 3.5.16"
+
+
+def test_pgbackrest_that_is_too_old_is_replaced_on_first_backup(clone: Clone, machine: Machine) -> None:
     write_program(machine.bin / "pgbackrest", "print('pgBackRest 2.45')")
-    assert "Barman" not in clone.run("up").errors
-    lock = clone.root / "requirements-barman.lock"
-    locked = lock.read_text()
-    clone.lock(lock.name, stubbarman="0" * 64)
+    assert "pgBackRest" not in clone.run("up").errors
     failed = clone.run("backup", "create")
-    assert "Barman could not be fetched" in failed.errors
+    assert "pgBackRest 2.45 is too old for PostgreSQL 99: install the package" in failed.errors
     assert failed.invocation["argv"] == ["backup", "create"]
     assert clone.run("backup", "list").errors == "", "a failure does not delay the next command"
-    lock.write_text(locked)
+    (record,) = (clone.programs / "engines").iterdir()
+    record.unlink()
+    Fetchers(machine).install_apt(APT_GET.format(lists=True, version="2.55.1"), MIRROR)
     prefix = Path(clone.run("backup", "create").invocation["prefix"])
-    subprocess.run([prefix / "holdfast-programs/barman/bin/barman-cloud-backup"], check=True)
+    assert version_of(prefix / "holdfast-programs/pgbackrest/bin/pgbackrest").endswith("2.55.1")
     subprocess.run([prefix / "bin/python", "-c", "import obstore, pyrage"], check=True)
     assert clone.run("restore").errors == ""
-
-
-def test_barman_is_not_installed_if_pgbackrest_suffices(clone: Clone, machine: Machine) -> None:
-    (machine.bin / "barman-cloud-backup").unlink()
-    assert "fetching" not in clone.run("backup", "create").errors
 
 
 def test_shop_gets_its_own_environment_and_a_missing_server(clone: Clone, machine: Machine) -> None:

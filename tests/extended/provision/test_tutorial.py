@@ -15,10 +15,8 @@ import pyrage
 import pytest
 import trustme
 
-from holdfast.backup.engines.programs import FETCHED_DIR, find_pgbackrest_problem, find_program
 from holdfast.drill.hosts.bed import Bed
 from holdfast.security.pki import CertificateAuthority
-from tests.support.installations import oldest_and_newest
 from tests.support.project_files import ROOT
 from tests.support.provision import commands
 from tests.support.provision.workstation import (
@@ -252,14 +250,7 @@ def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation
 
 
 def test_shared_repository_recovers_a_dropped_table_and_a_lost_cluster(workstation: Workstation) -> None:
-    if problem := find_pgbackrest_problem(oldest_and_newest()[-1].major):
-        pytest.skip(problem)
     bed = workstation.bed
-    program = Path(str(find_program("pgbackrest", "pgbackrest")))
-    if program.is_relative_to(FETCHED_DIR):  # a download needs the files beside it
-        bed.install_script("pgbackrest", f'exec "{program}" "$@"')
-    else:
-        shutil.copy(program, bed.shared / "bin")
     workstation.run(f"{INSTALL_PYRAGE}; install -d -o postgres -g postgres -m 700 /usr/local/backups")
     configure = """
         cd /etc/holdfast

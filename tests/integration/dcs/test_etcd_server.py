@@ -109,6 +109,17 @@ def test_fetched_etcd_is_used_unless_system_etcd_is_safe(
     assert find_etcd() == EtcdInstallation(fetched, "3.4.23", "fetched")
 
 
+def test_newer_series_is_preferred_unless_the_variable_selects_another(
+    tmp_path: Path, fetched: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake_etcd(fetched.parent, "3.5.16")
+    system = fake_etcd(tmp_path / "system", "3.4.23")
+    monkeypatch.setenv("PATH", str(system.parent))
+    assert find_etcd().version == "3.5.16"
+    monkeypatch.setenv("HOLDFAST_ETCD", str(system))
+    assert find_etcd().version == "3.4.23"
+
+
 def test_system_etcd_is_preferred_if_both_are_unsafe(
     tmp_path: Path, fetched: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

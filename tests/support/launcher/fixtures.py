@@ -32,7 +32,6 @@ sys.exit(3 if "fail" in sys.argv else 0)
 LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> modules
     "requirements.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic")},
     "requirements-extras.lock": {"stubextras": ("obstore", "pyrage")},
-    "requirements-barman.lock": {"stubbarman": ("boto3", "lz4", "psycopg2")},
     "requirements-shop.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic"), "stubshop": ("uvicorn",)},
     "requirements-dev.lock": {
         "stubruntime": ("aiohttp", "click", "psycopg", "pydantic"),
@@ -70,8 +69,8 @@ class Machine:
         write_program(self.bin / "etcd", f"print('etcd Version: {version}')")
 
     def install_engines(self) -> None:
-        """Put both backup engines and the shop's servers on PATH."""
-        for program in ("pgbackrest", "barman-cloud-backup", "nginx", "valkey-server"):
+        """Put pgBackRest and the shop's servers on PATH."""
+        for program in ("pgbackrest", "nginx", "valkey-server"):
             write_program(self.bin / program, "print('99.0')")
 
     def install_postgresql(self) -> None:
@@ -84,8 +83,6 @@ def write_wheel(directory: Path, name: str, modules: tuple[str, ...], tag: str =
     """Write a wheel and return its SHA-256 hash."""
     files = {f"{module}.py": STUB_COMMAND if module == "pytest" else "" for module in modules}
     info = f"{name}-1.0.dist-info"
-    if name == "stubbarman":
-        files[f"{info}/entry_points.txt"] = "[console_scripts]\nbarman-cloud-backup = sys:exit\n"
     files[f"{info}/METADATA"] = f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n"
     files[f"{info}/WHEEL"] = f"Wheel-Version: 1.0\nGenerator: tests\nRoot-Is-Purelib: true\nTag: {tag}\n"
     record = ""
@@ -173,7 +170,7 @@ class LaunchResult:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
-    """Create a machine with PostgreSQL, etcd, the backup engines and the programs that the installers need."""
+    """Create a machine with PostgreSQL, etcd, pgBackRest and the programs that the installers need."""
     made = Machine(tmp_path / "bin")
     made.install_etcd("3.5.21")
     made.install_postgresql()

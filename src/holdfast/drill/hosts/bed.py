@@ -1,4 +1,4 @@
-"""The test bed: hosts on a private network, with Holdfast, PostgreSQL and etcd installed but not configured."""
+"""The test bed: hosts on a private network, with Holdfast, PostgreSQL, etcd and pgBackRest, all unconfigured."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from holdfast.backup.engines.programs import FETCHED_DIR, find_program
 from holdfast.drill.hosts import namespaces
 from holdfast.drill.hosts.cleanup import claim_directory, list_cgroups, remove_leftovers
 from holdfast.drill.hosts.disk import PACKAGE_DIR, create_disk, list_program_paths
@@ -52,6 +53,7 @@ class Bed:
     def _install_programs(self) -> None:
         subprocess.run(["install", "-d", self.shared / "lib"], check=True)
         subprocess.run(["install", "-D", self.etcd.path, self.shared / "bin/etcd"], check=True)
+        self._install_pgbackrest()
         self.install_script("holdfast", f'exec {shlex.quote(sys.executable)} -P -m holdfast.cli "$@"')
         if self.manager is ServiceManager.SUBSTITUTE:
             self.install_script("systemctl", f'exec {shlex.join(SUBSTITUTE_COMMAND)} "$@"')
@@ -60,6 +62,15 @@ class Bed:
             self.install_script("id", 'if [ "$*" = -u ]; then echo 0; else exec /usr/bin/id "$@"; fi')
         # As pip does. The hosts cannot write bytecode, and would compile the modules at every start.
         compileall.compile_dir(PACKAGE_DIR, quiet=2)
+
+    def _install_pgbackrest(self) -> None:
+        program = find_program("pgbackrest", "pgbackrest")
+        if program is None:
+            return  # only backups need it, and they report its absence
+        if Path(program).is_relative_to(FETCHED_DIR):  # a download needs the libraries beside it
+            self.install_script("pgbackrest", f'exec {shlex.quote(program)} "$@"')
+        else:
+            subprocess.run(["install", program, self.shared / "bin/pgbackrest"], check=True)
 
     def install_script(self, name: str, script: str) -> None:
         """Install a shell script in /usr/local/bin of all hosts."""

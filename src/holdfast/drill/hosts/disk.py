@@ -42,7 +42,7 @@ def list_program_paths(bin_dirs: Iterable[Path]) -> list[Path]:
     paths |= {path.resolve() for path in paths}
     if SHARED_DIR in paths:
         paths.remove(SHARED_DIR)
-        paths |= {path for path in SHARED_DIR.glob("*/*") if path.name not in ("holdfast", "etcd")}
+        paths |= {path for path in SHARED_DIR.glob("*/*") if path.name not in ("holdfast", "etcd", "pgbackrest")}
     needed = {path for path in paths if path.exists() and not _is_on_every_host(path)}
     return sorted(path for path in needed if needed.isdisjoint(path.parents))
 
