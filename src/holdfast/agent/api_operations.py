@@ -5,6 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
+from holdfast.api.inventory import (
+    HostCheck,
+    HostRequirements,
+)
 from holdfast.api.openapi import Operation
 from holdfast.backup.summary import BackupListing
 from holdfast.backup.types import JobStatus
@@ -15,6 +19,7 @@ from holdfast.doctor.types import HostFacts
 from holdfast.model.backend_waits import BackendWaits
 from holdfast.model.capture import CaptureManifest
 from holdfast.model.cluster_config import NodeConfigStatus
+from holdfast.model.inventory import Inventory
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
@@ -72,6 +77,13 @@ OPERATIONS: Final = {
         response=RoleLookup,
     ),
     "GET /host": Operation("Return the facts about the host that `holdfast doctor` checks.", response=HostFacts),
+    "GET /inventory": Operation("Return the objects that procedures treat specially.", response=Inventory),
+    "GET /inventory/unlogged": Operation("List the unlogged tables and sequences.", response=list[str]),
+    "POST /inventory/check": Operation(
+        "Check the host for extensions and tablespace locations. Internal to the commands.",
+        request=HostRequirements,
+        response=HostCheck,
+    ),
     "POST /region/check": Operation(
         "Return digests of the secrets that two regions share, and try the proxies. Internal to the commands.",
         {"salt": "Key of the digests.", "proxies": "Addresses of the other region's proxies, separated by spaces."},

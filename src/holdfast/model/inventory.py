@@ -58,8 +58,8 @@ class DatabaseInventory(JsonRecord):
 
     @property
     def replica_event_triggers(self) -> list[EventTrigger]:
-        """Those that fire even in Holdfast's superuser sessions, whose ``session_replication_role`` is ``replica``."""
-        return [trigger for trigger in self.event_triggers if trigger.mode != "O"]
+        """Users' triggers that fire even in Holdfast's sessions, whose ``session_replication_role`` is ``replica``."""
+        return [t for t in self.event_triggers if t.mode != "O" and not t.name.startswith("holdfast_")]
 
     def list_publications_of_new_table(self, schema: str) -> list[str]:
         """Return the publications that would include a new logged table. Their subscribers stop at its first row."""

@@ -12,7 +12,8 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.quoting import format_name
 from holdfast.postgres.session import UNTRACKED, connect, format_error
 
-_DATABASES_QUERY = "SELECT oid, datname FROM pg_database WHERE datallowconn"
+_DATABASES_QUERY = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
+"""A connection limit of -2 marks a database whose DROP was interrupted."""
 _RELATION_NAMES_QUERY = """
 SELECT k.key, current_database(), n.nspname, c.relname
   FROM unnest(%s::text[]) AS k (key)

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from holdfast.model.errors import PostgresError
 from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
+from holdfast.model.inventory import format_names
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.inventory import (
+    UNLOGGED_QUERY,
+    list_unlogged_relations,
+)
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
 from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 
@@ -50,11 +56,6 @@ SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce
        concat(prosrc, CASE WHEN prosqlbody IS NOT NULL THEN replace(pg_get_function_sqlbody(p.oid), '::text', '') END)
          AS body
  WHERE p.oid >= 16384 AND concat(body, proconfig) ~* 'synchronous_commit|client_min_messages' ORDER BY 1 LIMIT 1000
-"""
-_MAX_LISTED_NAMES: Final = 10
-_UNLOGGED_TABLES_QUERY: Final = f"""
-SELECT relnamespace::regnamespace || '.' || quote_ident(relname) FROM pg_class
- WHERE oid >= 16384 AND relpersistence = 'u' AND relkind = 'r' ORDER BY 1 LIMIT {_MAX_LISTED_NAMES}
 """
 _EXTERNAL_SOURCE: Final = "a change outside Holdfast"
 _RISK_DETAIL: Final = "Acknowledged commits can be lost in a crash or failover."
@@ -106,18 +107,7 @@ class DurabilityCheck:
 
     async def list_unlogged_tables(self) -> list[str]:
         """Scan every database now, because the findings can be old or incomplete. Raises `PostgresError`."""
-        names: list[str] = []
-        for (database,) in await self._fetch("postgres", _DATABASES_QUERY):
-            names += [f"{database}.{name}" for (name,) in await self._fetch(database, _UNLOGGED_TABLES_QUERY)]
-        return names[:_MAX_LISTED_NAMES]
-
-    async def _fetch(self, database: str, query: str) -> list[tuple[Any, ...]]:
-        # The probe role may lack the right to connect. A superuser must not resolve the owner's operators.
-        session = self._instance.new_session(database=database, settings={"search_path": "pg_catalog"})
-        try:
-            return await session.fetch(query)
-        finally:
-            await session.close()
+        return await list_unlogged_relations(self._instance.build_superuser_conninfo())
 
     async def _check_synchronous_commit(self) -> list[HealthFinding]:
         """Derive the server-wide value from its sources, because the agent's sessions override it."""
@@ -179,7 +169,8 @@ class DurabilityCheck:
         try:
             with contextlib.suppress(PostgresError):  # one database must not keep the others from being checked
                 current = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))
-                known[database] = current + _describe_unlogged(database, await session.fetch(_UNLOGGED_TABLES_QUERY))
+                unlogged = [name for (name,) in await session.fetch(UNLOGGED_QUERY)]
+                known[database] = current + _describe_unlogged(database, unlogged)
         finally:
             await session.close()
 
@@ -198,24 +189,24 @@ def _describe_setting(name: str, value: str, source: str) -> HealthFinding:
     return HealthFinding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
 
 
-def _describe_unlogged(database: str, rows: list[tuple[str]]) -> list[HealthFinding]:
+def _describe_unlogged(database: str, names: Sequence[str]) -> list[HealthFinding]:
     message = f'database "{database}" has unlogged tables'
-    detail = f"They are empty after a failover, switchover or crash: {', '.join(name for (name,) in rows)}."
+    detail = f"They are empty after a failover, switchover or crash: {format_names(names)}."
     hint = "If this is not intended, use ALTER TABLE ... SET LOGGED."
-    return [HealthFinding(UNLOGGED_TABLES, Severity.WARNING, message, detail, hint)] if rows else []
+    return [HealthFinding(UNLOGGED_TABLES, Severity.WARNING, message, detail, hint)] if names else []
 
 
 def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -> list[HealthFinding]:
     findings = []
     if names := [name for name, body, clauses, _ in rows if scan_settings(f"{body};{clauses}".encode()) & SKIPS_WAIT]:
         message = f'functions in database "{database}" lower synchronous_commit'
-        detail = f"{_RISK_DETAIL} Functions: {', '.join(names[:_MAX_LISTED_NAMES])}."
+        detail = f"{_RISK_DETAIL} Functions: {format_names(names)}."
         findings.append(HealthFinding("durability_opt_out", Severity.WARNING, message, detail))
     # The operator cannot change the functions of an extension.
     user_functions = [(name, body) for name, body, _, in_extension in rows if not in_extension]
     if names := [name for name, body in user_functions if scan_settings(body.encode()) & HIDES_WARNINGS]:
         message = f'functions in database "{database}" can suppress the warning about a cancelled commit'
-        listed = ", ".join(names[:_MAX_LISTED_NAMES])
+        listed = format_names(names)
         detail = f"Their callers commit more slowly. They change client_min_messages: {listed}."
         hint = "Use the SET clause of CREATE FUNCTION instead, which ends before the commit."
         findings.append(HealthFinding("commit_warning_hidden", Severity.WARNING, message, detail, hint))

@@ -42,6 +42,16 @@ class Installation:
     def get_program_path(self, name: str) -> str:
         return str(self.bin_dir / name)
 
+    def list_extensions(self) -> set[str]:
+        """Return the names of the installed extensions. Blocks.
+
+        Some packages lack pg_config, so the locations of the common layouts are searched.
+        """
+        prefix = Path(self.get_program_path("postgres")).resolve().parent.parent
+        debian = f"../../../share/postgresql/{self.major}"
+        directories = ("share", "share/postgresql*", "share/pgsql", debian, f"../../share/postgresql{self.major}")
+        return {path.stem for directory in directories for path in prefix.glob(f"{directory}/extension/*.control")}
+
     def __str__(self) -> str:
         return f"PostgreSQL {self.version[0]}.{self.version[1]} ({self.source}: {self.bin_dir})"
 

@@ -24,18 +24,26 @@ Fetch = Callable[[str], Awaitable[list[tuple[Any, ...]]]]
 
 _DATABASES: Final = "SELECT datname, datallowconn FROM pg_database d WHERE datconnlimit <> -2"
 """A connection limit of -2 marks a database whose DROP was interrupted."""
-_HAS_INIT_FORK: Final = """EXISTS (
+UNLOGGED_DATABASES_QUERY: Final = f"""{_DATABASES} AND EXISTS (
 SELECT FROM pg_tablespace t, pg_control_system(), pg_ls_dir(CASE spcname WHEN 'pg_default' THEN 'base/' || d.oid
        ELSE format('pg_tblspc/%s/PG_%s_%s/%s', t.oid, current_setting('server_version_num')::int / 10000,
                    catalog_version_no, d.oid) END, true, false) AS file
- WHERE right(file, 5) = '_init')
+ WHERE right(file, 5) = '_init') ORDER BY 1
 """
 """Each unlogged relation has such a file (PostgreSQL manual, "The Initialization Fork")."""
 _TABLESPACES_QUERY: Final = (
     "SELECT spcname, pg_tablespace_location(oid) FROM pg_tablespace WHERE oid >= 16384 ORDER BY 1"
 )
+UNLOGGED_QUERY: Final = """
+SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class c
+ WHERE oid >= 16384 AND relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (
+       SELECT FROM pg_depend JOIN pg_class t ON (t.tableoid, t.oid) = (refclassid, refobjid)
+        WHERE (classid, objid) = (c.tableoid, c.oid) AND t.relpersistence = 'u' AND t.relkind = 'r'))
+ ORDER BY 1
+"""
+"""The part of the inventory that the agent also reads periodically."""
 # pg_publication_namespace does not exist in PostgreSQL 14, but each of its rows depends on its publication and schema.
-_DATABASE_QUERY: Final = """
+_DATABASE_QUERY: Final = f"""
 SELECT json_build_object(
     'name', current_database(),
     'encoding', getdatabaseencoding(),
@@ -48,14 +56,9 @@ SELECT json_build_object(
     'subscriptions', ARRAY(
         SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
          WHERE datname = current_database() ORDER BY 1),
-    'unlogged_relations', ARRAY(
-        SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class c
-         WHERE oid >= 16384 AND relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (
-               SELECT FROM pg_depend JOIN pg_class t ON (t.tableoid, t.oid) = (refclassid, refobjid)
-                WHERE (classid, objid) = (c.tableoid, c.oid) AND t.relpersistence = 'u' AND t.relkind = 'r'))
-         ORDER BY 1),
+    'unlogged_relations', ARRAY({UNLOGGED_QUERY}),
     'event_triggers', ARRAY(
-        SELECT json_build_object('name', evtname, 'mode', evtenabled, 'tags', coalesce(evttags, '{}'))
+        SELECT json_build_object('name', evtname, 'mode', evtenabled, 'tags', coalesce(evttags, '{{}}'))
           FROM pg_event_trigger WHERE evtenabled <> 'D' AND evtevent <> 'login'
            AND evtname <> 'holdfast_subscriptions' ORDER BY evtname),
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
@@ -99,7 +102,7 @@ async def list_unlogged_relations(conninfo: str) -> list[str]:
     Only the databases that have one are opened. If one of them accepts no connections, its entry is ``database.*``.
     """
     async with _open(conninfo, DATABASE) as fetch:
-        rows = await fetch(f"{_DATABASES} AND {_HAS_INIT_FORK} ORDER BY 1")
+        rows = await fetch(UNLOGGED_DATABASES_QUERY)
     names = []
     for database, is_open in rows:
         relations = (await _read_database(conninfo, database)).unlogged_relations if is_open else ("*",)

@@ -23,6 +23,7 @@ from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, PostgresError
+from holdfast.model.inventory import format_names
 from holdfast.model.requester import Requester
 from holdfast.slo import inspection, rules
 from holdfast.slo.types import (
@@ -128,7 +129,7 @@ class GameDayService:
             reasons = ["another game day is running"]
         else:
             try:
-                tables = ", ".join(await self._list_unlogged_tables())
+                tables = format_names(await self._list_unlogged_tables())
                 reasons = [f"a {day.fault} would empty unlogged tables: {tables}"] if tables else []
                 reasons += await self._inspect(lambda cluster: inspection.list_refusals(cluster, day.fault))
             except HoldfastError as error:

@@ -33,7 +33,7 @@ _SETTINGS = {
     "synchronize_seqscans": "off",
     "enable_seqscan": "off",
 }
-_DATABASES_QUERY = "SELECT datname FROM pg_database WHERE datallowconn ORDER BY datname"
+_DATABASES_QUERY = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY datname"
 _TABLES_QUERY = """
 SELECT c.oid::bigint, n.nspname, c.relname, pg_relation_filenode(c.oid)::bigint,
        (pg_relation_size(c.oid) / current_setting('block_size')::int)::bigint,

@@ -1,0 +1,66 @@
+"""Requests for the inventory of a node's server. They raise `HoldfastError`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Final
+
+from holdfast.api.agent_client import AgentClient
+from holdfast.config.timeouts import INVENTORY_REQUEST_TIMEOUT_MS
+from holdfast.model.errors import PostgresError
+from holdfast.model.inventory import Inventory
+from holdfast.model.json_record import JsonRecord
+
+INVENTORY_PATH: Final = "/inventory"
+UNLOGGED_PATH: Final = "/inventory/unlogged"
+HOST_CHECK_PATH: Final = "/inventory/check"
+
+
+@dataclass(frozen=True, slots=True)
+class HostRequirements(JsonRecord):
+    """The extensions and the tablespace locations that a copy of a server needs on its host."""
+
+    extensions: list[str]
+    locations: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class HostCheck(JsonRecord):
+    """The `HostRequirements` that a host does not meet. ``problems`` concern the locations, and include a hint."""
+
+    missing_extensions: list[str]
+    problems: list[str]
+
+
+async def fetch_inventory(agent: AgentClient) -> Inventory:
+    return await agent.call("GET", INVENTORY_PATH, Inventory.from_json, PostgresError, INVENTORY_REQUEST_TIMEOUT_MS)
+
+
+async def fetch_unlogged_relations(agent: AgentClient) -> list[str]:
+    """See `holdfast.postgres.inventory.list_unlogged_relations`."""
+    names: list[str] = await agent.call("GET", UNLOGGED_PATH, json.loads, PostgresError, INVENTORY_REQUEST_TIMEOUT_MS)
+    return names
+
+
+async def check_new_nodes(source: AgentClient, nodes: Mapping[str, AgentClient]) -> list[str]:
+    """Return the reasons, each with its fix, why ``nodes`` could not serve a copy of the server of ``source``."""
+    inventory = await fetch_inventory(source)
+    extensions = sorted(inventory.extensions)
+    locations = [tablespace.location for tablespace in inventory.tablespaces if not tablespace.is_in_place]
+    # An extension that the source's installation lacks too is installed in some other way, or needs no files.
+    exempt = (await _check_host(source, HostRequirements(extensions, []))).missing_extensions
+    requirements = HostRequirements([name for name in extensions if name not in exempt], locations)
+    reasons = []
+    for node, agent in nodes.items():
+        check = await _check_host(agent, requirements)
+        reasons += [f'{node} lacks extension "{name}": install it on that host' for name in check.missing_extensions]
+        reasons += [f"on {node}, {problem}" for problem in check.problems]
+    return reasons
+
+
+async def _check_host(agent: AgentClient, requirements: HostRequirements) -> HostCheck:
+    body = asdict(requirements)
+    timeout_ms = INVENTORY_REQUEST_TIMEOUT_MS
+    return await agent.call("POST", HOST_CHECK_PATH, HostCheck.from_json, PostgresError, timeout_ms, body=body)
