@@ -280,7 +280,7 @@ class AgentApi:
         if body.get("dry_run"):
             return await control.dry_run_switchover(to, force=force)
         if at_ms is not None:
-            return await control.schedule_switchover(PlannedSwitchover(to, at_ms))
+            return await control.schedule_switchover(PlannedSwitchover(to, at_ms, force))
         return await control.switchover(to, force=force)
 
     async def _handle_approve(self, body: dict[str, Any]) -> ControlResult:

@@ -36,6 +36,7 @@ from holdfast.model.errors import (
     StoredStateError,
 )
 from holdfast.model.event import HlcTimestamp
+from holdfast.model.inventory import format_names
 from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery
 from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.model.region import RegionOperation, RegionRequest
@@ -85,6 +86,8 @@ class ClusterControl:
         self._last_observation = last_observation
         self.list_slots_not_ready: Callable[[str], Awaitable[list[str]]] | None = None
         """Describes the logical slots that a switchover to a node would lose. The slot service sets it."""
+        self.list_unlogged_tables: Callable[[], Awaitable[list[str]]] | None = None
+        """Names the relations that a promotion would empty. It can raise `PostgresError`."""
         self.start_game_day: Callable[[dict[str, Any], Requester | None], Awaitable[tuple[bool, str]]] | None = None
         """The handler of the game day service; None on a witness."""
 
@@ -138,12 +141,14 @@ class ClusterControl:
     ) -> tuple[bool, str]:
         """Start a switchover to ``to``, to the peer of ``region``, or else to the best standby.
 
-        With ``force``, it may lose logical slots.
+        With ``force``, it may lose logical slots and the contents of unlogged tables.
         """
         o = self._last_observation()
         target, message = await self._select_target(o, to, select_target, force=force)
         if o is None or target is None or o.cluster_state is None:
             return False, message
+        if target != o.node and (refusal := await self._check_unlogged(force=force)):
+            return False, refusal
         try:
             await self._prepare_stop(o.cluster_state.epoch)
             cluster_state, revision = self._dcs_cache.cluster_state, self._dcs_cache.cluster_state_revision
@@ -192,6 +197,21 @@ class ClusterControl:
             "Wait until `holdfast slots` shows them as ready, or use --force to lose them"
         )
 
+    async def _check_unlogged(self, *, force: bool) -> str | None:
+        """Return the refusal of a switchover that would, or might, empty an unlogged relation."""
+        if force or self.list_unlogged_tables is None:
+            return None
+        try:
+            names = await self.list_unlogged_tables()
+        except PostgresError as error:
+            return f"the switchover might empty unlogged tables: {error}. Try again, or use --force"
+        if not names:
+            return None
+        return (
+            f"the switchover would empty unlogged tables or sequences: {format_names(names)}. "
+            "Run ALTER TABLE ... SET LOGGED, or run the switchover with --force to lose their contents"
+        )
+
     async def _prepare_stop(self, epoch: int) -> None:
         """Shorten the outage: write dirty buffers, and announce the switchover so that proxies close idle sessions."""
         await self._server.checkpoint()
@@ -213,6 +233,8 @@ class ClusterControl:
         target, message = await self._select_target(o, to, select_switchover_target, force=force)
         if o is None or target is None:
             return False, message
+        if refusal := await self._check_unlogged(force=force):
+            return False, refusal
         return True, "\n".join((message, *describe_switchover_steps(o, target)))
 
     async def schedule_switchover(self, plan: PlannedSwitchover) -> tuple[bool, str]:
@@ -224,6 +246,8 @@ class ClusterControl:
             return False, state.no_primary_reason
         if plan.target is not None and plan.target not in state.data_nodes:
             return False, f"there is no node {plan.target}; the nodes are {', '.join(state.data_nodes)}"
+        if self.is_leader() and (refusal := await self._check_unlogged(force=plan.force)):
+            return False, refusal
         timestamp = self._event_log.take_timestamp()
         try:
             await self._dcs.put(self._keys.planned_switchover, plan.to_json())
@@ -273,6 +297,8 @@ class ClusterControl:
             node, message = region_requests.select_switchover_node(o, None)
             if node is None or state.region is None:
                 return False, message
+            if refusal := await self._check_unlogged(force=request.force):
+                return False, refusal
             if request.dry_run:
                 return True, "\n".join((message, *region_requests.describe_switchover_steps(o, state.region.peer)))
             return await self.switchover(None, region_requests.select_switchover_node, region=state.region)

@@ -23,6 +23,7 @@ from holdfast.agent.durability_monitor import DurabilityMonitor
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi
+from holdfast.agent.inventory_routes import build_inventory_routes
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
@@ -105,6 +106,7 @@ async def run_node(
     dependencies = _create_node_dependencies(settings, dcs, token, server, collector)
     request = BootstrapRequest(settings.node.state_dir)
     agent = Agent(settings, dependencies, bootstrap=bootstrap or request.exists)
+    agent.control.list_unlogged_tables = server.durability.list_unlogged_tables
     configuration = config_service.ConfigService(agent, instance)
     process = ProcessControl(agent, settings, read_settings, configuration)
     await agent.prepare()
@@ -312,6 +314,7 @@ def build_service_routes(
         WorkerService(None if instance is None else get_environment, read_only=True).route,
         (process or ProcessControl(voter, settings)).build_route(),
         build_role_route(instance),
+        *build_inventory_routes(instance),
         build_backend_waits_route(instance),
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),

@@ -18,7 +18,7 @@ from holdfast.cli.output import StepPrinter, cluster_options, json_option, print
 @click.option("--at", "when", default=None, help="Schedule the switchover for HH:MM or an ISO 8601 time, and exit.")
 @click.option("--cancel", is_flag=True, help="Cancel the switchover scheduled with --at.")
 @click.option(
-    "--force", is_flag=True, help="Switch over even if logical slots are not ready on the target and are lost."
+    "--force", is_flag=True, help="Switch over even if logical slots or the rows of unlogged tables are lost."
 )
 @json_option
 def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool, force: bool, as_json: bool) -> None:
@@ -32,13 +32,13 @@ def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool
 
     if sum((dry_run, when is not None, cancel)) > 1 or (cancel and target is not None):
         raise click.UsageError("--dry-run, --at and --cancel are mutually exclusive, and --cancel takes no --to.")
-    if force and (cancel or when is not None):
-        raise click.UsageError("--force applies only to an immediate switchover: omit --at and --cancel.")
+    if force and cancel:
+        raise click.UsageError("--cancel takes no --force.")
     at = switching.parse_time(when, datetime.now(UTC)) if when is not None else None
     if cancel:
         _print_result(as_json, run_with_cluster(switching.cancel_switchover))
     elif at is not None:
-        planned = run_with_cluster(lambda cluster: switching.schedule_switchover(cluster, target, at))
+        planned = run_with_cluster(lambda cluster: switching.schedule_switchover(cluster, target, at, force=force))
         _print_result(as_json, planned, at=at.isoformat())
     elif dry_run:
         lines = run_with_cluster(lambda cluster: switching.dry_run_switchover(cluster, target, force=force))

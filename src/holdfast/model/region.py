@@ -119,6 +119,8 @@ class RegionRequest(JsonRecord):
     """For ``fence``, the term that the other region will have. A standby region then no longer promotes itself."""
     fencing: str = ""
     """For ``promote``, how the other region was fenced, or ``forced``. It is required, and is recorded."""
+    force: bool = False
+    """For ``switchover``, the contents of unlogged tables may be lost."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
 

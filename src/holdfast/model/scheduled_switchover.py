@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pydantic import ConfigDict
 
 from holdfast.model.cluster_state import NodeName
-from holdfast.model.json_record import JsonRecord
+from holdfast.model.json_record import JsonRecord, get_adapter
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,5 +16,11 @@ class PlannedSwitchover(JsonRecord):
 
     target: NodeName | None
     at_ms: int
+    force: bool = False
+    """Logical slots and the contents of unlogged tables may be lost."""
 
     __pydantic_config__ = ConfigDict(extra="forbid")
+
+    def to_json(self) -> bytes:
+        """Omit the default of ``force``, so that agents that predate the field can read the record."""
+        return get_adapter(type(self)).dump_json(self, exclude_defaults=True)

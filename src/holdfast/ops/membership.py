@@ -9,6 +9,9 @@ from http import HTTPStatus
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.api.inventory import (
+    check_new_nodes,
+)
 from holdfast.api.requests import build_requester_headers
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
@@ -34,6 +37,8 @@ async def plan_node_change(cluster: ClusterClient, operation: NodeOperation, nod
             "clone the primary or the relay",
         ]
     lines = await _submit(cluster, operation, node, dry_run=True)
+    if operation is NodeOperation.ADD:
+        await _check_new_host(cluster, node)
     return [*lines, *await describe_member_changes(cluster, operation, node)]
 
 
@@ -47,6 +52,9 @@ async def change_node(
         progress(f"starting the agent of {node}")
         cluster.start_node(node)
     was_voter = node in (*cluster.nodes, *cluster.witnesses)
+    if operation is NodeOperation.ADD:
+        await _submit(cluster, operation, node, dry_run=True, is_starting=is_starting)
+        await _check_new_host(cluster, node)
     summary, *_ = await _submit(cluster, operation, node, is_starting=is_starting)
     if not wait:
         is_pending = bool(await describe_member_changes(cluster, operation, node))
@@ -87,6 +95,22 @@ async def _check_name(cluster: ClusterClient, operation: NodeOperation, node: st
     raise ConfigurationError(
         f"cannot {operation.value} {node}: it is not a member: name one of {', '.join(state.voters)}"
     )
+
+
+async def _check_new_host(cluster: ClusterClient, node: str) -> None:
+    """Raise `HoldfastError` if a node that is not a member yet lacks an extension or a tablespace location."""
+    state = await cluster.read_cluster_state()
+    if state is None or node in state.voters:
+        return
+    await cluster.discover()
+    address = cluster.topology.addresses.get(node)
+    if address is None:
+        raise HoldfastError(f"cannot add {node}: {NO_AGENT_MESSAGE.format(node=node)}")
+    if not address.postgres_port:  # a witness
+        return
+    source = cluster.agent_client(state.upstream_node or state.committed.leader.node)
+    if reasons := await check_new_nodes(source, {node: cluster.agent_client(node)}):
+        raise HoldfastError(f"cannot add {node}: {'; '.join(reasons)}")
 
 
 async def _needs_local_node(cluster: ClusterClient, operation: NodeOperation, node: str) -> bool:

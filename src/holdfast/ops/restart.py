@@ -13,6 +13,9 @@ from typing import Final
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.api.inventory import (
+    fetch_unlogged_relations,
+)
 from holdfast.api.node_progress import timeout_when_stalled
 from holdfast.api.requests import record_audit_event, require_operator_right
 from holdfast.config.timeouts import Timeouts
@@ -30,6 +33,7 @@ from holdfast.model.cluster_config import NodeConfigStatus
 from holdfast.model.cluster_state import ClusterState
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.findings import HealthFinding
+from holdfast.model.inventory import format_names
 from holdfast.ops.cluster_config import has_applied, read_config, wait_until_applied
 from holdfast.ops.switchover import dry_run_switchover, switch_over
 from holdfast.procedure.runner import open_procedure
@@ -108,6 +112,9 @@ async def restart_rolling(
         nodes = dict(sorted(nodes.items(), key=lambda item: item[0] == relay))  # the others keep their upstream
         can_switch_over = any(policy.is_promotable(name) for name in nodes if name != primary)
         steps = plan_rolling_restart(primary, nodes, due, can_switch_over=can_switch_over)
+        for step in steps:
+            if step.method is RestartMethod.SWITCHOVER and await _has_unlogged_relations(cluster, step.node, progress):
+                steps = plan_rolling_restart(primary, nodes, due, can_switch_over=False)
         progress("checking that the nodes can be restarted")
         await _check_steps(cluster, steps, force=force)
         if dry_run:
@@ -125,6 +132,15 @@ async def restart_rolling(
                 "higher limits: compare the nodes with `holdfast config show`, and run the command again"
             )
     return steps
+
+
+async def _has_unlogged_relations(cluster: ClusterClient, primary: str, progress: Progress) -> bool:
+    names = await fetch_unlogged_relations(cluster.agent_client(primary))
+    if names:
+        progress(
+            f"{primary} restarts in place, because a switchover would empty unlogged tables: {format_names(names)}"
+        )
+    return bool(names)
 
 
 def build_restart_steps(

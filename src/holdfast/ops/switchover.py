@@ -23,7 +23,7 @@ _TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
 async def switch_over(cluster: ClusterClient, target: str | None, *, force: bool = False) -> str:
     """Switch over to ``target`` or the most suitable standby, wait for completion, and describe the result.
 
-    With ``force``, logical slots that are not ready on the target are lost.
+    With ``force``, logical slots that are not ready on the target are lost, and so are unlogged rows.
     """
     _check_target(cluster, target)
     cluster_state = await _require_serving(cluster)
@@ -42,9 +42,10 @@ async def dry_run_switchover(cluster: ClusterClient, target: str | None, *, forc
     return (await _request_switchover(cluster, await _require_serving(cluster), body)).splitlines()
 
 
-async def schedule_switchover(cluster: ClusterClient, target: str | None, at: datetime) -> str:
+async def schedule_switchover(cluster: ClusterClient, target: str | None, at: datetime, *, force: bool = False) -> str:
     _check_target(cluster, target)
-    return await send_request(cluster, "/switchover", {"target": target, "at_ms": round(at.timestamp() * 1000)})
+    body = {"target": target, "at_ms": round(at.timestamp() * 1000), "force": force}
+    return await _request_switchover(cluster, await _require_serving(cluster), body)
 
 
 async def cancel_switchover(cluster: ClusterClient) -> str:

@@ -133,7 +133,7 @@ async def switch_regions(
     stall_ms = None
     if is_new := old.role is RegionRole.PRIMARY and not old.state.is_region_switchover:
         warnings = await _check_switchover(cluster, old, force=force)
-        steps = await _send(cluster, old, RegionRequest(RegionOperation.SWITCHOVER, dry_run))
+        steps = await _send(cluster, old, RegionRequest(RegionOperation.SWITCHOVER, dry_run, force=force))
     started_s = time.monotonic()  # the agent answers after its checkpoint, when the proxies begin to hold
     if dry_run:
         return RegionResult(f"The primary can move to {new.name}.", tuple(warnings), steps if is_new else ())

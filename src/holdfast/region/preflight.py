@@ -8,6 +8,9 @@ from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
 from holdfast.api.client import ClusterClient
+from holdfast.api.inventory import (
+    check_new_nodes,
+)
 from holdfast.api.proxy_status import query_proxies
 from holdfast.config.timeouts import RegionCommandTimeouts
 from holdfast.doctor.types import HOST_FACTS_PATH, HostFacts
@@ -89,6 +92,9 @@ async def _compare_nodes(
             yield f"{setting} of {subject} differs from that of {home.name}: copy the file, and restart the services"
         for problem in check.problems:
             yield f"{subject} cannot open a replication connection to {problem}: see docs/admin/regions.md"
+    agents = {f"{name} of {standby.name}": standby.agent_client(name) for name in standby.nodes}
+    for reason in await check_new_nodes(home.agent_client(primary), agents):
+        yield reason
     try:
         await home.client_for(standby.api_url(standby.nodes[0])).fetch_report(_TIMEOUT_MS)
     except HoldfastError as error:
