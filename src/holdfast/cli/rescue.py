@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import click
@@ -67,9 +68,22 @@ def _print_result(result: RescueResult) -> None:
     echo(f"copy     {format_name(copy.schema, copy.name)}, owner {copy.owner}, {content}")
     for note in copy.notes:
         echo(f"NOTE: {note}")
-    echo("\nTo put the rows back, check the copy and run:")
-    for statement in copy.restore_sql:
-        echo(f"  {statement}")
+    for description in result.dropped_objects:
+        echo(f"NOTE: The DROP also removed {description}.")
+    cascades = result.cascades
+    causes = [f"{c.table}: {c.cause}. {c.note or ''}".rstrip() for c in cascades]
+    _print_section("Rows of these tables may have been removed or changed too, and are not in the copy:", causes)
+    _print_section("To copy those tables too, run:", (c.command for c in cascades))
+    _print_section("To list the rows that cascaded, run this before you put any back:", (c.find_sql for c in cascades))
+    _print_section("To put the rows back, check the copy and run:", copy.restore_sql)
+    if any(cascade.command for cascade in cascades):
+        echo("Then run the SQL that the other commands have printed, for referenced tables first.")
+    _print_section("To undo SET NULL and SET DEFAULT, run in the same session:", (c.repair_sql for c in cascades))
+
+
+def _print_section(title: str, lines: Iterable[str | None]) -> None:
+    if present := [f"  {line}" for line in lines if line is not None]:
+        echo("\n".join(("", title, *present)))
 
 
 def _describe(event: TableEvent) -> str:

@@ -14,11 +14,12 @@ import pytest
 
 from holdfast.backup.repository import Repository
 from holdfast.backup.rescue.delayed import DelayedStandby
-from holdfast.backup.rescue.extraction import open_extraction
+from holdfast.backup.rescue.extraction import PastTable, open_extraction
 from holdfast.backup.rescue.load import load_table, resolve_subject
 from holdfast.backup.rescue.source import describe_table
 from holdfast.backup.rescue.standby import StoppedStandby, Workspace
 from holdfast.backup.rescue.types import EventKind, LoadRequest, RescuedTable, RescueRequest, RescueResult
+from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database
 from holdfast.model.archive import ArchiveState
 from holdfast.model.cluster_state import NO_QUORUM
 from holdfast.model.errors import BackupError
@@ -301,3 +302,38 @@ async def test_incomplete_transfer_or_archive_creates_no_copy(rescuer: Rescuer) 
     source.archived_lsn += source.segment_bytes  # the second TRUNCATE is lost
     with pytest.raises(BackupError, match=r"most recent DROP or TRUNCATE .* is missing from the archive"):
         await rescuer.rescue("t")
+
+
+@pytest.mark.extended
+async def test_tables_and_objects_that_cascaded_are_named(rescuer: Rescuer) -> None:
+    async def find(table: str, **options: Any) -> PastTable:
+        request = RescueRequest(FIXTURE_DATABASE, table, **options)
+        subject = await resolve_subject(primary, table)
+        await source.archive()
+        workspace = rescuer.build_workspace("rescue")
+        async with open_extraction(source.repository, workspace, request, subject, ignore) as extraction:
+            return await extraction.find(None)
+
+    def list_names(past: PastTable) -> list[str]:
+        return [dependent.table[1] for dependent in past.dependents]
+
+    source = rescuer.source
+    dsn = source.server.instance.build_superuser_conninfo()
+    await create_fixture_database(dsn)
+    async with await connect(dsn, {"search_path": "public"}, dbname=FIXTURE_DATABASE) as primary:
+        await primary.execute("CREATE UNLOGGED TABLE notes (line int REFERENCES order_lines_low ON DELETE CASCADE)")
+        await source.back_up()
+        time_ms = time.time() * 1000
+        await primary.execute("TRUNCATE customers CASCADE; ALTER TABLE documents ALTER id TYPE bigint")
+        await primary.execute("DROP TABLE orders CASCADE")
+        deleted = await find("customers", time_ms=time_ms)
+        truncated = await find("customers")
+        dropped = await find("orders")
+    assert list_names(deleted) == ["orders", "order_lines", "notes", "tickets", "reviews"]
+    assert list_names(truncated) == ["orders", "order_lines", "reviews", "tickets", "notes"]
+    assert not truncated.dependents[-1].is_logged
+    assert dropped.dropped_objects == (
+        "constraint order_lines_order_fkey on table public.order_lines",
+        "constraint tickets_order_fkey on table public.tickets",
+        "materialized view public.order_counts",
+    )

@@ -31,6 +31,7 @@ from holdfast.backup.planning import RestorePlan, StopPoint, format_time
 from holdfast.backup.recovery import Recovery, open_isolated_server, open_recovery
 from holdfast.backup.repository import Repository
 from holdfast.backup.rescue import source
+from holdfast.backup.rescue.cascades import Dependent
 from holdfast.backup.rescue.commits import Commit, find_commits
 from holdfast.backup.rescue.standby import (
     SESSION_SETTINGS,
@@ -75,6 +76,8 @@ class PastTable:
     event: TableEvent
     table: SourceTable
     heaps: Sequence[source.Heap]
+    dependents: Sequence[Dependent]
+    dropped_objects: tuple[str, ...] = ()
 
 
 class Extraction:
@@ -164,19 +167,25 @@ class Extraction:
                         f"table {self._name} did not exist at that time. Check the name and the time"
                     )
                 event = TableEvent(EventKind.TIME, commit.xid, commit.lsn, commit.time_ms)
-                return PastTable(event, await source.describe_table(session, self._subject), heaps)
+                dependents = await source.list_referencing_tables(session, self._subject)
+                return PastTable(event, await source.describe_table(session, self._subject), heaps, dependents)
             affected = [heap for heap in heaps if heap.file in commit.removed_files]
             if not affected:
                 return None
             table = await source.describe_table(session, self._subject)
+            others = await source.list_other_heaps(session, heaps, commit.removed_files)
+            objects = await source.list_dependent_objects(session, self._subject)
             await standby.replay_record(commit.lsn, self._progress)
-            files = list(zip(affected, await source.find_files(session, affected), strict=True))
-        emptied = [heap for heap, file in files if file is None or not commit.is_rewrite(heap.file, file)]
-        is_dropped = any(file is None for _, file in files)
+            files = await source.find_files(session, affected)
+            others = _select_emptied(commit, others, await source.find_files(session, others))
+        emptied = _select_emptied(commit, affected, files)
+        is_dropped = None in files
         kind = EventKind.DROP if is_dropped else EventKind.TRUNCATE if emptied else EventKind.REWRITE
         affected = emptied or affected
         partitions = () if affected == heaps else tuple(format_name(heap.schema, heap.name) for heap in affected)
-        return PastTable(TableEvent(kind, commit.xid, commit.lsn, commit.time_ms, partitions), table, affected)
+        event = TableEvent(kind, commit.xid, commit.lsn, commit.time_ms, partitions)
+        dependents = list(dict.fromkeys(Dependent((heap.schema, heap.name), heap.is_logged) for heap in others))
+        return PastTable(event, table, affected, dependents, objects if is_dropped and not partitions else ())
 
     async def export(self, past: PastTable, receive: Callable[[AsyncIterator[bytes]], Awaitable[T]]) -> T:
         """Pass the rows to ``receive`` in COPY's text format, followed by `END_OF_DATA` if they are complete."""
@@ -295,6 +304,12 @@ class Extraction:
         if (row := await cursor.fetchone()) is None:
             raise ConfigurationError(f"database {self._request.dbname} did not exist at that time. Choose a later time")
         return await server.connect(row[0], settings=SESSION_SETTINGS)
+
+
+def _select_emptied(commit: Commit, heaps: Sequence[source.Heap], files: Sequence[str | None]) -> list[source.Heap]:
+    """Return the relations that a commit has dropped or truncated, given their files after it."""
+    pairs = zip(heaps, files, strict=True)
+    return [heap for heap, file in pairs if file is None or not commit.is_rewrite(heap.file, file)]
 
 
 @asynccontextmanager

@@ -6,15 +6,18 @@ The rows are loaded by a superuser, so the copy has only types whose input runs 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
 from holdfast.backup.rescue.source import build_copy_clause
 from holdfast.backup.rescue.types import END_OF_DATA, EventKind, LoadRequest, RescuedTable, RescueSubject, SourceColumn
 from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.model.inventory import DatabaseInventory, EventTrigger, format_names
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import format_name, quote_identifier, quote_regclass
 from holdfast.postgres.as_owner import Connection
+from holdfast.postgres.inventory import bind_fetch, read_database_inventory
 
 _SUBJECT_QUERY = """
 SELECT parse_ident(%s)::name[]::text[], oid, pg_encoding_to_char(encoding),
@@ -88,12 +91,15 @@ async def load_table(connection: Connection, request: LoadRequest, data: AsyncIt
                     f"could not create the copy in schema {format_name(schema)}: {problem}. "
                     "Nothing was changed. Choose another schema with --into"
                 )
+        objects = await read_database_inventory(bind_fetch(connection))
         rows = None
         if not request.check_only:
-            await _create_copy(connection, request, columns, owner)
+            is_published = bool(objects.list_publications_of_new_table(schema))
+            async with _suspend_event_triggers(connection, objects.replica_event_triggers):
+                await _create_copy(connection, request, columns, owner, is_unlogged=is_published)
             rows = await _copy_rows(connection, request, data)
         statements, notes = await _build_restore_sql(connection, request, columns, owner)
-        notes += await _list_caveats(connection, request, columns)
+        notes += _list_caveats(objects, request, columns)
     return RescuedTable(schema, name, owner, rows, tuple(statements), tuple(notes))
 
 
@@ -105,11 +111,25 @@ async def _resolve_column(connection: Connection, column: SourceColumn) -> _Colu
     return _Column(column, *(await _fetch(connection, _TYPES_QUERY, parameters))[0])
 
 
-async def _create_copy(connection: Connection, request: LoadRequest, columns: Sequence[_Column], owner: str) -> None:
+@asynccontextmanager
+async def _suspend_event_triggers(connection: Connection, triggers: Sequence[EventTrigger]) -> AsyncIterator[None]:
+    """Keep triggers from running as a superuser. No other session sees the change, which ends before the commit."""
+    for trigger in triggers:
+        await connection.execute(f"ALTER EVENT TRIGGER {quote_identifier(trigger.name)} DISABLE".encode())
+    yield
+    for trigger in triggers:
+        mode = "ALWAYS" if trigger.mode == "A" else "REPLICA"
+        await connection.execute(f"ALTER EVENT TRIGGER {quote_identifier(trigger.name)} ENABLE {mode}".encode())
+
+
+async def _create_copy(
+    connection: Connection, request: LoadRequest, columns: Sequence[_Column], owner: str, *, is_unlogged: bool
+) -> None:
     schema, role = quote_identifier(request.into_schema), quote_identifier(owner)
     parts = request.into_schema, request.subject.name
     table, definitions = quote_identifier(*parts), ", ".join(c.build_definition(c.base_type) for c in columns)
-    create = f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE TABLE {table} ({definitions}) USING heap"
+    kind = "UNLOGGED TABLE" if is_unlogged else "TABLE"
+    create = f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE {kind} {table} ({definitions}) USING heap"
     await connection.execute(create.encode())
     cursor = await connection.execute(_GRANTEES_QUERY.format(table=quote_regclass(*parts)).encode())
     statements = [f"REVOKE ALL ON {table} FROM {grantee}" for (grantee,) in await cursor.fetchall()]  # default ones
@@ -169,21 +189,24 @@ async def _build_restore_sql(
     return [f"{statement};" for statement in (*statements, insert)], notes
 
 
-async def _list_caveats(connection: Connection, request: LoadRequest, columns: Sequence[_Column]) -> list[str]:
+def _list_caveats(objects: DatabaseInventory, request: LoadRequest, columns: Sequence[_Column]) -> list[str]:
     notes = []
     for column in columns:
         name = format_name(column.source.name)
         if column.base_type is None or column.source.base_oid != column.source.type_oid:
             notes.append(f"Column {name} has type {column.base_type or 'text'} instead of {column.source.type_name}.")
+        if column.base_type == "oid":
+            notes.append(f"If column {name} refers to large objects that were unlinked, use `holdfast restore`.")
         if column.source.collation_oid and column.collation is None:
             notes.append(f"Column {name} has the default collation, because its own was dropped.")
     if request.table.has_row_security:
         notes.append("Row-level security has no policies and is not forced, so the owner can read every row.")
     if request.table.has_inheritance_children:
         notes.append("The copy has no rows of tables that inherit from this one. Rescue each of them separately.")
-    for (publication,) in await _fetch(connection, "SELECT pubname FROM pg_publication WHERE puballtables", ()):
+    if publications := objects.list_publications_of_new_table(request.into_schema):
         notes.append(
-            f"Publication {format_name(publication)} includes the copy. Its subscribers stop until they have the table."
+            f"The copy is unlogged, because it would otherwise stop the subscribers of {format_names(publications)}. "
+            "A crash or failover empties it; in that case, drop it and run the command again."
         )
     return notes
 

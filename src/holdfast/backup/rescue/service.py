@@ -20,6 +20,7 @@ from holdfast.api.agent_client import CHUNK_BYTES, AgentClient, AgentUnavailable
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.backup.archiver import Archiver
 from holdfast.backup.jobs import JobRunner
+from holdfast.backup.rescue.cascades import describe_cascades
 from holdfast.backup.rescue.delayed import DelayedStandby
 from holdfast.backup.rescue.extraction import open_extraction
 from holdfast.backup.rescue.load import load_table, resolve_subject
@@ -101,10 +102,11 @@ class RescueService:
                     copy = await extraction.export(
                         past, lambda rows: self._call_primary(LOAD_PATH, RescuedTable, load, rows)
                     )
+        cascades = describe_cascades(request, past.event, (subject.schema, subject.name), schema, past.dependents)
         return RescueResult(
             format_name(subject.schema, subject.name), past.event,
             tuple(event for event in extraction.events if event != past.event), self._instance.node,
-            extraction.backup.label if extraction.backup else None, copy,
+            extraction.backup.label if extraction.backup else None, copy, cascades, past.dropped_objects,
         )  # fmt: skip
 
     async def _call_primary(

@@ -6,9 +6,10 @@ Apart from the export, they read only catalogs, so the replayed lock of the drop
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from holdfast.backup.rescue.cascades import Dependent, ForeignKey, follow_foreign_keys
 from holdfast.backup.rescue.types import FIRST_USER_OID, RescueSubject, SourceColumn, SourceTable
 from holdfast.model.quoting import quote_identifier, quote_literal
 from holdfast.postgres.as_owner import Connection
@@ -45,6 +46,48 @@ SELECT a.attname, a.atttypid, a.atttypmod, format_type(a.atttypid, a.atttypmod),
   FROM base b JOIN pg_type t USING (oid) JOIN pg_attribute a ON a.attrelid = %(oid)s::oid AND a.attnum = b.attnum
  WHERE t.typtype <> 'd' ORDER BY a.attnum
 """
+# pg_partition_tree would lock the tables.
+_FOREIGN_KEYS_QUERY = """
+WITH RECURSIVE edge AS (SELECT inhparent, inhrelid FROM pg_inherits JOIN pg_class ON oid = inhrelid AND relispartition),
+tree (ancestor, partition) AS (
+    TABLE edge UNION ALL SELECT ancestor, inhrelid FROM tree JOIN edge ON inhparent = partition
+),
+key AS (
+    SELECT *, ARRAY(SELECT attname::text FROM unnest(conkey) WITH ORDINALITY AS k (attnum, n)
+                      JOIN pg_attribute USING (attnum) WHERE attrelid = conrelid ORDER BY n) AS columns
+      FROM pg_constraint WHERE contype IN ('f', 'p')
+)
+SELECT n.nspname, c.relname, c.relpersistence = 'p', k.conname, c.oid, k.columns, coalesce(own.columns, '{}'),
+       pn.nspname, p.relname,
+       p.oid || ARRAY(SELECT partition FROM tree WHERE ancestor = p.oid
+                      UNION SELECT ancestor FROM tree WHERE partition = p.oid),
+       ARRAY(SELECT attname::text FROM unnest(k.confkey) WITH ORDINALITY AS f (attnum, place)
+               JOIN pg_attribute USING (attnum) WHERE attrelid = p.oid ORDER BY place),
+       k.confdeltype::text, k.confupdtype::text
+  FROM key k JOIN pg_class c ON c.oid = k.conrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+  JOIN pg_class p ON p.oid = k.confrelid JOIN pg_namespace pn ON pn.oid = p.relnamespace
+  LEFT JOIN key own ON own.conrelid = c.oid AND own.contype = 'p'
+ WHERE k.conparentid = 0 ORDER BY 1, 2, 4
+"""
+# A partition is listed under the name of its root, unless that would include the subject's rows again.
+_REMOVED_HEAPS_QUERY = """
+SELECT c.oid, n.nspname, r.relname, c.relpersistence = 'p', pg_relation_filepath(c.oid), '{}'::oid[]
+  FROM pg_class c
+  JOIN pg_class r ON r.oid = coalesce(nullif(pg_partition_root(c.oid), pg_partition_root(%(first)s::oid))::oid, c.oid)
+  JOIN pg_namespace n ON n.oid = r.relnamespace
+ WHERE c.relkind = 'r' AND c.oid <> ALL (%(own)s::oid[])
+   AND CASE WHEN c.relpersistence <> 't' THEN pg_relation_filepath(c.oid) = ANY (%(files)s::text[]) END
+ ORDER BY r.oid
+"""
+_DEPENDENT_OBJECTS_QUERY = """
+SELECT DISTINCT regexp_replace(pg_describe_object(classid, objid, objsubid), '^rule _RETURN on ', '')
+  FROM pg_class c JOIN pg_depend d
+    ON (refclassid, refobjid) IN (('pg_class'::regclass, c.oid), ('pg_type'::regclass, c.reltype))
+ WHERE c.oid = %s::oid AND deptype = 'n' AND NOT EXISTS (
+       SELECT FROM pg_depend o WHERE (o.classid, o.objid) = (d.classid, d.objid) AND (o.deptype = 'P'
+           OR o.deptype IN ('a', 'i') AND (o.refclassid, o.refobjid) = ('pg_class'::regclass, c.oid)))
+ ORDER BY 1
+"""
 _BULK_FILES_QUERY = f"""
 SELECT relfilenode FROM pg_class
  WHERE oid >= {FIRST_USER_OID} AND relfilenode <> 0
@@ -75,6 +118,33 @@ async def describe_table(connection: Connection, subject: RescueSubject) -> Sour
     ((oid, owner_oid, has_row_security, has_children),) = await cursor.fetchall()
     columns = await (await connection.execute(_COLUMNS_QUERY, {"oid": oid})).fetchall()
     return SourceTable(owner_oid, has_row_security, has_children, tuple(SourceColumn(*row) for row in columns))
+
+
+async def list_referencing_tables(connection: Connection, subject: RescueSubject) -> list[Dependent]:
+    """Return the tables that foreign keys change, at any depth, when the subject's rows are deleted or updated."""
+    candidates = []
+    for row in await (await connection.execute(_FOREIGN_KEYS_QUERY)).fetchall():
+        schema, table, is_logged, name, oid, columns, primary_key, parent_schema, parent, *rest = row
+        key = ForeignKey(name, oid, columns, primary_key, (parent_schema, parent), *rest)
+        candidates.append(Dependent((schema, table), is_logged, key))
+    return follow_foreign_keys(await _find_oid(connection, subject), candidates)
+
+
+async def list_other_heaps(connection: Connection, own: Sequence[Heap], files: Collection[str]) -> list[Heap]:
+    """Return the tables besides ``own`` that have one of ``files``, with the names under which to rescue them."""
+    parameters = {"first": own[0].oid, "own": [heap.oid for heap in own], "files": list(files)}
+    return [Heap(*row) for row in await (await connection.execute(_REMOVED_HEAPS_QUERY, parameters)).fetchall()]
+
+
+async def list_dependent_objects(connection: Connection, subject: RescueSubject) -> tuple[str, ...]:
+    """Describe the objects because of which a DROP of the subject needs CASCADE."""
+    cursor = await connection.execute(_DEPENDENT_OBJECTS_QUERY, (await _find_oid(connection, subject),))
+    return tuple(description for (description,) in await cursor.fetchall())
+
+
+async def _find_oid(connection: Connection, subject: RescueSubject) -> int:
+    (row,) = await (await connection.execute(_TABLE_QUERY, (subject.schema, subject.name))).fetchall()
+    return int(row[0])
 
 
 async def find_files(connection: Connection, heaps: Sequence[Heap]) -> list[str | None]:

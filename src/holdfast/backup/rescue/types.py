@@ -111,6 +111,21 @@ class RescuedTable(JsonRecord):
 
 
 @dataclass(frozen=True, slots=True)
+class Cascade:
+    """A table whose rows were, or may have been, removed or changed together with the rescued ones."""
+
+    table: str
+    cause: str
+    command: str | None = None
+    """The shell command that copies the table, unless an earlier one has done so or none can."""
+    find_sql: str | None = None
+    """Collects the affected rows of that copy in a temporary table. It must run before any row is put back."""
+    repair_sql: str | None = None
+    """Undoes SET NULL or SET DEFAULT, once the referenced rows are back."""
+    note: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class RescueResult(JsonRecord):
     """The result of a rescue. ``backup`` is the label of the restored backup, or None for the delayed standby."""
 
@@ -121,3 +136,6 @@ class RescueResult(JsonRecord):
     node: str
     backup: str | None
     copy: RescuedTable
+    cascades: tuple[Cascade, ...] = ()
+    dropped_objects: tuple[str, ...] = ()
+    """The foreign keys, views and other objects that depended directly on a dropped table."""
