@@ -15,16 +15,27 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from holdfast.backup.store import ObjectStore
-from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, BackupRecord, DumpFile, JobProgress, VerificationRecord
+from holdfast.backup.types import (
+    DUMP_LABEL_SUFFIX,
+    UNLOGGED_ON_STANDBY,
+    BackupKind,
+    BackupRecord,
+    DumpFile,
+    JobProgress,
+    VerificationRecord,
+)
 from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.model.inventory import Inventory, format_names
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.inventory import bind_fetch, read_database_inventory, read_inventory
 from holdfast.postgres.programs import run_executable
-from holdfast.postgres.session import APPLICATION_NAME
+from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, connect, format_error
 from holdfast.storage.encryption import Writable
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import open_atomically
@@ -32,10 +43,6 @@ from holdfast.system.tasks import cancel_and_wait
 
 GLOBALS_FILE: Final = "globals.sql"
 _DIRECTORY: Final = "logical"
-_DATABASES_SQL: Final = """
-SELECT datname, pg_encoding_to_char(encoding) FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1
-"""
-"""A connection limit of -2 marks a database whose DROP was interrupted."""
 _LSN_SQL: Final = (
     "SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)::text"
 )
@@ -86,34 +93,71 @@ async def dump_databases(
 ) -> BackupRecord:
     """Dump the roles, and the ``chosen`` databases or else all. Each database has its own snapshot.
 
-    Raises `ConfigurationError` for an unknown database, `PostgresError` and `BackupError`.
+    Raises `ConfigurationError` for an unknown or closed database, `PostgresError` and `BackupError`.
     """
     started_ms, session = round(time.time() * 1000), instance.new_session()
     try:
-        existing = dict(await session.fetch(_DATABASES_SQL))
         lsn = Lsn.parse((await session.fetch(_LSN_SQL))[0][0])
     finally:
         await session.close()
-    if unknown := [name for name in chosen if name not in existing]:
-        raise ConfigurationError(f'database "{unknown[0]}" does not exist: choose from {", ".join(existing)}')
+    conninfo = instance.build_superuser_conninfo()
+    databases = _select_databases(await read_inventory(conninfo), chosen)
     label = f"{datetime.fromtimestamp(started_ms / 1000, UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}{DUMP_LABEL_SUFFIX}"
     store = store.descend(_DIRECTORY).descend(label)
-    server = {f"PG{k.upper()}": str(v) for k, v in conninfo_to_dict(instance.build_superuser_conninfo()).items()}
+    server = {f"PG{k.upper()}": str(v) for k, v in conninfo_to_dict(conninfo).items()}
     server |= {"PGAPPNAME": APPLICATION_NAME, "PGOPTIONS": "-c role=none -c idle_session_timeout=0"}
     locate = instance.installation.get_program_path
     files = [await _dump(store, GLOBALS_FILE, None, [locate("pg_dumpall"), "--globals-only"], server)]
-    databases = list(dict.fromkeys(chosen or existing))
     for number, database in enumerate(databases):
         progress(f"dumping {len(databases)} databases", number / len(databases))
         # PGDATABASE, unlike --dbname, is never taken for a connection string.
         variables = server | {"PGDATABASE": database}
-        # The database's owner can set a client_encoding that cannot represent its data.
-        command = [locate("pg_dump"), "--format=custom", f"--encoding={existing[database]}"]
-        files.append(await _dump(store, f"{number}.dump", database, command, variables))
+        async with _export_snapshot(conninfo, database) as options:
+            command = [locate("pg_dump"), "--format=custom", *options]
+            files.append(await _dump(store, f"{number}.dump", database, command, variables))
     size_bytes, now_ms = sum(file.size_bytes for file in files), round(time.time() * 1000)
     return BackupRecord(
         label, BackupKind.LOGICAL, started_ms, now_ms, timeline, lsn, lsn, size_bytes, size_bytes, files=tuple(files)
     )
+
+
+def _select_databases(inventory: Inventory, chosen: Sequence[str]) -> list[str]:
+    existing = [database.name for database in inventory.databases]
+    for name in chosen or inventory.closed_databases:
+        if name in inventory.closed_databases:
+            raise ConfigurationError(
+                f'cannot dump database "{name}", which accepts no connections: set ALLOW_CONNECTIONS true, or name '
+                "the other databases with --database"
+            )
+        if name not in existing:
+            raise ConfigurationError(f'database "{name}" does not exist: choose from {", ".join(existing)}')
+    return list(dict.fromkeys(chosen or existing))
+
+
+@asynccontextmanager
+async def _export_snapshot(conninfo: str, database: str) -> AsyncIterator[list[str]]:
+    """Yield the options with which pg_dump sees a state of the database of which this server has all rows.
+
+    On a standby, pg_dump omits the contents of unlogged relations without a message.
+    """
+    failure = f'could not dump database "{database}"'
+    try:
+        connection = await connect(
+            conninfo, SUPERUSER_SETTINGS, dbname=database, application_name=APPLICATION_NAME, close_on_cancel=True
+        )
+        try:
+            await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+            fetch = bind_fetch(connection)
+            ((snapshot, is_standby),) = await fetch("SELECT pg_export_snapshot(), pg_is_in_recovery()")
+            objects = await read_database_inventory(fetch)
+            if is_standby and objects.unlogged_relations:
+                raise BackupError(f"{failure}: {UNLOGGED_ON_STANDBY} ({format_names(objects.unlogged_relations)})")
+            # The database's owner can set a client_encoding that cannot represent its data.
+            yield [f"--snapshot={snapshot}", f"--encoding={objects.encoding}"]
+        finally:
+            await connection.close()
+    except psycopg.Error as error:
+        raise BackupError(f"{failure}: {format_error(error)}") from error
 
 
 async def _dump(

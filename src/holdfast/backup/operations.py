@@ -12,11 +12,15 @@ from typing import TypeVar
 
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError, retry_on_timeout
 from holdfast.api.client import ClusterClient
+from holdfast.api.inventory import (
+    fetch_unlogged_relations,
+)
 from holdfast.backup.rules import plan_expiry
 from holdfast.backup.summary import BackupListing, BackupStatus, BackupSummary, ExpiryPlan, build_status
 from holdfast.backup.types import (
     JOB_PATH,
     LISTING_PATH,
+    UNLOGGED_ON_STANDBY,
     BackupKind,
     BackupRecord,
     BackupRequest,
@@ -25,12 +29,19 @@ from holdfast.backup.types import (
     JobStatus,
     VerificationRecord,
 )
-from holdfast.config.timeouts import BACKUP_LISTING_TIMEOUT_MS, JOB_POLL_INTERVAL_S, JOB_REQUEST_TIMEOUT_MS
+from holdfast.config.timeouts import (
+    BACKUP_LISTING_TIMEOUT_MS,
+    DUMP_CATCH_UP_TIMEOUT_S,
+    JOB_POLL_INTERVAL_S,
+    JOB_REQUEST_TIMEOUT_MS,
+)
 from holdfast.model.archive import ArchiveState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import BackupError, ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.json_record import get_adapter
 from holdfast.model.node_report import NodeReport
+from holdfast.model.quoting import format_name
+from holdfast.model.replication_progress import QuorumProgress
 from holdfast.model.server_view import ServerStatus
 
 T = TypeVar("T")
@@ -121,7 +132,7 @@ async def create_backup(
     may_recreate: bool = False,
     repo: int = 1,
 ) -> BackupRecord:
-    """Take a physical backup on the primary, or a logical one on a standby if there is one. See `run_job`."""
+    """Take a physical backup on the primary, or a logical one on a standby that has all rows. See `run_job`."""
     request = BackupRequest(kind, tuple(databases), may_recreate_repository=may_recreate)
     if kind is not BackupKind.LOGICAL:
         return await run_job(
@@ -137,16 +148,36 @@ async def create_backup(
             NoneType,
             progress,
         )
-    if (standby := await _find_standby(cluster)) is not None:
+    standby = await _find_standby(cluster)
+    if standby is not None and await _has_all_rows(cluster, standby, databases, progress):
         try:
             return await run_job(cluster, standby, JobKind.DUMP.qualify(repo), request, BackupRecord, progress)
         except BackupError as error:
-            if "conflict with recovery" not in str(error):
+            if not any(cause in str(error) for cause in ("conflict with recovery", UNLOGGED_ON_STANDBY)):
                 raise
-            progress(f"replay on {standby} has cancelled the dump; repeating it on the primary", None)
+            progress(f"{standby} could not complete the dump; repeating it on the primary", None)
     return await run_job(
         cluster, await _find_primary(cluster), JobKind.DUMP.qualify(repo), request, BackupRecord, progress
     )
+
+
+async def _has_all_rows(cluster: ClusterClient, standby: str, databases: Sequence[str], progress: JobProgress) -> bool:
+    """Return whether a dump on a standby would have every row that the primary has now. Waits briefly for replay."""
+    primary = cluster.agent_client(await _find_primary(cluster))
+    prefixes = tuple(f"{format_name(name)}." for name in databases) or ("",)
+    if any(name.startswith(prefixes) for name in await fetch_unlogged_relations(primary)):
+        progress("using the primary, because standbys lack the rows of unlogged tables", None)
+        return False
+    with suppress(TimeoutError, AgentUnavailableError):
+        async with asyncio.timeout(DUMP_CATCH_UP_TIMEOUT_S):
+            position = await primary.get("/replication", QuorumProgress.model_validate_json, JOB_REQUEST_TIMEOUT_MS)
+            while True:
+                report = await cluster.agent_client(standby).fetch_report(JOB_REQUEST_TIMEOUT_MS)
+                if (report.replay_lsn or 0) >= position.flush_lsn:
+                    return True
+                await asyncio.sleep(JOB_POLL_INTERVAL_S)
+    progress(f"using the primary, because {standby} has not replayed all commits", None)
+    return False
 
 
 async def request_verification(

@@ -13,6 +13,8 @@ from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 
 REPOSITORY_FORMAT = 1
+UNLOGGED_ON_STANDBY = "a standby cannot read unlogged relations"
+"""Part of the error after which a logical backup is repeated on the primary."""
 DUMP_LABEL_SUFFIX = "L"
 JOB_PATH = "/job"
 LISTING_PATH = "/backups"

@@ -12,7 +12,9 @@ import pytest
 from holdfast.backup.keys import generate_wrapped_key, unwrap_key
 from holdfast.backup.logical import dump_databases, fetch_dumps, send_feedback, verify_dumps
 from holdfast.backup.store import ObjectStore, open_store
+from holdfast.backup.types import UNLOGGED_ON_STANDBY
 from holdfast.config.settings import BackupSettings
+from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from holdfast.model.errors import BackupError, ConfigurationError
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab, ignore_progress
@@ -64,3 +66,29 @@ async def test_standby_holds_back_vacuum_only_during_a_dump(lab: Lab) -> None:
     async with send_feedback(standby.instance):
         await lab.until_rows("a", held)
     await lab.until_rows("a", held, present=False)
+
+
+async def test_dump_of_the_fixture_equals_plain_pg_dump_or_is_refused(
+    lab: Lab, store: ObjectStore, tmp_path: Path
+) -> None:
+    async def run(program: str, *arguments: object) -> list[str]:
+        command = [lab.installation.get_program_path(program), *map(str, arguments)]
+        output = await asyncio.to_thread(subprocess.check_output, command)
+        return [line for line in output.decode().splitlines() if "restrict " not in line]  # these have a random key
+
+    primary = (await lab.primary()).instance
+    standby = (await lab.standby("b"))[0].instance
+    dsn = primary.build_superuser_conninfo()
+    await create_fixture_database(dsn, [standby.build_superuser_conninfo()])
+    with pytest.raises(BackupError, match=UNLOGGED_ON_STANDBY):
+        await dump_databases(store, standby, 1, [FIXTURE_DATABASE], ignore_progress)
+    backup = await dump_databases(store, primary, 1, [FIXTURE_DATABASE], ignore_progress)
+    _, dump = await fetch_dumps(store, backup, tmp_path / "dumps", ignore_progress)
+    assert await run("pg_restore", "-Cf-", dump) == await run("pg_dump", "-C", f"{dsn} dbname={FIXTURE_DATABASE}")
+
+    before = await read_fingerprint(dsn, with_unlogged=True)
+    await lab.execute("a", "ALTER DATABASE fixture RENAME TO old; ALTER DATABASE old ALLOW_CONNECTIONS false")
+    await run("pg_restore", "--create", f"--dbname={dsn}", dump)
+    assert await read_fingerprint(dsn, with_unlogged=True) == before
+    with pytest.raises(ConfigurationError, match='"old", which accepts no connections'):
+        await dump_databases(store, primary, 1, [], ignore_progress)
