@@ -100,6 +100,7 @@ nav:
       - concepts/guarantees.md
       - concepts/scenarios.md
       - concepts/durability.md
+      - concepts/inventory.md
       - concepts/failure-detection.md
       - concepts/fencing.md
       - concepts/threat-model.md

@@ -206,6 +206,7 @@ class _NodeAdoption:
             "the second run on this host makes commits wait for a quorum of the adopted standbys",
             f"the cluster-wide configuration (`holdfast config`) will begin with {shared}",
             *rules.list_client_notes(facts),
+            *rules.list_content_notes(facts),
         ]
         plan.next_step = f"Run `holdfast adopt` on {', '.join(self.standbys)}, and then on this host again."
 

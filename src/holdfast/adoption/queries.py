@@ -23,6 +23,10 @@ from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.config import CONF_FILE, REPLICATION_ROLE, read_secret
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.inventory import (
+    UNLOGGED_DATABASES_QUERY,
+    read_database_inventory,
+)
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.role_repair import password_matches
 from holdfast.postgres.session import DATABASE, UNTRACKED, connect, format_error
@@ -47,7 +51,6 @@ SELECT pg_is_in_recovery(), EXISTS (SELECT FROM pg_stat_wal_receiver WHERE statu
        CASE WHEN NOT pg_is_in_recovery() THEN pg_walfile_name(pg_current_wal_flush_lsn()) END,
        pg_size_bytes(current_setting('wal_segment_size')),
        (SELECT rolpassword FROM pg_authid WHERE rolname = 'postgres'),
-       (SELECT min(pubname::text) FROM pg_publication WHERE puballtables),
        ARRAY(SELECT DISTINCT application_name FROM pg_stat_activity WHERE backend_type = 'client backend')
 """
 _ACCESS_QUERY: Final = """
@@ -113,7 +116,7 @@ class RunningServer:
         """Inspect the server without changing it. Raises `PostgresError` and OSError."""
         layout = self.instance.layout
         (status,) = await self.fetch(_STATUS_QUERY)
-        is_standby, is_streaming, lsn, segment, segment_bytes, secret, publication, applications = status
+        is_standby, is_streaming, lsn, segment, segment_bytes, secret, applications = status
         if is_standby:
             position, history = locate_lsn(layout.wal_dir, Lsn.parse(lsn), segment_bytes)
         else:
@@ -142,7 +145,8 @@ class RunningServer:
             hba_methods=frozenset(hba_methods),
             unencrypted_count=unencrypted_count,
             upstream=next(((host, port) for host, port in await self.fetch(_UPSTREAM_QUERY)), None),
-            all_tables_publication=publication,
+            objects=await read_database_inventory(self.fetch),
+            unlogged_databases=tuple(name for name, _ in await self.fetch(UNLOGGED_DATABASES_QUERY)),
             schema_comment=await self.read_schema_comment(),
             patroni=_read_patroni_configuration(layout.data_dir / PATRONI_FILE),
         )

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from holdfast.adoption.types import AdoptionRecord, ServerFacts
+from holdfast.model.inventory import format_names
 from holdfast.model.lsn import is_on_history
 
 RECOVERY_TARGETS: Final = tuple(f"recovery_target{suffix}" for suffix in ("", "_lsn", "_name", "_time", "_xid"))
@@ -62,11 +63,17 @@ def check_primary(facts: ServerFacts, nodes: Sequence[str], missing_slots: int) 
         reasons.append(f"max_replication_slots is too low: set it to at least {needed} and restart the server")
     if len(facts.senders) >= int(facts.get_value("max_wal_senders")):
         reasons.append("all of max_wal_senders are in use: raise it, on the standbys first, and restart the servers")
-    if facts.all_tables_publication is not None and facts.schema_comment is None:
-        reasons.append(
-            f'publication "{facts.all_tables_publication}" (FOR ALL TABLES) in database postgres would include '
+    if facts.schema_comment is None:
+        reasons += [
+            f'publication "{name}" (FOR ALL TABLES) in database postgres would include '
             "Holdfast's tables, which stops its subscribers: publish a list of tables instead"
-        )
+            for name in facts.objects.list_publications_of_new_table("holdfast")
+        ]
+        reasons += [
+            f'event trigger "{trigger.name}" in database postgres would fire for the creation of '
+            "Holdfast's tables: use ALTER EVENT TRIGGER ... ENABLE instead of ENABLE ALWAYS or ENABLE REPLICA"
+            for trigger in facts.objects.replica_event_triggers
+        ]
     return reasons
 
 
@@ -147,6 +154,16 @@ def list_client_notes(facts: ServerFacts) -> list[str]:
             "password, and an HBA rule that accepts it"
         )
     return notes
+
+
+def list_content_notes(facts: ServerFacts) -> list[str]:
+    """Describe the data that automatic failover does not protect."""
+    if not facts.unlogged_databases:
+        return []
+    names = format_names(facts.unlogged_databases)
+    return [
+        f"a failover empties unlogged tables, and a switchover will need --force; these databases have some: {names}"
+    ]
 
 
 def list_overrides(facts: ServerFacts, desired: Mapping[str, str]) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.cluster_state import Member
+from holdfast.model.inventory import DatabaseInventory
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import TimelineHistory, WalPosition
 from holdfast.model.server_view import Upstream
@@ -71,7 +72,9 @@ class ServerFacts:
     """The number of TCP connections without TLS."""
     upstream: tuple[str, int] | None
     """The host and port from which a standby streams."""
-    all_tables_publication: str | None
+    objects: DatabaseInventory
+    """The inventory of database ``postgres``, in which Holdfast creates its tables."""
+    unlogged_databases: tuple[str, ...]
     schema_comment: str | None
     """The comment on schema ``holdfast``: None if there is no such schema, and empty if it has no comment."""
     patroni: Mapping[str, Any] | None

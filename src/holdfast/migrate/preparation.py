@@ -14,6 +14,7 @@ from holdfast.migrate.pacing import Pacer
 from holdfast.migrate.rewrite.steps import Rewrite
 from holdfast.migrate.session import MigrationSession
 from holdfast.migrate.types import PREPARED_NAME, MigrationError, NoOnlineFormError
+from holdfast.postgres.inventory import read_database_inventory
 
 _PREPARED: Final = f"""
 SELECT conname, convalidated, format('ALTER TABLE %s DROP CONSTRAINT %I', conrelid::regclass, conname)
@@ -29,17 +30,16 @@ SELECT nspname, pg_get_userbyid(nspowner) = current_user, concat(  -- in the ord
 FROM pg_namespace n WHERE nspname ~ '{PREPARED_NAME}' AND pg_has_role(nspowner, 'USAGE')
 """
 """The name of each prepared object, whether it can be used, and the statement that removes it."""
-_EVENT_TRIGGERS: Final = """
-SELECT evtname FROM pg_event_trigger WHERE evtenabled <> 'D' AND evtevent <> 'login'
-  AND (evttags IS NULL OR EXISTS (SELECT FROM unnest(evttags) AS tag WHERE tag !~ ' (SUBSCRIPTION|EXTENSION)$'))
-"""
-"""Those that an online form can fire. The agent installs one for subscriptions in every database."""
+_UNUSED_TAG_SUFFIXES: Final = (" SUBSCRIPTION", " EXTENSION")
+"""No online form runs such a command."""
 
 
 async def check_event_triggers(session: MigrationSession) -> None:
     """Raise `NoOnlineFormError` if code would see, and could copy or reject, statements that are not in the file."""
-    for (name,) in await session.read_catalog(_EVENT_TRIGGERS):
-        raise NoOnlineFormError(f"event trigger {name} would fire for statements that are not in the file")
+    for trigger in (await read_database_inventory(session.read_catalog)).event_triggers:
+        if trigger.tags and all(tag.endswith(_UNUSED_TAG_SUFFIXES) for tag in trigger.tags):
+            continue
+        raise NoOnlineFormError(f"event trigger {trigger.name} would fire for statements that are not in the file")
 
 
 async def remove_preparations(session: MigrationSession, keep: Collection[str] = ()) -> set[str]:

@@ -14,6 +14,7 @@ from holdfast.config.timeouts import UpgradeCopyTimeouts
 from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import quote_literal
+from holdfast.postgres.inventory import read_database_inventory, read_inventory
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect, format_error
@@ -31,17 +32,13 @@ SELECT pg_read_file(current_setting('hba_file')), (SELECT setting FROM pg_config
        (SELECT sum(pg_database_size(oid))::bigint FROM pg_database)
 """
 _SERVER_LISTS = {
-    "databases": "SELECT datname FROM pg_database WHERE datallowconn",
-    "closed_databases": "SELECT datname FROM pg_database WHERE NOT datallowconn AND datname <> 'template0'",
-    "tablespaces": "SELECT path FROM pg_tablespace, pg_tablespace_location(oid) path WHERE path LIKE '/%'",
+    "invalid_databases": "SELECT datname FROM pg_database WHERE datconnlimit = -2",
     "prepared_transactions": "SELECT format('%L in database %s', gid, database) FROM pg_prepared_xacts",
     "logical_slots": "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary",
 }
 _DATABASE_LISTS = {
-    "materialized_views": "SELECT oid::regclass::text FROM pg_class WHERE relkind = 'm'",
     "low_oid_tables": "SELECT oid::regclass::text FROM pg_class WHERE relnamespace = to_regnamespace('holdfast') "
     f"AND relkind = 'r' AND oid < {FIRST_NORMAL_OID}",
-    "extensions": "SELECT extname FROM pg_extension",
 }
 _DATABASE_QUERY = f"""
 SELECT datname, datistemplate AND NOT EXISTS (
@@ -102,12 +99,25 @@ class CopySource:
         configured = {name: (value, PurePath(file).name) for name, value, file in rows if name}
         ((hba, bin_dir, superuser, template, size_bytes),) = await self._fetch(_SERVER_QUERY)
         lists = await self._list(_SERVER_LISTS)
+        inventory = await read_inventory(self._dsn)
+        lists["databases"] = tuple(database.name for database in inventory.databases)
+        lists["closed_databases"] = inventory.closed_databases
+        lists["tablespaces"] = tuple(t.location for t in inventory.tablespaces if not t.is_in_place)
+        lists["in_place_tablespaces"] = tuple(t.name for t in inventory.tablespaces if t.is_in_place)
         return ServerFacts(settings, configured, hba, bin_dir, superuser, template, size_bytes, **lists)
 
     async def read_database(self) -> DatabaseFacts:
         ((name, is_empty_template),) = await self._fetch(_DATABASE_QUERY)
         locales = tuple(Locale(*row) for row in await self._fetch(_LOCALES_QUERY))
-        return DatabaseFacts(name, is_empty_template, locales=locales, **await self._list(_DATABASE_LISTS))
+        objects = await read_database_inventory(self._fetch)
+        return DatabaseFacts(
+            name,
+            is_empty_template,
+            objects.materialized_views,
+            extensions=objects.extensions,
+            locales=locales,
+            **await self._list(_DATABASE_LISTS),
+        )
 
     async def dump_roles(self) -> str:
         """Return a psql script that creates the roles, without passwords."""

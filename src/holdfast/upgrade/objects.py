@@ -179,10 +179,6 @@ SELECT format('table %s has no replica identity', name),
               'if rows are only inserted', name)
   FROM {_RELATIONS} WHERE {_HAS_NO_IDENTITY}
 UNION ALL
-SELECT format('table %s is unlogged, so its rows cannot be replicated', name),
-       'use ALTER TABLE ... SET LOGGED, or drop it until the upgrade has finished'
-  FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u'
-UNION ALL
 SELECT format('the replica identity of table %s would contain the generated column %I', name, attname),
        'add a primary key or a REPLICA IDENTITY USING INDEX without generated columns'
   FROM {_RELATIONS} JOIN pg_attribute ON attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped
@@ -210,14 +206,6 @@ SELECT format('the setting %s would make the subscription apply all rows as that
            AND (setdatabase = 0 OR datname = current_database())
          ORDER BY setrole = 0, setdatabase = 0 LIMIT 1) AS effective
  WHERE setting NOT IN ('role=none', 'role=postgres')
-UNION ALL
-SELECT format('publication %I would include the tables of the upgrade, which its subscribers lack', pubname),
-       'recreate it with a list of tables or schemas'
-  FROM pg_publication WHERE puballtables
-UNION ALL
-SELECT format('subscription %I would write to whichever cluster is fenced', subname),
-       'drop it until the upgrade has finished'
-  FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() AND subname <> '{NAME}'
 """
 INSTALLED_AT: Final = f"obj_description(to_regnamespace('{NAME}'), 'pg_namespace')::timestamptz"
 """A time after the commit of `INSTALL`, or NULL."""

@@ -17,10 +17,12 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import Lsn
 from holdfast.model.quoting import quote_literal
 from holdfast.postgres.as_owner import OwnerReader
+from holdfast.postgres.inventory import read_database_inventory
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
 from holdfast.upgrade import objects
 from holdfast.upgrade.objects import FENCE_VALUE, LOCK_FENCE, NAME, SUBSCRIPTION, get_slot_name
+from holdfast.upgrade.rules import check_objects
 from holdfast.upgrade.types import Refusal
 from holdfast.upgrade.untrusted_code import UNTRUSTED_CODE
 
@@ -199,6 +201,7 @@ class ReplicatedDatabases:
                 refusals.append(Refusal(f"{name} = {value} is too low for {len(self._sessions)} databases", fix))
         for database, session in self._sessions.items():
             found = await session.fetch(objects.REFUSALS)
+            found += check_objects(await read_database_inventory(session.fetch))
             found += await session.fetch(UNTRUSTED_CODE)
             for (table,) in await session.fetch(objects.KEYLESS_TABLES):
                 try:

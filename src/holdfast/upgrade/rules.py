@@ -6,7 +6,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from holdfast.config.policy import Policy
+from holdfast.model.inventory import DatabaseInventory
 from holdfast.pgwire.scram import ScramSecret, derive_keys
+from holdfast.upgrade.objects import NAME
 from holdfast.upgrade.types import DatabaseFacts, InstallationFacts, Refusal, ServerFacts
 
 _HOST_SPECIFIC_PREFIXES: Final = ("ssl", "archive_")
@@ -23,6 +25,10 @@ def check_server(server: ServerFacts) -> Iterator[Refusal]:
         yield Refusal(problem, "run `holdfast config set wal_level=logical` and `holdfast restart --rolling`")
     for name in server.closed_databases:
         yield Refusal(f"database {name} accepts no connections", "drop it, or set ALLOW_CONNECTIONS true")
+    for name in server.invalid_databases:
+        yield Refusal(f"the DROP of database {name} was interrupted", "drop it again")
+    for name in server.in_place_tablespaces:
+        yield Refusal(f"tablespace {name} is inside the data directory", "move its objects to another, and drop it")
     for name in server.prepared_transactions:
         yield Refusal(f"prepared transaction {name} is open", "run COMMIT PREPARED or ROLLBACK PREPARED")
     for name in server.logical_slots:
@@ -38,6 +44,23 @@ def check_database(database: DatabaseFacts, *, allow_materialized_views: bool) -
     for name in () if allow_materialized_views else database.materialized_views:
         problem = f"materialized view {name} in database {database.name} cannot be refreshed during the upgrade"
         yield Refusal(problem, "drop it, or suspend its refreshes and give --allow-materialized-views")
+
+
+def check_objects(database: DatabaseInventory) -> Iterator[tuple[str, str]]:
+    """Yield the problem and the fix for each object that replication between the two clusters cannot handle."""
+    for name in database.unlogged_relations:
+        problem = f"relation {name} is unlogged, so its contents cannot be replicated"
+        yield problem, "use ALTER TABLE ... SET LOGGED, or drop it until the upgrade has finished"
+    for name in database.list_publications_of_new_table(NAME):
+        problem = f"publication {name} would include the tables of the upgrade, which its subscribers lack"
+        yield problem, "recreate it with a list of tables or schemas"
+    for name in database.subscriptions:
+        if name != NAME:
+            problem = f"subscription {name} would write to whichever cluster is fenced"
+            yield problem, "drop it until the upgrade has finished"
+    for trigger in database.replica_event_triggers:
+        problem = f"event trigger {trigger.name} would fire for the statements of the upgrade"
+        yield problem, "use ALTER EVENT TRIGGER ... ENABLE instead of ENABLE ALWAYS or ENABLE REPLICA"
 
 
 def check_installation(databases: Sequence[DatabaseFacts], new: InstallationFacts) -> Iterator[Refusal]:

@@ -61,8 +61,10 @@ class ServerFacts:
     size_bytes: int
     databases: tuple[str, ...] = ()
     closed_databases: tuple[str, ...] = ()
+    invalid_databases: tuple[str, ...] = ()
     tablespaces: tuple[str, ...] = ()
     """Locations outside the data directory."""
+    in_place_tablespaces: tuple[str, ...] = ()
     prepared_transactions: tuple[str, ...] = ()
     logical_slots: tuple[str, ...] = ()
 

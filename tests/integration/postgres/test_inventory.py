@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from holdfast.model.inventory import Tablespace
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations, read_database_inventory, read_inventory
 from holdfast.postgres.session import connect
+from holdfast.upgrade.inspection import CopySource
+from holdfast.upgrade.queries import ReplicatedDatabases
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
 
@@ -48,3 +51,20 @@ async def test_inventory_lists_every_kind_of_object_on_primary_and_standby(lab: 
     await lab.execute("a", "ALTER TABLE moved DROP n")  # its sequence was in the default tablespace
     assert await list_unlogged_relations(primary) == ["fixture.*", "postgres.public.moved"]
     assert (await read_inventory(primary)).closed_databases == ("fixture",)
+
+
+async def test_installed_extensions_are_found(lab: Lab) -> None:
+    assert lab.installation.list_extensions() >= {"plpgsql", "hstore"}
+
+
+@pytest.mark.extended
+async def test_major_upgrade_refuses_the_objects_that_it_cannot_replicate(lab: Lab) -> None:
+    primary = (await lab.primary()).instance.build_superuser_conninfo()
+    await create_fixture_database(primary)
+    async with ReplicatedDatabases.open(primary, FIXTURE_DATABASE) as source:
+        problems = " ".join(refusal.problem for refusal in await source.find_refusals())
+    for name in ("public.staging", "all_tables", "upstream", "log_ddl_always"):
+        assert f" {name} " in problems
+    async with CopySource.open(make_conninfo(primary, dbname=FIXTURE_DATABASE)) as inspected:
+        assert (await inspected.read_server()).tablespaces == (f"{lab.data_dir('a')}.fixture_space",)
+        assert (await inspected.read_database()).materialized_views == ("public.order_counts",)

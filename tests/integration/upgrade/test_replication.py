@@ -201,7 +201,7 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     )
     await lab.execute("a", FAILING_INDEX)
     problems = [refusal.problem for refusal in await source.find_refusals()]
-    names = ("public.bare has no replica identity", "public.cache", "public.derived", "whole", "public.documents")
+    names = ("public.bare has no replica identity", "public.derived", "public.cache", "whole", "public.documents")
     assert [name in problem for name, problem in zip(names, problems, strict=True)] == [True] * 5
     await lab.execute(
         "a", "DROP TABLE cache, documents, derived; DROP FUNCTION planted CASCADE; DROP PUBLICATION whole"

@@ -10,6 +10,7 @@ import pytest
 from holdfast.adoption import rules
 from holdfast.adoption.types import AdoptionRecord, Parameter, ServerFacts, Slot
 from holdfast.model.cluster_config import ClusterConfig
+from holdfast.model.inventory import DatabaseInventory, EventTrigger, Publication
 from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
 from holdfast.model.server_view import Upstream
 
@@ -29,7 +30,8 @@ PARAMETERS = {
 STANDBY = ServerFacts(
     is_standby=True, is_streaming=True, system_identifier="42", position=WalPosition(3, Lsn(300)), history=HISTORY,
     newest_timeline=3, parameters=PARAMETERS, file_settings={}, auto_settings={}, command_line={}, file_errors=(),
-    slots=(), senders=(), applications=frozenset(), superuser_secret=None, all_tables_publication=None,
+    slots=(), senders=(), applications=frozenset(), superuser_secret=None, objects=DatabaseInventory("postgres"),
+    unlogged_databases=(),
     schema_comment=None, patroni=None, md5_roles=(), hba_methods=frozenset(), unencrypted_count=2, upstream=None,
 )  # fmt: skip
 
@@ -70,7 +72,11 @@ def test_primary_needs_a_standby_and_free_slots() -> None:
     assert rules.check_primary(STANDBY, NODES, 2) == []
     assert "at least 3" in rules.check_primary(STANDBY, NODES, 3)[0]
     assert "requires a standby" in rules.check_primary(STANDBY, ("a",), 1)[0]
-    assert "FOR ALL TABLES" in rules.check_primary(replace(STANDBY, all_tables_publication="p"), NODES, 2)[0]
+    triggers = (EventTrigger("ordinary", "O"), EventTrigger("always", "A"))
+    objects = DatabaseInventory("postgres", publications=(Publication("p", True),), event_triggers=triggers)
+    publication, trigger = rules.check_primary(replace(STANDBY, objects=objects), NODES, 2)
+    assert "FOR ALL TABLES" in publication
+    assert '"always"' in trigger
 
 
 @pytest.mark.parametrize(
