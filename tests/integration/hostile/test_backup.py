@@ -11,6 +11,7 @@ from holdfast.backup.rescue.load import load_table, resolve_subject
 from holdfast.backup.rescue.standby import Workspace
 from holdfast.backup.rescue.types import LoadRequest, RescueRequest
 from holdfast.backup.verification import verify_backup
+from holdfast.postgres.inventory import read_inventory
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.hostile import HostileDatabase
@@ -35,6 +36,7 @@ async def test_dump_verification_and_rescue_elevate_no_code(lab: Lab) -> None:
         assert verification.error is None
         assert database.take_evidence() == []
 
+        assert NAME in [found.name for found in (await read_inventory(dsn)).databases]
         await dump_databases(source.repository.store, instance, 1, [NAME], ignore)
         assert database.take_evidence() == []
 
