@@ -82,12 +82,15 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
         await operations.add_region(home, standby, print)
     assert (await standby.read_policy()).objective_rto_ms == 12_345
 
+    await query(home, "CREATE UNLOGGED TABLE cache ()")
+    with pytest.raises(HoldfastError, match=r"would empty unlogged .*app\.public\.cache"):
+        await operations.switch_regions(standby, print)
     await query(home, "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")
     with pytest.raises(HoldfastError, match=r"logical slots do not move to the other region \(feed\)"):  # noqa: PT012
         while True:  # until the agent has seen the slot
             await operations.switch_regions(standby, print, dry_run=True)
     view, _, _ = await operations.read_regions(home)
-    await operations._send(home, view, RegionRequest(RegionOperation.SWITCHOVER))
+    await operations._send(home, view, RegionRequest(RegionOperation.SWITCHOVER, force=True))
     await operations._wait_for(home, view.urls.values(), lambda v: v.state.is_region_switchover or not v.primary, print)
     await operations.switch_regions(standby, print, target="dr", force=True)
     assert await query(standby, "SELECT current_setting('work_mem'), pg_is_in_recovery()") == [("5MB", False)]

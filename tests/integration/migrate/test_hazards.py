@@ -66,6 +66,15 @@ async def test_file_is_refused_before_its_first_statement(db: Database, setup: s
     assert db.query("SELECT id FROM small") == []
 
 
+async def test_only_an_event_trigger_that_would_fire_prevents_a_rewrite(db: Database) -> None:
+    db.query("CREATE FUNCTION log_ddl() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'", "postgres")
+    for name, tag in (("idle", "CREATE EXTENSION"), ("used", "CREATE TABLE")):
+        trigger = f"CREATE EVENT TRIGGER {name} ON ddl_command_end WHEN TAG IN ('{tag}') EXECUTE FUNCTION log_ddl()"
+        db.query(trigger, "postgres")
+    with pytest.raises(MigrationRefusedError, match="event trigger used"):
+        await db.run(WIDEN)
+
+
 async def test_small_partitions_count_together(db: Database) -> None:
     db.limits = replace(db.limits, large_table_bytes=8192)
     partitions = "".join(f"CREATE TABLE p{n} PARTITION OF p FOR VALUES IN ({n});" for n in range(9))

@@ -26,7 +26,17 @@ from tests.support.project_files import ROOT
 from tests.support.proxy.cluster import until
 
 PUBLIC = {"/primary", "/replica", "/health", "/fresh", "/node", "/policy", "/metrics", "/openapi.json"}
-RETURNS_DATA = {"/wal/segment", "/worker", "/role", "/lost/file", "/captures/file", "/config", "/job"}
+RETURNS_DATA = {
+    "/wal/segment",
+    "/worker",
+    "/role",
+    "/lost/file",
+    "/captures/file",
+    "/config",
+    "/job",
+    "/inventory",
+    "/inventory/unlogged",
+}
 
 WITNESS_WITH_FEW_FILES = """
 import asyncio, resource, sys
