@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import shutil
 import subprocess
 from abc import ABC, abstractmethod
@@ -27,8 +28,10 @@ from holdfast.system.files import make_directory, open_atomically, sync_director
 
 T = TypeVar("T")
 _CHUNK_BYTES = 1024 * 1024
-_REQUEST_TIMEOUT_S = 20
-"""pgBackRest also retries a refused connection for this long."""
+_FIRST_TIMEOUT_S = 1
+"""pgBackRest retries a refused connection for several times its timeout, so the first attempt has a short one."""
+_REQUEST_TIMEOUT_S = 60
+_UNREACHABLE = re.compile(r"Connection refused|unable to get address|No route to host|Network is unreachable")
 _STREAM_TIMEOUT_S = 3600
 """pgBackRest's largest timeout. It also applies to the pipe, and pg_dump can wait for a lock."""
 
@@ -120,9 +123,7 @@ class _RemoteBackend(Backend):
         self._settings = settings
 
     @contextmanager
-    def _run(
-        self, arguments: list[str], stdin: IO[bytes] | int = subprocess.DEVNULL, timeout_s: int = _REQUEST_TIMEOUT_S
-    ) -> Iterator[Any]:
+    def _run(self, arguments: list[str], stdin: IO[bytes] | int, timeout_s: int) -> Iterator[Any]:
         """Yield a `subprocess.Popen`, and check its exit status afterwards."""
         program = find_program("pgbackrest", "pgbackrest")
         if program is None:
@@ -144,6 +145,9 @@ class _RemoteBackend(Backend):
                 process.communicate()
             except BaseException:
                 process.kill()  # before its input is closed, which would complete an upload
+                if process.stdin is not None:
+                    with suppress(BrokenPipeError):
+                        process.stdin.close()
                 if process.wait() <= 0:
                     raise
             if process.returncode == 1:
@@ -152,9 +156,17 @@ class _RemoteBackend(Backend):
                 errors.seek(0)
                 raise OSError(extract_error(errors.read().decode(errors="replace"), process.returncode))
 
-    def _call(self, arguments: list[str], stdin: IO[bytes] | int = subprocess.DEVNULL) -> bytes:
-        with self._run(arguments, stdin) as process:
-            output: bytes = process.stdout.read()
+    def _call(self, arguments: list[str], content: bytes = b"", timeout_s: int = _FIRST_TIMEOUT_S) -> bytes:
+        try:
+            with _open_memory_file() as stdin:  # with a pipe, the death of this process would store a part
+                stdin.write(content)
+                stdin.seek(0)
+                with self._run(arguments, stdin, timeout_s) as process:
+                    output: bytes = process.stdout.read()
+        except OSError as error:
+            if timeout_s != _FIRST_TIMEOUT_S or isinstance(error, FileNotFoundError) or _UNREACHABLE.search(str(error)):
+                raise
+            return self._call(arguments, content, _REQUEST_TIMEOUT_S)
         return output
 
     @contextmanager
@@ -163,10 +175,9 @@ class _RemoteBackend(Backend):
             with self._run(["repo-put", key], subprocess.PIPE, _STREAM_TIMEOUT_S) as process:
                 yield process.stdin
             return
-        with _open_memory_file() as content:  # with a pipe, the death of this process would store a part
-            yield content
-            content.seek(0)
-            self._call(["repo-put", key], content)
+        content = io.BytesIO()
+        yield content
+        self._call(["repo-put", key], content.getvalue())
 
     @contextmanager
     def open_reader(self, key: str, *, is_small: bool) -> Iterator[Readable]:
@@ -174,7 +185,7 @@ class _RemoteBackend(Backend):
         if is_small:
             yield io.BytesIO(self._call(arguments))
             return
-        with self._run(arguments, timeout_s=_STREAM_TIMEOUT_S) as process:
+        with self._run(arguments, subprocess.DEVNULL, _STREAM_TIMEOUT_S) as process:
             yield process.stdout
 
     def _list(self, prefix: str, kind: str, *options: str) -> dict[str, int]:
@@ -258,6 +269,8 @@ class ObjectStore:
     def read_stream(self, name: str, target: Writable) -> bool:
         """Write an object's content to ``target``, and return whether the object exists. Blocks."""
         with self._report_errors("read", name):
+            if not isinstance(target, io.BytesIO):
+                self._check_presence()  # a stream has a long timeout
             try:
                 with self.backend.open_reader(self.prefix + name, is_small=isinstance(target, io.BytesIO)) as source:
                     (self.key.decrypt if self.key else _copy)(source, target)

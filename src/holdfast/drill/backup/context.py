@@ -22,6 +22,7 @@ from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.backup.load import Commit, CommitLoad, read_commits
 from holdfast.drill.campaign import archive_logs
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.fixture_database import create_fixture_database, read_fingerprint
 from holdfast.drill.hosts.probes import fetch
 from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.archive import ArchiveState
@@ -85,6 +86,8 @@ class BackupDrillContext:
     random: random.Random
     report: Callable[[str], None]
     result: BackupDrillResult
+    fingerprint: dict[str, str] | None = None
+    """The content of the fixture database, which every restore must then have."""
 
     def expect(self, subject: str, actual: object, expected: object) -> None:
         if actual != expected:
@@ -113,6 +116,14 @@ class BackupDrillContext:
             raise FaultInjectionError(f"holdfast {text} failed: {process.stderr.strip() or process.stdout.strip()}")
         return json.loads(process.stdout)
 
+    async def add_fixture_database(self) -> None:
+        """Create the database that has every kind of object."""
+        primary = await self.wait_for_primary()
+        dsn = await self.cluster.direct_dsn(primary)
+        standbys = [await self.cluster.direct_dsn(node) for node in self.cluster.nodes if node != primary]
+        await create_fixture_database(dsn, standbys)
+        self.fingerprint = await read_fingerprint(dsn)
+
     def write_source(self) -> Path:
         """Return a file with only the ``[backup]`` section, as an operator keeps it outside the cluster."""
         path = self.directory / "backup.toml"
@@ -133,6 +144,9 @@ class BackupDrillContext:
             async with open_isolated_server(installation, user, self.directory / "server", data_dir) as server:
                 server.spawn({})
                 await server.wait_until_ready()
+                if self.fingerprint is not None:
+                    changes = (await read_fingerprint(server.build_dsn())).items() ^ self.fingerprint.items()
+                    self.expect("differences in the fixture database", sorted(changes), [])
                 return await read_commits(server.build_dsn(APP_DATABASE))
         finally:
             remove_cluster(layout)

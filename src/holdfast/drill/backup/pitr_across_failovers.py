@@ -43,6 +43,7 @@ class _Scenario:
 
     async def run(self) -> None:
         context = self._context
+        await context.add_fixture_database()
         async with context.load.run():
             await context.load.wait_for_commits()
             context.report("taking a backup")
@@ -50,9 +51,11 @@ class _Scenario:
             await self._create_restore_point(await context.wait_for_primary())
             await self._crash()
             await self._switch_over()
+            await self._take_incremental_backup()
             await self._depose()
             await self._fail_over_during_outage()
             await self._crash()
+            await self._take_incremental_backup()
             await self._depose_asynchronous_primary()
             await self._switch_over()
             await self._crash()
@@ -64,9 +67,15 @@ class _Scenario:
         context.expect("discarded commits on the primary", [c.id for c in commits if c.id < 0], [])
         context.expect("gaps in the archive", (await context.wait_until_archived(primary)).gaps, ())
         context.result.measurements["failovers"] = self._failovers
+        await context.run_command("backup", "verify")
         await self._cluster.stop()
         for options, last_position in self._choose_targets(commits):
             await self._check_restore(options, [commit for commit in commits if commit.position <= last_position])
+
+    async def _take_incremental_backup(self) -> None:
+        self._context.report("taking an incremental backup")
+        backup = await self._context.run_command("backup", "create", "--type=incremental")
+        self._context.expect("type of the backup", backup["kind"], "incremental")
 
     async def _fail_over(self, description: str, inject: Callable[[str], Awaitable[object]]) -> str:
         """Inject a fault into the primary, and return its successor once the cluster is healthy again."""
@@ -95,12 +104,12 @@ class _Scenario:
     async def _switch_over(self, target: str | None = None) -> str:
         async def is_possible() -> bool:
             with contextlib.suppress(HoldfastError):
-                return bool(await dry_run_switchover(self._cluster, target))
+                return bool(await dry_run_switchover(self._cluster, target, force=True))
             return False
 
         async def inject(primary: str) -> None:
             await wait_for(is_possible, f"{primary} to accept a switchover")
-            await switch_over(self._cluster, target)
+            await switch_over(self._cluster, target, force=True)  # the fixture has unlogged rows
 
         return await self._fail_over(f"switchover from {{}}{f' to {target}' if target else ''}", inject)
 
@@ -238,7 +247,7 @@ PITR_ACROSS_FAILOVERS: Final = BackupDrill(
     "pitr-across-failovers",
     "Point-in-time recovery after ten changes of primary",
     "SIGKILL of the primary, also with unreplicated commits; switchovers; a repository outage; a new clone",
-    "Restores to five random targets and to the end contain exactly the expected commits.",
+    "Restores to five random targets and to the end contain exactly the expected commits and objects.",
     lambda context: _Scenario(context).run(),
     scenarios=("C1", "C2"),
 )
