@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from holdfast.backup.engines.pgbackrest import PgBackRest
 from holdfast.backup.keys import read_passphrase
+from holdfast.backup.pgbackrest import PgBackRest
 from holdfast.backup.planning import Archive
 from holdfast.backup.repository import CommittedHistory, Repository, prepare_engine
 from holdfast.backup.store import open_store

@@ -24,9 +24,9 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
-from holdfast.backup.engines.pgbackrest import PgBackRest
 from holdfast.backup.engines.programs import find_pgbackrest_problem
 from holdfast.backup.keys import generate_wrapped_key, read_passphrase, unwrap_key
+from holdfast.backup.pgbackrest import PgBackRest
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import (
     REPOSITORY_FORMAT,

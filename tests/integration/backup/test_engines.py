@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from holdfast.backup.engines.pgbackrest import PgBackRest
+from holdfast.backup.pgbackrest import PgBackRest
 from holdfast.backup.repository import CommittedHistory, Repository, create_repository, list_clusters, open_repository
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity

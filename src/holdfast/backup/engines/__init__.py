@@ -1,1 +1,1 @@
-"""Adapters of the programs that copy data directories and WAL to and from a repository."""
+"""The program pgBackRest: its location, its releases and its options."""
