@@ -152,6 +152,7 @@ async def test_backup_restores_with_its_tablespace_in_a_new_location(setup: Setu
     assert 0 < backup.stored_bytes < backup.size_bytes
 
     restored = await setup.restore(backup.label)
+    assert (restored.data / "postgresql.auto.conf").read_text().strip() == "fsync = off"
     (link,) = (restored.data / "pg_tblspc").iterdir()
     assert link.resolve().parent == restored.data.with_suffix(".tablespaces")
     for name in list_segments(backup):
