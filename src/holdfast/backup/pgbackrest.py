@@ -156,7 +156,7 @@ class PgBackRest:
             reused_files += "exists and matches backup" in line
             _report(progress, line)
 
-        # --type=preserve would omit postgresql.auto.conf. The caller chooses the timeline, which need not be the latest.
+        # --type=preserve would omit postgresql.auto.conf. The timeline to replay need not be the latest.
         options = [f"--set={label}", f"--pg1-path={data_dir}", "--target-timeline=current"]
         options.append(f"--tablespace-map-all={tablespace_dir}")
         if is_delta:
