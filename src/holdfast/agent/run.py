@@ -74,6 +74,7 @@ from holdfast.region import service as region_check
 from holdfast.response import service as response
 from holdfast.security.tokens import Tokens
 from holdfast.slo.service import GameDayService
+from holdfast.storage.encryption import Encryptor
 from holdfast.system import systemd
 from holdfast.system.files import remove_durably
 from holdfast.tuning.advisor.service import IndexAdvisor
@@ -361,7 +362,9 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
     _require_adopted(postgres.data_dir, state_dir)
     major = InstanceLayout(postgres.data_dir, postgres.socket_dir, None).read_major_version()
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
-    server = Server(postgres, name, installation, settings.timeouts, state_dir, lost.report_lost_transactions)
+    encryptor = Encryptor(settings.capture.recipients) if settings.capture.recipients else None
+    before_rewind = partial(lost.report_lost_transactions, encryptor=encryptor)
+    server = Server(postgres, name, installation, settings.timeouts, state_dir, before_rewind)
     return server, ".".join(map(str, installation.version))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -30,7 +31,7 @@ from holdfast.model.errors import (
     StoredStateError,
 )
 from holdfast.model.event import Event
-from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.model.lost_transactions import LostTransactionReport, parse_reports
 from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
 from holdfast.model.topology import ClusterTopology
@@ -130,7 +131,11 @@ class AgentClient:
         return await self._get("/captures", TypeAdapter(list[CaptureManifest]).validate_json)
 
     async def fetch_lost_reports(self) -> list[LostTransactionReport]:
-        return await self._get("/lost", TypeAdapter(list[LostTransactionReport]).validate_json)
+        body = await self._get("/lost", bytes)
+        try:
+            return await asyncio.to_thread(parse_reports, body)  # a long list must not delay an agent's HA loop
+        except StoredStateError as error:
+            raise AgentUnavailableError(f"invalid response to /lost: {error}") from error
 
     async def fetch_topology(self) -> ClusterTopology:
         return await self._get("/topology", ClusterTopology.from_json)

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+import json
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict, fields
 from datetime import UTC, datetime
+from pathlib import Path
+from types import GeneratorType
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import cluster_options, echo, json_option, print_json
-from holdfast.cli.reconcile import reconcile
+from holdfast.cli.output import cluster_options, echo, json_option
+from holdfast.cli.reconcile import identity_option, reconcile
 from holdfast.model.errors import ConfigurationError
+from holdfast.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -66,9 +72,9 @@ def show(ctx: click.Context, as_json: bool) -> None:
 
     reports, unreachable, loss_assessment, synchronous, attribution = run_with_cluster(work)
     if as_json:
-        listed = [_serialize_report(a, quorum_required=a in synchronous) for a in reports]
+        listed = (_serialize_report(a, quorum_required=a in synchronous) for a in reports)
         proved = {"nothing_lost": loss_assessment.nothing_lost, "doubts": loss_assessment.doubts}
-        print_json({"reports": listed, "unreachable": unreachable, **proved, "interrupted": asdict(attribution)})
+        _stream_json({"reports": listed, "unreachable": unreachable, **proved, "interrupted": asdict(attribution)})
     else:
         _print_reports(reports, unreachable, loss_assessment, synchronous)
         _print_attribution(attribution)
@@ -79,52 +85,112 @@ def show(ctx: click.Context, as_json: bool) -> None:
 @click.option("--table", metavar="DATABASE.SCHEMA.TABLE", help="Only the rows of this table.")
 @node_option
 @epoch_option
+@identity_option
 @cluster_options
 @json_option
-def rows(table: str | None, node: str | None, epoch: int | None, as_json: bool) -> None:
+def rows(table: str | None, node: str | None, epoch: int | None, identity: Path | None, as_json: bool) -> None:
     """Show the rows that lost transactions inserted, updated or deleted, with their old and new values.
 
     The rows were extracted before the former primary rejoined. They are downloaded from its agent, which stores them
     in the evidence directory that `holdfast lost show` prints: `rows/` has one JSON Lines file per table.
     """
-    from holdfast.forensics.lost.operations import read_salvaged_rows
-
-    async def work(cluster: ClusterClient) -> list[SalvagedRow]:
-        with_table = [a for a in reports if table is None or (a.salvage is not None and table in a.salvage.files)]
-        return [row for a in with_table or reports for row in await read_salvaged_rows(cluster, a, table)]
-
     reports, notes = _select_reports_with_rows(node, epoch)
-    salvaged_rows = run_with_cluster(work)
-    if as_json:
-        chosen = {"node": reports[0].member.node, "epoch": reports[0].epoch}
-        print_json({**chosen, "is_complete": not notes, "notes": notes, "rows": [asdict(row) for row in salvaged_rows]})
-        return
-    for row in salvaged_rows:
-        echo(_format_row(row))
-    for note in notes:
-        echo(f"incomplete: {note}", err=True)
+    run_with_cluster(lambda cluster: print_rows(cluster, reports, notes, table, identity, as_json=as_json))
 
 
 @lost.command("sql")
 @node_option
 @epoch_option
+@identity_option
 @cluster_options
 @json_option
-def script(node: str | None, epoch: int | None, as_json: bool) -> None:
+def script(node: str | None, epoch: int | None, identity: Path | None, as_json: bool) -> None:
     """Print an SQL script that reapplies the lost rows. Holdfast never runs it; review it first.
 
     Each statement checks the row's old values, so it skips a row that has changed since, or a key that is in use.
     """
-    from holdfast.forensics.lost.operations import read_script
-
     reports, notes = _select_reports_with_rows(node, epoch)
-    text = run_with_cluster(lambda cluster: read_script(cluster, *reports))
-    if as_json:
-        print_json({"node": reports[0].member.node, "epoch": reports[0].epoch, "notes": notes, "sql": text})
-        return
-    click.echo(text, nl=False)
+    run_with_cluster(lambda cluster: print_script(cluster, reports, notes, identity, as_json=as_json))
+
+
+async def print_rows(
+    cluster: ClusterClient,
+    reports: list[LostTransactionReport],
+    notes: list[str],
+    table: str | None,
+    identity: Path | None,
+    *,
+    as_json: bool,
+) -> None:
+    """Download the salvaged rows and print them one at a time. Raises the errors of `SalvageCopy`."""
+    from holdfast.forensics.lost.operations import SalvageCopy, SalvagedRow
+
+    selected = [a for a in reports if a.salvage is not None and table in a.salvage.files] or reports
+    with SalvageCopy(cluster, identity) as copy:
+        for report in selected:
+            await copy.download_rows(report, table)
+        salvaged = (row for report in selected for row in copy.read_rows(report, table))
+        if as_json:
+            names = [field.name for field in fields(SalvagedRow)]
+            serialized = ({name: getattr(row, name) for name in names} for row in salvaged)
+            _stream_json({**_summarize(reports, notes), "rows": serialized})
+            return
+        _stream(escape_for_terminal(_format_row(row)) + "\n" for row in salvaged)
     for note in notes:
         echo(f"incomplete: {note}", err=True)
+
+
+async def print_script(
+    cluster: ClusterClient,
+    reports: list[LostTransactionReport],
+    notes: list[str],
+    identity: Path | None,
+    *,
+    as_json: bool,
+) -> None:
+    """Download the recovery scripts and print them one line at a time. Raises the errors of `SalvageCopy`."""
+    from holdfast.forensics.lost.operations import SalvageCopy
+
+    with SalvageCopy(cluster, identity) as copy:
+        for report in reports:
+            await copy.download_script(report)
+        lines = copy.read_combined_script(reports)
+        if as_json:
+            _stream([json.dumps(_summarize(reports, notes)).removesuffix("}"), ', "sql": "'])
+            _stream(json.dumps(line)[1:-1] for line in lines)
+            _stream(['"}\n'])
+            return
+        _stream(lines)
+    for note in notes:
+        echo(f"incomplete: {note}", err=True)
+
+
+def _summarize(reports: list[LostTransactionReport], notes: list[str]) -> dict[str, object]:
+    return {"node": reports[0].member.node, "epoch": reports[0].epoch, "is_complete": not notes, "notes": notes}
+
+
+def _stream(pieces: Iterable[str]) -> None:
+    for piece in pieces:
+        sys.stdout.buffer.write(piece.encode(errors="surrogateescape"))
+    sys.stdout.buffer.flush()
+
+
+def _stream_json(value: Mapping[str, object]) -> None:
+    """Print a JSON object. A generator of objects in it becomes an array, which is never held in memory."""
+    _stream(_encode_object(value))
+    _stream(["\n"])
+
+
+def _encode_object(value: Mapping[str, object]) -> Iterator[str]:
+    arrays = {name: items for name, items in value.items() if isinstance(items, GeneratorType)}
+    yield json.dumps({name: item for name, item in value.items() if name not in arrays}).removesuffix("}")
+    for name, items in arrays.items():
+        yield f", {json.dumps(name)}: ["
+        for number, item in enumerate(items):
+            yield ",\n" if number else "\n"
+            yield from _encode_object(item)
+        yield "]"
+    yield "}"
 
 
 def _select_reports_with_rows(node: str | None, epoch: int | None) -> tuple[list[LostTransactionReport], list[str]]:
@@ -214,6 +280,8 @@ def _print_salvage_summary(report: LostTransactionReport) -> None:
         return
     tables = f" in {len(salvage.files)} tables" if salvage.files else ""
     echo(f"  rows: {salvage.rows} changes{tables} extracted in {salvage.duration_ms / 1000:.1f} s")
+    if salvage.encrypted_to:
+        echo(f"  encrypted to {', '.join(salvage.encrypted_to)}")
     for note in salvage.notes:
         echo(f"  incomplete: {note}")
 
@@ -272,7 +340,7 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
         "proved_unacknowledged": has_no_client_transactions(report),
         "quorum_required": quorum_required,
         "rows": None if report.salvage is None else asdict(report.salvage),
-        "transactions": [
+        "transactions": (
             {
                 "xid": t.xid,
                 "epoch": report.get_timeline(t),
@@ -287,5 +355,5 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
                 "relations": {name: _count_tuples(tuples) for name, tuples in t.relations.items()},
             }
             for t in report.client_transactions
-        ],
+        ),
     }

@@ -26,6 +26,12 @@ _MAX_SHOWN = 20
 """Findings printed per rule. ``--output`` writes all of them."""
 _PROGRESS_INTERVAL_S = 2.0
 
+identity_option = click.option(
+    "--identity",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="File with an age private key, if the rows are encrypted to `capture.recipients`.",
+)
+
 
 @click.command()
 @click.option("--ledger", required=True, metavar="FILE|DSN", help="CSV or JSON Lines file, - for stdin, or a DSN.")
@@ -63,6 +69,7 @@ _PROGRESS_INTERVAL_S = 2.0
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write all findings that need action to this file as JSON lines.",
 )
+@identity_option
 @cluster_options
 @json_option
 @click.pass_context
@@ -78,6 +85,7 @@ def reconcile(
     null: str,
     sql_file: Path | None,
     list_file: Path | None,
+    identity: Path | None,
     as_json: bool,
 ) -> None:
     """Compare lost rows with an external ledger, and classify them: re-apply, refund, review or ignore.
@@ -95,6 +103,7 @@ def reconcile(
         table,
         _parse_column_pairs("--key", keys),
         _parse_column_pairs("--compare", compared),
+        identity,
     )
     progress = _ProgressPrinter(hidden=as_json)
     with _FindingsFile(list_file) as findings_file:
@@ -106,7 +115,7 @@ def reconcile(
                 )
             finally:
                 progress.finish()
-            return result, await write_script(cluster, sql_file, result) if sql_file is not None else 0
+            return result, await write_script(cluster, sql_file, result, identity) if sql_file is not None else 0
 
         result, rolled_back = run_with_cluster(work)
     if as_json:

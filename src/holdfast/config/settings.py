@@ -369,7 +369,7 @@ class CaptureSettings(Section):
     retention_bytes: int = Field(16 * 1024**3, ge=0)
     """Total size of the captures to keep. The newest one is always kept."""
     recipients: tuple[str, ...] = ()
-    """age public keys (`age1…`) to which captures are encrypted."""
+    """age public keys (`age1…`) to which captures, and the WAL and rows of lost transactions, are encrypted."""
     upload_url: str | None = Field(None, pattern=UPLOAD_URL_PATTERN)
     """Upload destination: `ssh://USER@HOST[:PORT]/DIRECTORY` or `s3://BUCKET[/PREFIX]`. The rejoin waits for the upload
     as for the capture."""

@@ -220,10 +220,7 @@ class Timeouts(Section):
     rewind_checkpoint_timeout_ms: int = Field(300_000, ge=1000, le=3_600_000)
     """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
     salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
-    """Time for extracting the rows of lost transactions, which delays the rejoin. Progress extends it up to 16-fold.
-
-    Without reflinks, most of it goes into copying the data directory.
-    """
+    """Time without progress after which the extraction of lost rows ends as incomplete, and the node rejoins."""
     capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
     """Interval between attempts to upload a capture after its node has rejoined."""
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from holdfast import __version__
@@ -87,7 +88,7 @@ def render_incident_html(
 ) -> str:
     """Render a self-contained HTML page. ``lost_reports`` must belong to this incident."""
     phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
-    lost = _build_lost_rows(lost_reports)
+    lost, left_out = _build_lost_rows(lost_reports)
     script = read_chart_script("holdfast.incident", "charts.js")
     return compile_template(read_resource("holdfast.incident", "incident.html.j2")).render(
         i=incident,
@@ -109,8 +110,8 @@ def render_incident_html(
         changes_period_h=CHANGES_PERIOD_H,
         no_changes=_NO_CHANGES_TEXT,
         total_ms=sum(p.ms for p in phases),
-        lost=lost[:MAX_LISTED],
-        left_out=max(0, len(lost) - MAX_LISTED),
+        lost=lost,
+        left_out=left_out,
         clients=_build_client_rows(incident.attribution),
         clients_left_out=_count_omitted_clients(incident.attribution),
         marks=set(PHASE_END_EVENTS.values()),
@@ -305,12 +306,11 @@ def _render_causes(incident: Incident) -> list[str]:
     return lines or ["The event log shows no possible cause."]
 
 
-def _build_lost_rows(lost_reports: Sequence[LostTransactionReport]) -> list[_LostRow]:
-    return [
-        _LostRow(report.member.node, t.xid, t.committed_at, _format_changes(t.relations))
-        for report in remove_duplicates(lost_reports)
-        for t in report.client_transactions
-    ]
+def _build_lost_rows(lost_reports: Sequence[LostTransactionReport]) -> tuple[list[_LostRow], int]:
+    """Return the first `MAX_LISTED` transactions, and the number of the others."""
+    lost = ((report.member.node, t) for report in remove_duplicates(lost_reports) for t in report.client_transactions)
+    rows = [_LostRow(node, t.xid, t.committed_at, _format_changes(t.relations)) for node, t in islice(lost, MAX_LISTED)]
+    return rows, sum(1 for _ in lost)
 
 
 def _format_changes(relations: Mapping[str, TupleCounts]) -> str:
@@ -323,10 +323,10 @@ def _format_tuple_counts(tuples: TupleCounts) -> str:
 
 
 def _render_lost_table(lost_reports: Sequence[LostTransactionReport]) -> list[str]:
-    lost = _build_lost_rows(lost_reports)
+    lost, _ = _build_lost_rows(lost_reports)
     if not lost:
         return []
-    rows = [(row.node, str(row.xid), row.committed_at, row.changes) for row in lost[:MAX_LISTED]]
+    rows = [(row.node, str(row.xid), row.committed_at, row.changes) for row in lost]
     return ["", *_render_table(("node", "xid", "committed (UTC)", "changes"), rows)]
 
 

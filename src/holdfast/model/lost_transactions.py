@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Any, Self
+
+from pydantic import ValidationError
 
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.cluster_state import Member
+from holdfast.model.errors import StoredStateError
 from holdfast.model.json_record import JsonRecord, get_adapter
 from holdfast.model.lsn import Lsn
 
@@ -76,6 +82,12 @@ class SalvageResult:
     duration_ms: int = 0
     incomplete_rows: int = 0
     """Number of ``rows`` that lack an image."""
+    script: str | None = RECOVERY_SCRIPT
+    """File of the recovery script; None if none was written."""
+    sizes_bytes: Mapping[str, int] = field(default_factory=dict)
+    """Size of each file, by which a reader detects truncation."""
+    encrypted_to: tuple[str, ...] = ()
+    """The age public keys to which the files are encrypted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +138,30 @@ class LostTransactionReport(JsonRecord):
     def client_transactions(self) -> tuple[LostTransaction, ...]:
         return tuple(t for t in self.transactions if not t.is_internal)
 
-    def to_json(self) -> bytes:
-        return get_adapter(LostTransactionReport).dump_json(self, indent=1)
+    def with_relation_names(self, names: Mapping[str, str]) -> LostTransactionReport:
+        """Return the report with ``tablespace/database/filenode`` keys replaced by the given names."""
+
+        def rename(transaction: LostTransaction) -> LostTransaction:
+            if names.keys().isdisjoint(transaction.relations):
+                return transaction
+            items = tuple((names.get(key, key), counts) for key, counts in transaction.relations.items())
+            return replace(transaction, relations=share_relations(items))
+
+        return replace(self, transactions=tuple(map(rename, self.transactions)))
+
+    def iter_json(self) -> Iterator[bytes]:
+        """Yield the JSON text in pieces, with one line per transaction."""
+        summary = get_adapter(LostTransactionReport).dump_json(self, exclude={"transactions"})
+        yield summary.removesuffix(b"}") + b',"transactions":['
+        for number, transaction in enumerate(self.transactions):
+            yield (b",\n" if number else b"\n") + get_adapter(LostTransaction).dump_json(transaction)
+        yield b"\n]}\n"
+
+    @classmethod
+    def from_json(cls, raw: bytes) -> Self:
+        """Parse a report; raise `StoredStateError` if it is malformed."""
+        report: Self = _parse_json(raw, cls)
+        return report
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,3 +169,38 @@ class WalAnalysisFailure:
     """Reason why divergent WAL could not be analyzed."""
 
     reason: str
+
+
+@lru_cache(maxsize=1024)
+def share_relations(items: tuple[tuple[str, TupleCounts], ...]) -> Mapping[str, TupleCounts]:
+    """Return one mapping for equal items. An application has few kinds of transaction, so this saves much memory."""
+    return dict(items)
+
+
+@lru_cache(maxsize=1024)
+def share_client(client: ClientIdentity) -> ClientIdentity:
+    """Return one object for equal clients."""
+    return client
+
+
+def parse_reports(raw: bytes) -> list[LostTransactionReport]:
+    """Parse a JSON array of reports. Raises `StoredStateError`."""
+    reports: list[LostTransactionReport] = _parse_json(raw, list[LostTransactionReport])
+    return reports
+
+
+def _parse_json(raw: bytes, kind: type) -> Any:
+    """Convert each transaction as soon as it is parsed. A tree of the entire text would take far more memory."""
+
+    def convert(fields: dict[str, Any]) -> object:
+        if "committed_at" not in fields:
+            return fields
+        lost = get_adapter(LostTransaction).validate_python(fields)
+        relations = share_relations(tuple(lost.relations.items()))
+        return replace(lost, relations=relations, client=lost.client and share_client(lost.client))
+
+    try:
+        return get_adapter(kind).validate_python(json.loads(raw, object_hook=convert))
+    except ValueError as error:
+        reason = error.errors()[0]["msg"] if isinstance(error, ValidationError) else error
+        raise StoredStateError(f"the lost transaction report cannot be read: {reason}") from error

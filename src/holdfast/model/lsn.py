@@ -15,6 +15,8 @@ _LSN = re.compile(r"\A([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})\Z")
 class Lsn(int):
     """A WAL byte position (PostgreSQL manual, "pg_lsn Type")."""
 
+    __slots__ = ()
+
     @classmethod
     def parse(cls, text: str) -> Lsn:
         """Parse text such as ``16/B374D848``; raise ValueError if it is malformed."""

@@ -295,6 +295,11 @@ async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
     lost = [t.committed_at for report in drop_duplicate_reports(reports) for t in report.client_transactions]
     warnings = [f"{name} does not respond; its transactions are not counted" for name in unreachable]
     warnings += [f"the WAL of {r.member.node} was not read completely: {r.read_error}" for r in reports if r.read_error]
+    warnings += [
+        f"the rows of {report.member.node} are incomplete: {report.salvage.notes[0]}"
+        for report in drop_duplicate_reports(reports)
+        if report.salvage is not None and report.salvage.notes
+    ]
     warnings += find_failed_analyses(recent, reports, {event.epoch for event in recent})
     warnings += find_unlisted_clones(recent, {report.member.node for report in reports})
     period = f", committed from {min(lost)} to {max(lost)}" if lost else ""

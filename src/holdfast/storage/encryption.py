@@ -43,8 +43,11 @@ class Encryptor:
                 ) from error
 
     def encrypt(self, reader: Readable, writer: Writable) -> None:
-        """Encrypt a stream. pyrage wraps errors of ``reader`` and ``writer`` in its own `EncryptError`."""
-        self._age.encrypt_io(reader, writer, self._keys)
+        """Encrypt a stream. Raises `OSError` for any error of ``reader`` or ``writer``, whose type pyrage drops."""
+        try:
+            self._age.encrypt_io(reader, writer, self._keys)
+        except self._age.EncryptError as error:
+            raise OSError(f"could not encrypt: {error}") from error
 
 
 class Decryptor:

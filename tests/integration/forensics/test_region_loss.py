@@ -15,7 +15,6 @@ from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionRep
 from holdfast.model.region import REGION_SLOT_NODE
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.server import Server
-from holdfast.postgres.wal import waldump
 from tests.integration.forensics.test_salvage import T, get_notes, lose_transactions, rows_in, run_script
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation
 
@@ -139,13 +138,3 @@ async def test_rows_changed_before_a_checkpoint_are_salvaged_in_their_last_versi
     assert "which no longer existed, is unavailable for 1 row" in get_notes(lost)
     await run_script(lab, "b", (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text())
     assert await lab.execute("b", ROWS) == [(1, "c")], json.dumps(rows_in(lost))
-
-
-@pytest.mark.extended
-async def test_transactions_below_tracking_limit_are_salvaged(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waldump, "MAX_TRACKED_WRITES", 2000)
-    lost = await lose_transactions(
-        lab, lost="INSERT INTO t VALUES (3, 'few'); INSERT INTO t SELECT i, 'many' FROM generate_series(4, 3000) i"
-    )
-    assert "too many tuples to salvage" in get_notes(lost)
-    assert [row["after"] for row in rows_in(lost)] == [{"id": "3", "words": "few"}]

@@ -5,23 +5,30 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import stat
+import tracemalloc
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
+import pyrage
 import pytest
 
 from holdfast.config.timeouts import Timeouts
+from holdfast.forensics.lost import files
 from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.forensics.lost.operations import drop_duplicate_reports
-from holdfast.forensics.lost.salvage import isolated_server, run
+from holdfast.forensics.lost.salvage import isolated_server, output, spool
 from holdfast.forensics.lost.salvage.isolated_server import IsolatedCopy
+from holdfast.forensics.lost.salvage.tables import TupleReader
+from holdfast.forensics.lost.service import report_lost_transactions
 from holdfast.model.cluster_state import Member
 from holdfast.model.errors import PostgresError
 from holdfast.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.wal import waldump
+from holdfast.storage.encryption import Decryptor, Encryptor
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation
 
 pytestmark = pytest.mark.live
@@ -65,7 +72,8 @@ TRANSACTIONS = (
     ["UPDATE plain SET at = '2026-01-01 12:00+02' WHERE id = 300"],
     ["DELETE FROM plain WHERE id = 10"],
     [
-        """UPDATE "Odd ""Names"" x" SET "a b" = E'tab\\t and ''quotes'' \\\\', "Ü" = 'not so fine'""",
+        """UPDATE "Odd ""Names"" x" SET "a b" = E'tab\\t\\n\\r\\b\\f\\013\\001\\\\N and ''quotes'' \\\\',
+        "Ü" = 'not so fine'""",
         """INSERT INTO "Odd ""Names"" x" VALUES (3, '', NULL)""",
     ],
     [
@@ -406,13 +414,13 @@ async def test_salvage_that_progresses_outlasts_its_timeout(lab: Lab, monkeypatc
     start = IsolatedCopy.start
 
     async def copy_slowly(copy: IsolatedCopy) -> None:
-        for _ in range(70):
+        for _ in range(200):
             (copy._work_dir / "large table").touch()
             await asyncio.sleep(0.1)
         await start(copy)
 
     monkeypatch.setattr(IsolatedCopy, "start", copy_slowly)
-    lost = await lose_transactions(lab, timeouts=Timeouts(salvage_timeout_ms=3000))
+    lost = await lose_transactions(lab, timeouts=Timeouts(salvage_timeout_ms=1000))
     assert lost.salvage is not None
     assert lost.salvage.notes == ()
 
@@ -420,27 +428,117 @@ async def test_salvage_that_progresses_outlasts_its_timeout(lab: Lab, monkeypatc
 async def test_salvage_timeout_does_not_prevent_rewind(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(IsolatedCopy, "start", lambda _: asyncio.Event().wait())
     lost = await lose_transactions(lab, timeouts=Timeouts().model_copy(update={"salvage_timeout_ms": 1}))
-    assert "salvage exceeded timeouts.salvage_timeout_ms = 1" in get_notes(lost)
+    assert "salvage made no progress for timeouts.salvage_timeout_ms = 1" in get_notes(lost)
     assert len(lost.client_transactions) == 3
     assert not list(lab.root.rglob("salvage"))
 
 
 @pytest.mark.extended
-async def test_salvage_stops_at_size_limit(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "MAX_ROWS_BYTES", 600)
-    lost = await lose_transactions(lab)
-    assert "the remaining rows were not written" in get_notes(lost)
-    assert 0 < len(rows_in(lost)) < 3
+async def test_salvage_server_that_hangs_in_a_query_does_not_prevent_rewind(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy_tuples = TupleReader._copy_tuples
+
+    async def suspend(reader: TupleReader, session: Any, *arguments: Any) -> None:
+        os.kill(session.info.backend_pid, signal.SIGSTOP)
+        await copy_tuples(reader, session, *arguments)
+
+    monkeypatch.setattr(TupleReader, "_copy_tuples", suspend)
+    lost = await lose_transactions(lab, timeouts=Timeouts(salvage_timeout_ms=2000))
+    assert "salvage made no progress" in get_notes(lost)
+
+
+MANY = "INSERT INTO t SELECT i, 'many' FROM generate_series(3, 5002) i"
 
 
 @pytest.mark.extended
-async def test_rows_above_tracking_limit_are_counted_but_not_salvaged(
+async def test_salvage_without_space_for_all_rows_is_incomplete(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(output, "PART_BYTES", 10_000)
+    monkeypatch.setattr(files, "get_free_bytes", lambda _: 100_000)
+    lost = await lose_transactions(lab, lost=MANY)
+    assert "more than half of the free space" in get_notes(lost)
+    assert lost.salvage is not None
+    assert 0 < len(rows_in(lost)) == lost.salvage.rows < 5000
+    assert "\nCOMMIT;" not in (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
+
+
+@pytest.mark.extended
+async def test_transactions_are_listed_without_space_for_tuple_locations(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waldump, "MAX_TRACKED_WRITES", 50)
-    lost = await lose_transactions(lab, lost="INSERT INTO t SELECT i, 'many' FROM generate_series(3, 100) i")
-    assert "too many tuples to salvage" in get_notes(lost)
-    assert [t.relations for t in lost.client_transactions] == [{T: TupleCounts(inserted=98)}]
+    monkeypatch.setattr(spool, "get_free_bytes", lambda _: 200_000)
+    lost = await lose_transactions(lab, lost=MANY)
+    assert "disk is full. The remaining rows were not salvaged" in get_notes(lost)
+    assert [t.relations for t in lost.client_transactions] == [{T: TupleCounts(inserted=5000)}]
+
+
+async def test_interrupted_salvage_is_incomplete_and_its_repetition_leaves_no_plaintext(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = pyrage.x25519.Identity.generate()
+    hook = partial(report_lost_transactions, encryptor=Encryptor([str(key.to_public())]))
+    monkeypatch.setattr("tests.support.postgres.lab.report_lost_transactions", hook)
+
+    async def interrupt(copy: IsolatedCopy) -> None:
+        task.cancel()
+        await asyncio.Event().wait()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(IsolatedCopy, "start", interrupt)
+        statements = "SET log_statement = 'all'; INSERT INTO t VALUES (3, 'confidential')"
+        task = asyncio.create_task(lose_transactions(lab, lost=statements))
+        with pytest.raises(asyncio.CancelledError):
+            await task
+    old = lab.servers[0]
+    state_dir = old.instance.state_dir
+    (unfinished,) = read_lost_transaction_reports(state_dir)
+    assert "has not finished" in get_notes(unfinished)
+    await old.set_incarnation(new_incarnation())
+    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
+    (lost,) = read_lost_transaction_reports(state_dir)
+    assert get_notes(lost) == ""
+    stored = {path: path.read_bytes() for path in state_dir.rglob("*") if path.is_file()}
+    assert [path for path, data in stored.items() if b"confidential" in data] == []
+    assert any(b"confidential" in pyrage.decrypt(stored[path], [key]) for path in state_dir.rglob("pg_wal/*"))
+    identity = lab.root / "key"
+    identity.write_text(str(key))
+    (rows,) = state_dir.rglob("rows/*")
+    (line,) = files.read_lines(rows, Decryptor(identity), "rows")
+    assert json.loads(line)["after"] == {"id": "3", "words": "confidential"}
+
+
+@pytest.mark.extended
+async def test_transaction_is_salvaged_however_early_it_began_and_despite_a_checkpoint(lab: Lab) -> None:
+    distance = "; SELECT pg_logical_emit_message(true, 'test', ''); SELECT pg_switch_wal()" * 20
+    retain = "SELECT pg_create_physical_replication_slot('retain', true)"
+    lost = await lose_transactions(
+        lab, shared=f"{retain}; {SMALL}; BEGIN; {LOSSES}{distance}", lost="CHECKPOINT; COMMIT"
+    )
+    assert get_notes(lost) == ""
+    assert [row["before"] for row in rows_in(lost)] == [None, {"id": "1", "words": "one"}, {"id": "2", "words": "two"}]
+
+
+@pytest.mark.extended
+async def test_rows_of_several_copy_commands_in_one_block_are_salvaged_once(lab: Lab) -> None:
+    copy = "COPY t (id) FROM PROGRAM 'seq {} {}'".format
+    changes = "DELETE FROM t WHERE id IN (1, 4); UPDATE t SET words = 'new' WHERE id = 5"
+    lost = await lose_transactions(lab, lost=f"BEGIN; {copy(3, 5)}; {copy(6, 2500)}; {changes}; COMMIT")
+    assert get_notes(lost) == ""
+    assert sorted(int(row["after"]["id"]) for row in rows_in(lost) if row["after"]) == [3, *range(5, 2501)]
+
+
+@pytest.mark.extended
+async def test_wide_rows_of_one_transaction_are_not_held_in_memory_together(lab: Lab) -> None:
+    shared = f"{SMALL}; INSERT INTO t SELECT i, repeat('x', 500000) FROM generate_series(3, 200) i"
+    tracemalloc.start()
+    try:
+        lost = await lose_transactions(lab, shared=shared, lost="UPDATE t SET id = -id")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert lost.salvage is not None
+    assert (lost.salvage.rows, lost.salvage.notes) == (200, ())
+    assert peak_bytes < 60_000_000
 
 
 @pytest.mark.extended

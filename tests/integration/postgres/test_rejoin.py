@@ -11,13 +11,14 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.forensics.lost.divergent_wal import MAX_COPY_BYTES, read_lost_transaction_reports
+from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.model.cluster_state import BARRIER_NAME, NO_QUORUM, Member
 from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.server_view import ServerStatus
 from holdfast.postgres import rejoin
+from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.programs import ProgramResult
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.control_file import read_control
@@ -416,7 +417,7 @@ async def test_evidence_has_neither_recycled_segments_nor_passwords(lab: Lab) ->
     end, data_dir = await old.find_end_of_wal(), lab.data_dir("a")
     segment_bytes = (await read_control(old.instance.installation, data_dir, old.instance.user)).segment_bytes
     with (data_dir / "pg_wal" / format_segment_name(1, end.lsn + 5 * segment_bytes, segment_bytes)).open("wb") as file:
-        file.truncate(MAX_COPY_BYTES)  # sparse, in place of many recycled segments
+        file.truncate(get_free_bytes(data_dir))  # sparse, in place of many recycled segments
     lost = await old.rewind(lab.upstream("b"), end, ignore_progress)
     assert isinstance(lost, LostTransactionReport)
     evidence = Path(lost.evidence_dir)

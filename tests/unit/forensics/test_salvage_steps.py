@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from holdfast.forensics.lost.salvage import script
+from holdfast.forensics.lost.salvage.spool import Spool
 from holdfast.forensics.lost.salvage.steps import (
     MAX_STEP_CHANGES,
     TransactionChanges,
-    TupleChange,
-    compute_net_changes,
     plan_salvage_steps,
 )
 from holdfast.forensics.lost.types import RowChange, TableColumn, TableDefinition
@@ -44,7 +44,7 @@ def location(offset: int, block: int = 3, relation: str = REL) -> TupleLocation:
             [(location(1, block=2), location(7))],
         ),
         ("MULTI_INSERT", f"MULTI_INSERT+INIT 3 tuples flags 0x02, {AT}", [(None, location(n)) for n in (1, 2, 3)]),
-        ("MULTI_INSERT", f"MULTI_INSERT 3 tuples flags 0x02, {AT}", [(None, location(UNKNOWN_OFFSET))]),
+        ("MULTI_INSERT", f"MULTI_INSERT 3 tuples flags 0x02, {AT}", [(None, location(UNKNOWN_OFFSET))] * 3),
         (
             "MULTI_INSERT",
             f"MULTI_INSERT ntuples: 2, flags: 0x02, offsets: [6, 9], {AT}",
@@ -69,29 +69,42 @@ def lost(
     )
 
 
-def net_changes(
-    *writes: tuple[TupleLocation | None, TupleLocation | None],
-) -> list[tuple[TupleLocation | None, TupleLocation | None]]:
-    row_writes = [RowWrite(n, 7, old, new) for n, (old, new) in enumerate(writes)]
-    return [(c.before, c.after) for c in compute_net_changes(lost(), row_writes).changes]
+@pytest.fixture
+async def spool(tmp_path: Path) -> AsyncIterator[Spool]:
+    spool = Spool(tmp_path)
+    yield spool
+    await spool.close()
 
 
-def test_net_changes_collapse_writes_to_same_row() -> None:
-    a, b, c = location(1), location(2), location(3)
-    assert net_changes((None, a), (a, b)) == [(None, b)]
-    assert net_changes((None, a), (a, None)) == []
-    assert net_changes((a, b), (b, c)) == [(a, c)]
-    assert net_changes((a, b), (b, None)) == [(a, None)]
-    assert net_changes((a, None), (None, b)) == [(a, None), (None, b)]
+@pytest.mark.parametrize(
+    ("writes", "expected"),
+    [
+        ([(None, 1), (1, 2)], [(None, 2)]),
+        ([(None, 1), (1, None)], []),
+        ([(1, 2), (2, 3)], [(1, 3)]),
+        ([(1, 2), (2, None)], [(1, None)]),
+        ([(1, None), (None, 2)], [(1, None), (None, 2)]),
+    ],
+)
+async def test_net_changes_collapse_writes_to_same_row(
+    spool: Spool, writes: list[tuple[int | None, int | None]], expected: list[tuple[int | None, int | None]]
+) -> None:
+    spool.add_writes(RowWrite(7, location(old) if old else None, location(new) if new else None) for old, new in writes)
+    spool.compute_net_changes([lost()])
+    assert [(c.old and c.old % 256, c.new and c.new % 256) for c in spool.iter_changes(0)] == expected
 
 
-def changes(xid: int, lsn: int, before: TupleLocation | None, after: TupleLocation | None) -> TransactionChanges:
-    return TransactionChanges(lost(xid, lsn), (TupleChange(xid, before, after),))
+def summarize(spool: Spool, *writes: tuple[TupleLocation | None, TupleLocation | None]) -> list[TransactionChanges]:
+    """Return one transaction per write, with IDs from 7 and commits at LSN 100, 200 and so on."""
+    transactions = [lost(7 + number, 100 * (1 + number)) for number in range(len(writes))]
+    spool.add_writes(RowWrite(xid, *write) for xid, write in enumerate(writes, 7))
+    spool.compute_net_changes(transactions)
+    return list(spool.summarize(transactions))
 
 
-def test_row_is_read_before_later_transaction_replaces_it() -> None:
-    one, two = changes(7, 100, None, location(1)), changes(8, 200, location(1), location(2))
-    other = changes(9, 300, location(8), location(9))
+@pytest.mark.parametrize("offset", [1, UNKNOWN_OFFSET])
+async def test_row_is_read_before_later_transaction_replaces_it(spool: Spool, offset: int) -> None:
+    one, two, other = summarize(spool, (None, location(offset)), (location(1), location(2)), (location(8), location(9)))
     next_record = {Lsn(100): Lsn(110), Lsn(200): Lsn(210), Lsn(300): Lsn(310)}
 
     def at(first: int) -> list[tuple[int, list[int], bool]]:
@@ -104,28 +117,26 @@ def test_row_is_read_before_later_transaction_replaces_it() -> None:
     assert at(400) == [(400, [7, 8, 9], False)]
 
 
-def test_row_is_read_before_its_table_is_locked() -> None:
-    three = [changes(7 + number, 100 * (1 + number), None, location(number)) for number in range(3)]
+async def test_row_is_read_before_its_table_is_locked(spool: Spool) -> None:
+    three = summarize(spool, *((None, location(offset)) for offset in (1, 2, 3)))
     steps = plan_salvage_steps(three, {Lsn(100): Lsn(110), Lsn(200): Lsn(210)}, Lsn(50), Lsn(400), [Lsn(150), Lsn(160)])
     assert [[c.transaction.xid for c in s.transactions] for s in steps] == [[7], [8, 9]]
 
 
-def test_catalog_change_gets_its_own_step() -> None:
-    ddl = changes(8, 200, None, location(5, relation="1663/5/1259"))
-    all_three = [changes(7, 100, None, location(1)), ddl, changes(9, 300, None, location(2))]
+async def test_catalog_change_gets_its_own_step(spool: Spool) -> None:
+    all_three = summarize(spool, (None, location(1)), (None, location(5, relation="1663/5/1259")), (None, location(2)))
     steps = plan_salvage_steps(all_three, {}, Lsn(50), Lsn(400))
     assert [[c.transaction.xid for c in s.transactions] for s in steps] == [[7], [8], [9]]
 
 
 def test_planner_consumes_transactions_lazily() -> None:
-    change = TupleChange(7, None, location(1))
     consumed = 0
 
     def many() -> Iterator[TransactionChanges]:
         nonlocal consumed
         for number in range(100):
             consumed += 1
-            yield TransactionChanges(lost(7 + number, 100 + number), (change,) * (MAX_STEP_CHANGES // 4))
+            yield TransactionChanges(lost(7 + number, 100 + number), number, MAX_STEP_CHANGES // 4, 0, (REL,), -1)
 
     steps = plan_salvage_steps(many(), {}, Lsn(50), Lsn(400))
     assert [len(next(steps).transactions) for _ in range(3)] == [4, 4, 4]

@@ -9,7 +9,7 @@ from holdfast.model.commit_token import TokenMessage
 from holdfast.model.lost_transactions import LostTransaction, TupleCounts
 from holdfast.model.lsn import Lsn
 from holdfast.outcome.token_queries import parse_committed_xids
-from holdfast.postgres.wal.waldump import DivergentWalParser, parse_application_token, parse_commit_marker
+from holdfast.postgres.wal.waldump import DivergentWalParser, LookBack, parse_application_token, parse_commit_marker
 
 T = "1663/5/16384"
 
@@ -193,3 +193,21 @@ def test_commit_marker_identifies_client() -> None:
 def test_committed_xids_include_subtransactions() -> None:
     assert parse_committed_xids(commit(700, "0/100", "; subxacts: 701 702; inval msgs: catcache 80")) == (700, 701, 702)
     assert parse_committed_xids(record("Transaction", 700, "0/100", "ABORT 2026-11-21 11:06:53 UTC", None)) == ()
+
+
+@pytest.mark.parametrize("xid", [8, 2**32 - 2])
+def test_look_back_keeps_every_write_of_lost_transactions_and_skips_others(xid: int) -> None:
+    later = (xid + 10) % 2**32
+    snapshots = [running("0/10", xid - 1), running("0/20", xid), running("0/90", later + 2)]
+    ended = record("Transaction", 0, "0/130", f"COMMIT_PREPARED {xid}: 2026-11-21 11:06:53.03 UTC; subxacts: {later}")
+    look_back = LookBack()
+    for line in (ended, *snapshots):
+        look_back.feed(line)
+    assert (look_back.xids, look_back.start) == ({xid, later}, Lsn(0x20))
+    writes = [record("Heap", writer, "0/30", "INSERT off 2") for writer in (xid, later + 1, later)]
+    earlier = [snapshots[1], *writes, message(xid, "0/40", "order-17"), prepare(xid, "g", "0/50"), snapshots[2]]
+    parser = DivergentWalParser(Lsn(0x100), look_back.xids)
+    parser.feed_batch(earlier)
+    parser.feed_batch([ended])
+    assert parser.list_transactions() == parse_lost(*earlier, ended)
+    assert [write.xid for write in parser.writes] == [xid, later]

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path, PurePath
 
 from holdfast.api.agent_client import AgentUnavailableError
@@ -15,8 +16,11 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.worker import start_worker
 from holdfast.forensics.lost import loss_proof
 from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError
-from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
+from holdfast.forensics.lost.files import read_lines
+from holdfast.forensics.lost.salvage.extract import end_open_transaction, extract_transactions
+from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, PostgresError
+from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.storage.encryption import Decryptor
 
 _RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
 
@@ -76,11 +80,14 @@ class SalvagedRow:
 class SalvageCopy:
     """Private temporary copies of salvaged rows and recovery scripts, which are removed when the context ends.
 
-    A file can be read once it has been downloaded. Downloads raise `HostEnvironmentError` or `AgentUnavailableError`.
+    A file can be read once it has been downloaded. Downloads raise `HostEnvironmentError` or `AgentUnavailableError`,
+    and `ConfigurationError` if ``identity``, a file with an age private key, is needed or invalid. Encrypted files are
+    decrypted only in memory.
     """
 
-    def __init__(self, cluster: ClusterClient) -> None:
+    def __init__(self, cluster: ClusterClient, identity: Path | None = None) -> None:
         self._cluster = cluster
+        self._decryptor = None if identity is None else Decryptor(identity)
         self._directory = tempfile.TemporaryDirectory(prefix="holdfast-lost-")
         self._paths: dict[tuple[str, str, str], Path] = {}
 
@@ -96,7 +103,8 @@ class SalvageCopy:
             await self._download(report, file)
 
     async def download_script(self, report: LostTransactionReport) -> None:
-        await self._download(report, RECOVERY_SCRIPT)
+        if report.salvage is not None and report.salvage.script is not None:
+            await self._download(report, report.salvage.script)
 
     def read_rows(self, report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
         """Yield the salvaged rows by table, in commit order."""
@@ -107,18 +115,48 @@ class SalvageCopy:
 
     def read_script_lines(self, report: LostTransactionReport) -> Iterator[str]:
         """Yield the lines of the recovery script, with line endings."""
-        return self._read_lines(report, RECOVERY_SCRIPT)
+        if report.salvage is not None and report.salvage.script is not None:
+            yield from end_open_transaction(self._read_lines(report, report.salvage.script))
+
+    def read_combined_script(self, reports: Iterable[LostTransactionReport]) -> Iterator[str]:
+        """Yield the lines of the reports' recovery scripts, oldest transactions first and without duplicates."""
+        from holdfast.forensics.lost.salvage.script import build_header  # loads psycopg
+
+        for report in sorted(reports, key=lambda a: [(a.get_timeline(t), t.lsn) for t in a.client_transactions[:1]]):
+            lines = self.read_script_lines(report)
+            if report.duplicate_count:
+                yield build_header(report)
+                lines = extract_transactions(lines, {t.xid: () for t in report.transactions})
+            yield from lines
 
     async def _download(self, report: LostTransactionReport, file: str) -> None:
-        node, target = report.member.node, Path(self._directory.name, str(len(self._paths)))
+        node = report.member.node
+        salvage = report.salvage
+        assert salvage is not None
+        if salvage.encrypted_to and self._decryptor is None:
+            raise ConfigurationError(
+                f"could not read the lost rows of {node}: they are encrypted to {', '.join(salvage.encrypted_to)}. "
+                "Name the file with the age private key with --identity"
+            )
+        target = Path(self._directory.name, str(len(self._paths)))
         await self._cluster.download(node, "/lost/file", f"{PurePath(report.evidence_dir).name}/{file}", target)
         self._paths[node, report.evidence_dir, file] = target
+        self._verify(report, file, salvage.sizes_bytes.get(file))
+
+    def _verify(self, report: LostTransactionReport, file: str, expected_bytes: int | None) -> None:
+        """Detect truncation or a wrong key before a command prints anything."""
+        size_bytes = self._paths[report.member.node, report.evidence_dir, file].stat().st_size
+        if expected_bytes not in (None, size_bytes):
+            raise HostEnvironmentError(
+                f"{report.evidence_dir}/{file} on the host of {report.member.node} has changed: it has {size_bytes:,} "
+                f"bytes instead of {expected_bytes:,}. Inspect the file there"
+            )
+        next(self._read_lines(report, file), None)
 
     def _read_lines(self, report: LostTransactionReport, file: str) -> Iterator[str]:
         path = self._paths[report.member.node, report.evidence_dir, file]
-        # A carriage return may be part of a value.
-        with path.open(encoding="utf-8", errors="surrogateescape", newline="\n") as lines:
-            yield from lines
+        is_encrypted = report.salvage is not None and report.salvage.encrypted_to
+        return read_lines(path, self._decryptor if is_encrypted else None, f"{file} of {report.member.node}")
 
 
 def _select_row_files(report: LostTransactionReport, table: str | None) -> dict[str, str]:
@@ -139,19 +177,10 @@ async def read_salvaged_rows(
 
 async def read_script(cluster: ClusterClient, *reports: LostTransactionReport) -> str:
     """Return the recovery scripts of the reports, oldest transactions first. Raises the errors of `SalvageCopy`."""
-    from holdfast.forensics.lost.salvage.extract import extract_transactions
-    from holdfast.forensics.lost.salvage.script import build_header  # loads psycopg
-
-    lines: list[str] = []
     with SalvageCopy(cluster) as copy:
-        for report in sorted(reports, key=lambda a: [(a.get_timeline(t), t.lsn) for t in a.client_transactions[:1]]):
+        for report in reports:
             await copy.download_script(report)
-            script = copy.read_script_lines(report)
-            if report.duplicate_count:
-                lines.append(build_header(report))
-                script = extract_transactions(script, {t.xid: () for t in report.transactions})
-            lines += script
-    return "".join(lines)
+        return "".join(copy.read_combined_script(reports))
 
 
 async def _resolve_relation_names(
@@ -159,15 +188,7 @@ async def _resolve_relation_names(
 ) -> list[LostTransactionReport]:
     numbers = {key for a in reports for t in a.transactions for key in t.relations if _RELFILENODE_KEY.fullmatch(key)}
     names = await _query_relation_names(cluster, numbers) if numbers else {}
-
-    def named(report: LostTransactionReport) -> LostTransactionReport:
-        transactions = tuple(
-            replace(t, relations={names.get(key, key): tuples for key, tuples in t.relations.items()})
-            for t in report.transactions
-        )
-        return replace(report, transactions=transactions)
-
-    return [named(a) for a in reports]
+    return [await asyncio.to_thread(report.with_relation_names, names) for report in reports]
 
 
 async def _query_relation_names(cluster: ClusterClient, keys: Iterable[str]) -> dict[str, str]:

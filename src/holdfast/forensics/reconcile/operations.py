@@ -6,6 +6,7 @@ import itertools
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Protocol
 
 from holdfast.api.client import ClusterClient
@@ -53,6 +54,8 @@ class ReconcileRequest:
     table: str | None
     keys: tuple[matcher.ColumnPair, ...]
     compared: tuple[matcher.ColumnPair, ...]
+    identity: Path | None = None
+    """File with the age private key for encrypted rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +111,7 @@ async def reconcile(
     node, url = primary
     reports, unreachable = await read_lost_reports(cluster)
     missing = find_salvage_gaps(await cluster.events(), reports, unreachable, cluster_state.epoch, cluster_state.region)
-    with SalvageCopy(cluster) as copy:
+    with SalvageCopy(cluster, request.identity) as copy:
         lost = LostRowSource(drop_duplicate_reports(reports), copy)
         table = request.table or _get_only_table(lost.tables)
         async with start_worker(cluster, node, url=url) as worker:

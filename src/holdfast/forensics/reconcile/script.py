@@ -24,7 +24,7 @@ _HEADER = """\
 """
 
 
-async def write_script(cluster: ClusterClient, path: Path, result: ReconcileResult) -> int:
+async def write_script(cluster: ClusterClient, path: Path, result: ReconcileResult, identity: Path | None) -> int:
     """Write the script atomically with mode 0600. Raises `HostEnvironmentError` or `AgentUnavailableError`.
 
     Returns the number of transactions that end with ROLLBACK and need the operator's decision.
@@ -33,7 +33,7 @@ async def write_script(cluster: ClusterClient, path: Path, result: ReconcileResu
     for number in sorted(result.selection.transactions):
         by_report[id(result.transactions[number].report)].append(number)
     rolled_back = 0
-    with SalvageCopy(cluster) as copy:
+    with SalvageCopy(cluster, identity) as copy:
         for numbers in by_report.values():
             await copy.download_script(result.transactions[numbers[0]].report)
         try:

@@ -7,7 +7,6 @@ The format depends on the version: `DELETE off 2` (14, 15) or `DELETE xmax: 740,
 from __future__ import annotations
 
 import re
-from array import array
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -21,10 +20,6 @@ _OFFSETS = re.compile(r"offsets: \[([\d, ]*)\]")
 _TUPLE_COUNT = re.compile(r"(?:ntuples: )?(\d+)(?: tuples)?")
 
 
-_NO_LOCATION = (-1, 0, 0)
-_FIELDS_PER_WRITE = 1 + 2 * len(_NO_LOCATION)
-
-
 class TupleLocation(NamedTuple):
     """A tuple's physical location. `relation` is `tablespace/database/filenode`."""
 
@@ -32,67 +27,18 @@ class TupleLocation(NamedTuple):
     block: int
     offset: int
 
-    @property
-    def database(self) -> str:
-        return self.relation.split("/")[1]
 
-    @property
-    def is_catalog(self) -> bool:
-        """True if the filenode is below FirstNormalObjectId, which indicates a system catalog."""
-        return int(self.relation.rsplit("/", 1)[1]) < 16384
+def is_catalog(relation: str) -> bool:
+    """Return whether the filenode is below FirstNormalObjectId, which indicates a system catalog."""
+    return int(relation.rsplit("/", 1)[1]) < 16384
 
 
 class RowWrite(NamedTuple):
     """One tuple written by (sub)transaction ``xid``: an insert has no ``old``, a delete no ``new``."""
 
-    sequence: int
     xid: int
     old: TupleLocation | None
     new: TupleLocation | None
-
-
-class RelationInterner:
-    """Mapping between relation names and small integers, for `PackedWrites`."""
-
-    def __init__(self) -> None:
-        self._numbers: dict[str, int] = {}
-        self._names: list[str] = []
-
-    def intern(self, name: str) -> int:
-        if name not in self._numbers:
-            self._numbers[name] = len(self._names)
-            self._names.append(name)
-        return self._numbers[name]
-
-    def get_name(self, number: int) -> str:
-        return self._names[number]
-
-
-class PackedWrites:
-    """Compact list of writes, at 56 bytes each. The agent may hold hundreds of thousands."""
-
-    def __init__(self, names: RelationInterner) -> None:
-        self._names = names
-        self._values = array("q")
-
-    def append(self, write: RowWrite) -> None:
-        self._values.append(write.sequence)
-        for location in (write.old, write.new):
-            if location is None:
-                self._values.extend(_NO_LOCATION)
-            else:
-                self._values.extend((self._names.intern(location.relation), location.block, location.offset))
-
-    def __len__(self) -> int:
-        return len(self._values) // _FIELDS_PER_WRITE
-
-    def unpack(self, xid: int) -> Iterator[RowWrite]:
-        for start in range(0, len(self._values), _FIELDS_PER_WRITE):
-            sequence, *locations = self._values[start : start + _FIELDS_PER_WRITE]
-            yield RowWrite(sequence, xid, self._unpack_location(*locations[:3]), self._unpack_location(*locations[3:]))
-
-    def _unpack_location(self, relation: int, block: int, offset: int) -> TupleLocation | None:
-        return None if relation < 0 else TupleLocation(self._names.get_name(relation), block, offset)
 
 
 def parse_tuple_locations(operation: str, desc: str) -> Iterator[tuple[TupleLocation | None, TupleLocation | None]]:
@@ -119,4 +65,4 @@ def _parse_offsets(head: str) -> list[int]:
         return list(range(1, count + 1))
     if offsets_match := _OFFSETS.search(rest):
         return [int(text) for text in offsets_match[1].split(",") if text.strip()]
-    return [UNKNOWN_OFFSET] if count else []
+    return [UNKNOWN_OFFSET] * count

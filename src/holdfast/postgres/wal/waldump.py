@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.commit_token import MESSAGE_PREFIX, TokenMessage, is_app_token
-from holdfast.model.lost_transactions import LostTransaction, TupleCounts
+from holdfast.model.lost_transactions import LostTransaction, TupleCounts, share_client, share_relations
 from holdfast.model.lsn import Lsn
-from holdfast.postgres.wal.heap_records import PackedWrites, RelationInterner, RowWrite, parse_tuple_locations
-
-MAX_TRACKED_WRITES = 300_000
-"""Beyond this number, tuples are only counted."""
+from holdfast.postgres.wal.heap_records import RowWrite, parse_tuple_locations
 
 RECORD_HEADER_PATTERN = (
     r"\Armgr: (?P<rmgr>\w+)\s+len [^,]*, tx:\s+(?P<xid>\d+), lsn: (?P<lsn>[0-9A-F]+/[0-9A-F]+), prev [^,]*, desc: "
@@ -36,7 +34,8 @@ _MESSAGE = re.compile(
     rf'{RECORD_HEADER_PATTERN}MESSAGE (?P<non>non-)?transactional, prefix "{MESSAGE_PREFIX}"; '
     r"payload \(\d+ bytes\): ?(?P<bytes>[0-9A-F ]*)\Z"
 )
-_MAX_DEFERRED_TRANSACTIONS, _MAX_DEFERRED_RECORDS = 1000, 50
+_XID_WIDTH = 10
+"""Width of the field that precedes the LSN in a record's header."""
 _ZERO_LSN = Lsn(0)
 _XID_MODULUS = 1 << 32
 """Transaction IDs wrap around, and are compared modulo 2^32."""
@@ -51,10 +50,43 @@ class _TupleCounter:
 
 
 @dataclass(slots=True)
+class LookBack:
+    """Finder of the earlier WAL that lost transactions need.
+
+    Feed it the divergent Transaction records, and then the Standby records before the divergence point.
+    """
+
+    xids: set[int] = field(default_factory=set)
+    """IDs of the transactions and subtransactions that commit or prepare."""
+    start: Lsn | None = None
+    """The last record at which none of them had begun. No ID is assigned while RUNNING_XACTS is being written."""
+    _oldest_xid: int | None = None
+
+    def feed(self, line: str) -> None:
+        match = _RECORD.match(line)
+        if match is None:
+            return
+        desc = match["desc"]
+        if end := _TRANSACTION_END.match(desc):
+            xid = int(end["gid"] if end["kind"] == "COMMIT_PREPARED" else match["xid"])
+            self.xids.update((xid, *_parse_subxids(desc[end.end() :])))
+            if self._oldest_xid is None or _precedes(xid, self._oldest_xid):
+                self._oldest_xid = xid
+        elif running := _NEXT_XID.match(desc):
+            has_begun = self._oldest_xid is not None and _precedes(self._oldest_xid, int(running[1]))
+            if not has_begun:
+                self.start = Lsn.parse(match["lsn"])
+
+
+@dataclass(slots=True)
 class DivergentWalParser:
     """Collector of the transactions that commit or prepare at or after `divergence_lsn`, including earlier writes."""
 
     divergence_lsn: Lsn
+    lost_xids: set[int] | None = None
+    """`LookBack.xids`, with which `feed_batch` skips the records of other transactions before the divergence point."""
+    writes: list[RowWrite] = field(default_factory=list)
+    """Written tuples in WAL order, also of transactions that are not lost. The caller removes them as it reads."""
     committed: list[LostTransaction] = field(default_factory=list)
     next_record: dict[Lsn, Lsn] = field(default_factory=dict)
     """LSN of the record after each commit, if there is one."""
@@ -62,24 +94,25 @@ class DivergentWalParser:
     """LSN of the record before each commit or prepare."""
     lock_lsns: list[Lsn] = field(default_factory=list)
     """LSNs at which ACCESS EXCLUSIVE locks were taken."""
-    overflow_lsn: Lsn | None = None
-    """If `MAX_TRACKED_WRITES` was exceeded, the last LSN up to which `get_writes` has every write."""
     next_xid: int | None = None
     """One more than the newest transaction ID in the divergent WAL, regardless of its outcome."""
     first_seen_xid: int | None = None
     """The oldest transaction ID whose writes are known to lie entirely within the WAL that was read."""
-    _sequence: int = 0
-    _last_lsn: Lsn = _ZERO_LSN
-    _tracked_count: int = 0
-    _writes: dict[int, PackedWrites] = field(default_factory=dict)
-    _names: RelationInterner = field(default_factory=RelationInterner)
+    last_lsn: Lsn = _ZERO_LSN
     _tuple_counts: dict[int, dict[str, _TupleCounter]] = field(default_factory=lambda: defaultdict(dict))
-    _deferred: dict[int, list[tuple[int, str]]] = field(default_factory=dict)
-    """Unparsed heap records before the divergence point, with their sequence numbers. Most are never needed."""
     _prepared: dict[int, LostTransaction] = field(default_factory=dict)
     _prepared_before_divergence: dict[int, str] = field(default_factory=dict)
     _clients: dict[int, ClientIdentity] = field(default_factory=dict)
     _tokens: dict[int, list[str]] = field(default_factory=dict)
+
+    def feed_batch(self, records: list[str]) -> None:
+        """Process one or more consecutive records."""
+        last = _RECORD.match(records[-1])
+        is_before_divergence = last is not None and Lsn.parse(last["lsn"]) < self.divergence_lsn
+        if is_before_divergence and self.lost_xids is not None:
+            records = [*_select_records(records[:-1], self.lost_xids), records[-1]]
+        for record in records:
+            self.feed(record)
 
     def feed(self, line: str) -> None:
         """Process one record of the output. Other text is ignored."""
@@ -87,43 +120,32 @@ class DivergentWalParser:
         if match is None:
             return
         xid, desc, lsn = int(match["xid"]), match["desc"], Lsn.parse(match["lsn"])
-        self._sequence += 1
         if self.committed and self.committed[-1].lsn not in self.next_record and lsn > self.committed[-1].lsn:
             self.next_record[self.committed[-1].lsn] = lsn
         xid_match = _NEXT_XID.search(desc) if match["rmgr"] in ("Standby", "XLOG") else None
         if lsn >= self.divergence_lsn:
             self._observe_xid(int(xid_match[1] or xid_match[2]) - 1 if xid_match else xid)
-            while self._deferred:
-                writer, records = self._deferred.popitem()
-                for sequence, text in records:
-                    self._handle_heap_record(writer, sequence, text)
+            self.lost_xids = None
         if match["rmgr"] == "Standby" and desc.startswith("LOCK "):
             self.lock_lsns.append(lsn)
         if match["rmgr"] in ("Heap", "Heap2"):
-            if lsn >= self.divergence_lsn or not self._defer(xid, desc):
-                self._handle_heap_record(xid, self._sequence, desc)
+            self._handle_heap_record(xid, desc)
         elif self.first_seen_xid is None and xid_match:
             self.first_seen_xid = int(xid_match[1] or xid_match[2])
         elif match["rmgr"] == "Transaction":
             self._handle_transaction_record(xid, lsn, desc)
         elif match["rmgr"] == "LogicalMessage":
             self._handle_message(line)
-        self._last_lsn = lsn
+        self.last_lsn = lsn
 
     def list_transactions(self) -> tuple[LostTransaction, ...]:
         """Return the divergent commits in WAL order, then the transactions that are still prepared."""
         transactions = (*self.committed, *self._prepared.values())
-        return tuple(replace(t, is_partial=self._may_have_begun_earlier(t)) for t in transactions)
-
-    def get_writes(self, transaction: LostTransaction) -> list[RowWrite]:
-        """Return the writes of a transaction and its subtransactions, in WAL order."""
-        writers = (transaction.xid, *transaction.subxids)
-        writes = [write for xid in writers if xid in self._writes for write in self._writes[xid].unpack(xid)]
-        return sorted(writes, key=lambda write: write.sequence)
+        return tuple(replace(t, is_partial=True) if self._may_have_begun_earlier(t) else t for t in transactions)
 
     def _handle_message(self, line: str) -> None:
         if (marker := parse_commit_marker(line)) is not None:
-            self._clients[marker[0]] = marker[2].client
+            self._clients[marker[0]] = share_client(marker[2].client)
         elif (token := parse_application_token(line)) is not None and token[0] is not None:
             self._tokens.setdefault(token[0], []).append(token[1])
 
@@ -131,21 +153,13 @@ class DivergentWalParser:
         if xid == 0:
             return
         candidate = (xid + 1) % _XID_MODULUS
-        if self.next_xid is None or (candidate - self.next_xid) % _XID_MODULUS < _XID_MODULUS // 2:
+        if self.next_xid is None or _precedes(self.next_xid, candidate):
             self.next_xid = candidate
 
     def _may_have_begun_earlier(self, transaction: LostTransaction) -> bool:
-        return self.first_seen_xid is None or transaction.xid < self.first_seen_xid
+        return self.first_seen_xid is None or _precedes(transaction.xid, self.first_seen_xid)
 
-    def _defer(self, xid: int, desc: str) -> bool:
-        """Keep a heap record unparsed in case its transaction ends before the divergence point, within the limits."""
-        count = len(self._deferred.get(xid, ()))
-        if len(self._deferred) >= _MAX_DEFERRED_TRANSACTIONS or count >= _MAX_DEFERRED_RECORDS:
-            return False
-        self._deferred.setdefault(xid, []).append((self._sequence, desc))
-        return True
-
-    def _handle_heap_record(self, xid: int, sequence: int, desc: str) -> None:
+    def _handle_heap_record(self, xid: int, desc: str) -> None:
         relation = _RELATION.search(desc)
         operation, _, rest = desc.partition(" ")
         operation = operation.removesuffix("+INIT")
@@ -155,26 +169,13 @@ class DivergentWalParser:
             return
         counts = self._tuple_counts[xid].setdefault(relation[1], _TupleCounter())
         setattr(counts, kind, getattr(counts, kind) + (int(count_match[1]) if count_match is not None else 1))
-        self._track_writes(xid, sequence, operation, desc)
-
-    def _track_writes(self, xid: int, sequence: int, operation: str, desc: str) -> None:
-        if self.overflow_lsn is not None:
-            return
-        for old, new in parse_tuple_locations(operation, desc):
-            if xid not in self._writes:
-                self._writes[xid] = PackedWrites(self._names)
-            self._writes[xid].append(RowWrite(sequence, xid, old, new))
-            self._tracked_count += 1
-        if self._tracked_count > MAX_TRACKED_WRITES:
-            self.overflow_lsn = self._last_lsn
+        self.writes += [RowWrite(xid, old, new) for old, new in parse_tuple_locations(operation, desc)]
 
     def _discard(self, xids: tuple[int, ...]) -> None:
         for xid in xids:
-            self._deferred.pop(xid, None)
             self._clients.pop(xid, None)
             self._tokens.pop(xid, None)
             self._tuple_counts.pop(xid, None)
-            self._tracked_count -= len(self._writes.pop(xid, ()))
 
     def _handle_transaction_record(self, xid: int, lsn: Lsn, desc: str) -> None:
         match = _TRANSACTION_END.match(desc)
@@ -203,13 +204,14 @@ class DivergentWalParser:
             client=next((self._clients[x] for x in (xid, *subxids) if x in self._clients), None),
             tokens=tuple(token for x in (xid, *subxids) for token in self._tokens.get(x, ())),
         )  # fmt: skip
-        self.previous_record[lsn] = self._last_lsn
+        self.previous_record[lsn] = self.last_lsn
         if match["kind"] == "PREPARE":
             self._prepared[xid] = lost
         else:
             self.committed.append(lost)
+            self._discard((xid, *subxids))
 
-    def _sum_tuple_counts(self, xid: int, subxids: tuple[int, ...]) -> dict[str, TupleCounts]:
+    def _sum_tuple_counts(self, xid: int, subxids: tuple[int, ...]) -> Mapping[str, TupleCounts]:
         total: dict[str, _TupleCounter] = {}
         for writer in (xid, *subxids):
             for relation, counts in self._tuple_counts.get(writer, {}).items():
@@ -217,7 +219,9 @@ class DivergentWalParser:
                 sum_.inserted += counts.inserted
                 sum_.updated += counts.updated
                 sum_.deleted += counts.deleted
-        return {name: TupleCounts(w.inserted, w.updated, w.deleted) for name, w in sorted(total.items())}
+        return share_relations(
+            tuple((name, TupleCounts(w.inserted, w.updated, w.deleted)) for name, w in sorted(total.items()))
+        )
 
 
 def parse_commit_marker(line: str) -> tuple[int, Lsn, TokenMessage] | None:
@@ -248,3 +252,17 @@ def _decode_payload(digits: str) -> str:
 def _parse_subxids(desc: str) -> tuple[int, ...]:
     match = _SUBXIDS.search(desc)
     return tuple(int(x) for x in match[1].split()) if match else ()
+
+
+def _precedes(xid: int, other: int) -> bool:
+    return (xid - other) % _XID_MODULUS >= _XID_MODULUS // 2
+
+
+def _select_records(records: list[str], xids: set[int]) -> Iterator[str]:
+    """Yield the records of the given transactions and those on the server's state, without parsing the others."""
+    for record in records:
+        end = record.find(", lsn: ")
+        xid = record[end - _XID_WIDTH : end].lstrip()
+        is_other = xid.isdecimal() and int(xid) not in xids
+        if not is_other or record.startswith(("rmgr: Standby", "rmgr: XLOG")):
+            yield record

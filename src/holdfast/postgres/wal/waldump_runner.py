@@ -7,11 +7,12 @@ resemble records in them, so a newline does not always end a record.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import secrets
 import string
 import subprocess
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from holdfast.model.errors import HostEnvironmentError
 from holdfast.postgres.environment import build_environment
@@ -20,12 +21,14 @@ from holdfast.postgres.programs import build_user_arguments, require_progress
 from holdfast.system.account import OsUser
 
 MAX_RECORD_TEXT_BYTES = 4 * 1024 * 1024
-"""Enough for a commit record with several hundred thousand subtransactions."""
+"""Length after which a logical message is cut off. A commit record is not, because it lists the subtransactions."""
 _READ_BYTES = 64 * 1024
 _FREE_TEXT = re.compile(
     rb"rmgr: \w+\s+len \(rec/tot\):\s*\d+/\s*(?P<total>\d+), tx:\s*\d+, lsn: \S+, prev \S+, desc: "
     rb'(?:(?P<message>MESSAGE (?:non-)?transactional, prefix ")|PREPARE gid )'
 )
+_MESSAGE_RMGR = b"rmgr: LogicalMessage"
+_TIMESTAMP_OR_TEXT_RMGRS = (_MESSAGE_RMGR, b"rmgr: Transaction", b"rmgr: XLOG")
 _MESSAGE_OVERHEAD_BYTES = 51
 """Minimum size of a logical message record without its prefix and payload.
 
@@ -44,6 +47,21 @@ async def run_waldump(
 
     Raises `HostEnvironmentError` if pg_waldump cannot be started, and `PostgresError` if it makes no progress.
     """
+
+    async def on_records(records: list[str]) -> None:
+        for record in records:
+            on_record(record)
+
+    return await stream_waldump(installation, user, arguments, on_records)
+
+
+async def stream_waldump(
+    installation: Installation,
+    user: OsUser | None,
+    arguments: list[str],
+    on_records: Callable[[list[str]], Awaitable[None]],
+) -> tuple[int, str]:
+    """Act like `run_waldump`, but pass the records in batches, none of which is empty."""
     program = installation.get_program_path("pg_waldump")
     # A timestamp follows the name of a prepared transaction. Under a random name for UTC, it cannot be forged.
     zone = "".join(secrets.choice(string.ascii_letters) for _ in range(_ZONE_LETTERS))
@@ -58,34 +76,50 @@ async def run_waldump(
     assert process.stderr is not None
     try:
         async with require_progress(program, process.pid):
-            async for raw in _read_records(process.stdout, f" {zone}".encode()):
-                on_record(raw.decode(errors="replace").rstrip())
+            async for records in _read_records(process.stdout, f" {zone}".encode()):
+                await on_records([raw.decode(errors="replace").rstrip() for raw in records])
             stderr = (await process.stderr.read()).decode(errors="replace").strip()
             return await process.wait(), stderr
     except BaseException:
-        process.kill()
-        await process.wait()
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.communicate()  # `wait` does not return while unread output keeps the pipe open
         raise
 
 
-async def _read_records(stream: asyncio.StreamReader, zone: bytes) -> AsyncIterator[bytes]:
-    """Yield the text of each record, up to `MAX_RECORD_TEXT_BYTES`, with ``zone`` replaced by UTC."""
-    record, size_bytes = bytearray(), 0
+async def _read_records(stream: asyncio.StreamReader, zone: bytes) -> AsyncIterator[list[bytes]]:
+    """Yield batches of the records' texts, with ``zone`` replaced by UTC."""
+    record = bytearray()
+    size_bytes = 0
     while chunk := await stream.read(_READ_BYTES):
-        parts = chunk.split(b"\n")
-        for number, part in enumerate(parts, 1):
-            record += part[: max(0, MAX_RECORD_TEXT_BYTES - len(record))]
-            size_bytes += len(part)
-            if number == len(parts):
-                break
+        *lines, rest = chunk.split(b"\n")
+        records = []
+        for line in lines:
+            if not record and not line.startswith(_TIMESTAMP_OR_TEXT_RMGRS):
+                records.append(line)
+                continue
+            record += line
+            size_bytes += len(line)
             if _is_complete(record, size_bytes, zone):
-                yield bytes(record).replace(zone, b" UTC")
-                record, size_bytes = bytearray(), 0
+                _truncate_message(record)
+                records.append(bytes(record).replace(zone, b" UTC"))
+                record.clear()
+                size_bytes = 0
             else:
-                record += b"\n" if len(record) < MAX_RECORD_TEXT_BYTES else b""
+                record += b"\n"
                 size_bytes += 1
+        record += rest
+        size_bytes += len(rest)
+        _truncate_message(record)
+        if records:
+            yield records
     if record:
-        yield bytes(record).replace(zone, b" UTC")
+        yield [bytes(record).replace(zone, b" UTC")]
+
+
+def _truncate_message(record: bytearray) -> None:
+    if record.startswith(_MESSAGE_RMGR):
+        del record[MAX_RECORD_TEXT_BYTES:]
 
 
 def _is_complete(record: bytearray, size_bytes: int, zone: bytes) -> bool:

@@ -36,3 +36,14 @@ def extract_transactions(lines: Iterable[str], selected: Mapping[int, Iterable[s
             preamble.append(line)
         elif is_selected and line.strip():
             yield line
+
+
+def end_open_transaction(lines: Iterable[str]) -> Iterator[str]:
+    """Yield a script's lines, and roll back a transaction that salvage could not write to its end."""
+    is_open = False
+    for line in lines:
+        if line.startswith(("BEGIN;", "COMMIT;", "ROLLBACK;")):
+            is_open = line.startswith("BEGIN;")
+        yield line
+    if is_open:
+        yield "ROLLBACK; -- incomplete: the remaining rows of this transaction were not salvaged\n"

@@ -24,6 +24,7 @@ from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, is_placeholder, list_timelines
+from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.files import make_directory, supports_reflink
 from holdfast.system.threads import run_in_thread
 
@@ -35,8 +36,12 @@ _EXCLUDED_ENTRIES = frozenset(
 _RELATION_FILE = re.compile(r"base/\d+/\d+(\.\d+)?")
 """A segment of a table's or index's main fork in the default tablespace."""
 _POLL_S = 0.005
-_SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off"}
-"""Only replay holds locks, and it is paused. Constraint exclusion would run the functions in CHECK constraints."""
+_WAL_CHUNK_BYTES = 16 * 1024 * 1024
+_SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off", "enable_seqscan": "off", "jit": "off"}
+"""Only replay holds locks, and it is paused. Constraint exclusion would run the functions in CHECK constraints.
+
+The planner would scan a table of moderate size once for each batch of locations.
+"""
 
 _STANDBY_SETTINGS = {
     "log_min_messages": "fatal", "hot_standby": "on", "max_standby_archive_delay": "-1", "shared_buffers": "32MB",
@@ -59,6 +64,9 @@ class IsolatedCopy:
             instance.settings.port,
         )  # fmt: skip
         self._copied_lsn = Lsn(0)
+        self._replayed_lsn = Lsn(0)
+        self._opened_segment = ""
+        self._is_ready = False
 
     async def create(self, redo: Lsn, limit: Lsn, *, may_share: bool) -> None:
         """Copy the data directory and the WAL from ``redo`` to ``limit``. Raises `HostEnvironmentError` or `OSError`.
@@ -98,6 +106,7 @@ class IsolatedCopy:
         options = await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
         self._server.spawn({**_STANDBY_SETTINGS, "recovery_target_timeline": str(self._timeline)}, options)
         await self._server.wait_until_ready()
+        self._is_ready = True
 
     async def replay_to(self, limit: Lsn, past_lsn: Lsn) -> None:
         """Provide WAL up to ``limit`` and wait until replay has passed ``past_lsn``."""
@@ -110,7 +119,9 @@ class IsolatedCopy:
             except psycopg.OperationalError as error:
                 self._server.require_alive()
                 raise PostgresError(f"salvage server does not respond: {error}") from error
-            if row is not None and row[0] is not None and Lsn.parse(row[0]) > past_lsn:
+            if row is not None and row[0] is not None:
+                self._replayed_lsn = Lsn.parse(row[0])
+            if self._replayed_lsn > past_lsn:
                 return
             await asyncio.sleep(_POLL_S)
 
@@ -124,13 +135,36 @@ class IsolatedCopy:
         if row != (True,):
             raise PostgresError("could not promote the salvage server")
 
+    async def kill(self) -> None:
+        await self._server.kill()
+
     async def close(self) -> None:
         """Kill the server and remove its files."""
         await self._server.kill()
         for directory in (self._work_dir, self._socket_dir):
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
-    def read_last_change_ns(self) -> int:
+    def list_pids(self) -> list[int]:
+        postmaster = self._server.postmaster
+        return [] if postmaster is None else list_process_tree(postmaster.pid)
+
+    def read_progress(self) -> object:
+        """Return a value that changes while files are copied or WAL is replayed.
+
+        Files do not count once queries can run, because user code could write temporary files forever.
+        """
+        if self._is_ready:
+            return self._copied_lsn, self._replayed_lsn
+        # Recovery changes no file as long as its pages fit into shared buffers.
+        for pid in self.list_pids():
+            with contextlib.suppress(OSError):
+                for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                    path = descriptor.readlink()
+                    if path.parent.name == "pg_wal":
+                        self._opened_segment = max(self._opened_segment, path.name)
+        return self._opened_segment, self._read_last_change_ns()
+
+    def _read_last_change_ns(self) -> int:
         """Return the time at which a file of the copy last changed, or 0 if it has none."""
         newest_ns = 0
         for directory, _, names in os.walk(self._work_dir):
@@ -187,7 +221,7 @@ class IsolatedCopy:
             timeline, name = self._find_segment(source, self._copied_lsn)
             path = self._data_dir / "pg_wal" / name
             offset = self._copied_lsn % self._segment_bytes
-            size = min(int(limit - self._copied_lsn), self._segment_bytes - offset)
+            size = min(int(limit - self._copied_lsn), self._segment_bytes - offset, _WAL_CHUNK_BYTES)
             with (source / format_segment_name(timeline, self._copied_lsn, self._segment_bytes)).open("rb") as file:
                 file.seek(offset)
                 content = file.read(size)

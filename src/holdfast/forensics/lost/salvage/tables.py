@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.errors import LockNotAvailable
 
 from holdfast.forensics.lost.salvage.isolated_server import IsolatedCopy
+from holdfast.forensics.lost.salvage.spool import Image
 from holdfast.forensics.lost.types import RowValues, TableColumn, TableDefinition
-from holdfast.model.errors import PostgresError
 from holdfast.model.quoting import format_name, quote_identifier
 from holdfast.postgres.isolated_server import Connection
 from holdfast.postgres.session import format_error
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, TupleLocation
 
-_BATCH_ROWS = 200
-"""Rows per query, limited because values may be large."""
+TupleCallback = Callable[[TupleLocation, int, Image], Awaitable[None]]
+"""Receiver of a tuple's location, ``xmin`` and image."""
+
+_COPY_ESCAPE = re.compile(r"\\(.)")
+_ESCAPED_CHARACTERS = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
+"""All that COPY TO emits (manual, "COPY", "Text Format")."""
 _DATABASES_QUERY = "SELECT oid::text, datname FROM pg_catalog.pg_database WHERE datallowconn"
 _TABLE_QUERY = """
 SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coalesce(r.relname, c.relname),
@@ -81,15 +85,6 @@ SELECT r.rolname FROM pg_roles r, pg_class c
 """A role that can read a table, but cannot reach the host from the copy; the owner if possible."""
 
 
-class VisibleTuple(NamedTuple):
-    """Tuple visible at the current replay position."""
-
-    location: TupleLocation
-    xmin: int
-    table: TableDefinition
-    row: RowValues
-
-
 @dataclass(frozen=True, slots=True)
 class _Relation:
     """Relation that a filenode currently belongs to. ``table`` is None for catalogs and TOAST tables."""
@@ -103,6 +98,10 @@ class TupleReader:
     """Reader of the tuples visible at the current replay position. ``names`` collects the relation names seen."""
 
     copy: IsolatedCopy
+    hides_messages: bool
+    """If true, errors are described without the server's message, which can quote a row's values."""
+    definitions: list[TableDefinition] = field(default_factory=list)
+    """The definitions with which images were read."""
     names: dict[str, str] = field(default_factory=dict)
     unreadable_databases: set[str] = field(default_factory=set)
     """OIDs of databases that do not allow connections."""
@@ -118,75 +117,101 @@ class TupleReader:
         self._databases.clear()
         self._relations.clear()
 
-    async def read(self, locations: Iterable[TupleLocation]) -> list[VisibleTuple]:
-        """Return the visible tuples at the given locations, skipping locked tables. Raises `PostgresError`."""
+    def describe_error(self, error: psycopg.Error) -> str:
+        if self.hides_messages and error.sqlstate is not None:
+            return f"SQLSTATE {error.sqlstate} ({type(error).__name__})"
+        return format_error(error)
+
+    def parse(self, image: Image | None) -> RowValues | None:
+        """Return the values of an image by column."""
+        if image is None:
+            return None
+        _ctid, _xmin, *values = image.data[:-1].decode(errors="surrogateescape").split("\t")
+        columns = self.definitions[image.definition].columns
+        return {column.name: _unescape(value) for column, value in zip(columns, values, strict=True)}
+
+    async def read(self, locations: Iterable[TupleLocation], on_tuple: TupleCallback) -> None:
+        """Pass on the visible tuples at the given locations, skipping locked tables. Raises `psycopg.Error`."""
         by_relation: dict[str, list[TupleLocation]] = defaultdict(list)
         for location in dict.fromkeys(locations):
             by_relation[location.relation].append(location)
-        tuples: list[VisibleTuple] = []
-        try:
-            for relation_locations in by_relation.values():
-                relation = await self._get_relation(relation_locations[0])
-                if relation is not None and relation.table is not None:
-                    with suppress(LockNotAvailable):  # held by a transaction that ends later in the WAL
-                        tuples += await self._read_table(relation.name, relation.table, relation_locations)
-        except psycopg.Error as error:
-            raise PostgresError(f"could not query the salvage server: {str(error).strip()}") from error
-        return tuples
+        for key, relation_locations in by_relation.items():
+            relation = await self._get_relation(key)
+            if relation is not None and relation.table is not None:
+                with suppress(LockNotAvailable):  # held by a transaction that ends later in the WAL
+                    await self._read_table(relation.name, relation.table, relation_locations, on_tuple)
 
     async def _read_table(
-        self, full_name: str, table: TableDefinition, locations: list[TupleLocation]
-    ) -> list[VisibleTuple]:
+        self, full_name: str, table: TableDefinition, locations: list[TupleLocation], on_tuple: TupleCallback
+    ) -> None:
         session = await self.copy.connect(table.database)
         tablespace, _, filenode = locations[0].relation.split("/")
         access = await (await session.execute(_USER_CODE_QUERY, (int(tablespace), int(filenode)))).fetchone()
         if access is None:
-            return []
+            return
         *name, runs_user_code = access
         if not runs_user_code:
-            return [t async for t in _read_tuples(session, quote_identifier(*name), table, locations)]
+            await self._copy_tuples(session, quote_identifier(*name), table, locations, on_tuple)
+            return
         login = await (await session.execute(_LOGIN_ROLE_QUERY, (int(tablespace), int(filenode)))).fetchone()
         if login is None:
             self.skipped_tables[full_name] = (
                 "an index calls a user's function, and no unprivileged login role can read them"
             )
-            return []
+            return
         try:
             session = await self.copy.connect(table.database, login[0])
             async with session.transaction(force_rollback=True):
-                return [t async for t in _read_tuples(session, quote_identifier(*name), table, locations)]
+                await self._copy_tuples(session, quote_identifier(*name), table, locations, on_tuple)
         except LockNotAvailable:
             raise
         except psycopg.Error as error:  # user code must not end the salvage of other tables
-            self.skipped_tables[full_name] = f"as role {format_name(login[0])}: {format_error(error)}"
-            return []
+            self.skipped_tables[full_name] = f"as role {format_name(login[0])}: {self.describe_error(error)}"
 
-    async def find_table(self, location: TupleLocation) -> TableDefinition | None:
-        """Return the user table that contains a location, or None if there is none at the current replay position."""
-        try:
-            relation = await self._get_relation(location)
-        except psycopg.Error as error:
-            raise PostgresError(f"could not query the salvage server: {str(error).strip()}") from error
+    async def _copy_tuples(
+        self,
+        session: Connection,
+        name: str,
+        table: TableDefinition,
+        locations: list[TupleLocation],
+        on_tuple: TupleCallback,
+    ) -> None:
+        """Read with COPY, which holds only one row in memory at a time, however wide the rows are."""
+        definition = len(self.definitions)
+        self.definitions.append(table)
+        values = ", ".join(["ctid", "xmin", *(quote_identifier(column.name) for column in table.columns)])
+        for condition in _build_conditions(locations):
+            statement = f"COPY (SELECT {values} FROM ONLY {name} WHERE {condition}) TO STDOUT"
+            async with session.cursor().copy(statement.encode()) as lines:
+                while data := bytes(await lines.read()):
+                    ctid, xmin = data.split(b"\t", 2)[:2]
+                    block, offset = ctid[1:-1].split(b",")
+                    location = TupleLocation(locations[0].relation, int(block), int(offset))
+                    await on_tuple(location, int(xmin), Image(definition, data))
+
+    async def find_table(self, key: str) -> TableDefinition | None:
+        """Return the user table that has a filenode at the current replay position. Raises `psycopg.Error`."""
+        relation = await self._get_relation(key)
         return None if relation is None else relation.table
 
-    async def _get_relation(self, location: TupleLocation) -> _Relation | None:
-        relation = self._relations.get(location.relation)
+    async def _get_relation(self, key: str) -> _Relation | None:
+        relation = self._relations.get(key)
         if relation is None:
-            relation = await self._look_up(location)
+            relation = await self._look_up(key)
             if relation is not None:
-                self._relations[location.relation] = relation
-                self.names[location.relation] = relation.name
+                self._relations[key] = relation
+                self.names[key] = relation.name
         return relation
 
-    async def _look_up(self, location: TupleLocation) -> _Relation | None:
+    async def _look_up(self, relation: str) -> _Relation | None:
         if not self._databases:
             session = await self.copy.connect("postgres")
             self._databases = dict(await (await session.execute(_DATABASES_QUERY)).fetchall())
-        tablespace, _, filenode = location.relation.split("/")
-        database = self._databases.get(location.database)
+        tablespace, database_oid, filenode = relation.split("/")
+        database = self._databases.get(database_oid)
         if database is None:
-            if location.database != "0":
-                self.unreadable_databases.add(location.database)
+            if database_oid != "0":
+                self.unreadable_databases.add(database_oid)
             return None
         session = await self.copy.connect(database)
         row = await (await session.execute(_TABLE_QUERY, (int(tablespace), int(filenode)))).fetchone()
@@ -196,7 +221,7 @@ class TupleReader:
         full_name = format_name(database, schema, name)
         if not is_user_table:
             if schema == "pg_catalog":
-                self.catalogs[location.relation] = format_name(schema, name)
+                self.catalogs[relation] = format_name(schema, name)
             return _Relation(full_name, None)
         columns = [TableColumn(*record) for record in await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall()]
         key = [record[0] for record in await (await session.execute(_KEY_QUERY, (oid,))).fetchall()]
@@ -205,34 +230,15 @@ class TupleReader:
         return _Relation(full_name, TableDefinition(database, root_schema, root, tuple(columns), tuple(key), partition))
 
 
-async def _read_tuples(
-    session: Connection, name: str, table: TableDefinition, locations: list[TupleLocation]
-) -> AsyncIterator[VisibleTuple]:
-    values = ", ".join(["ctid", "xmin", *(quote_identifier(column.name) for column in table.columns)])
-    exact = [f'"({p.block},{p.offset})"' for p in locations if p.offset != UNKNOWN_OFFSET]
-    conditions = [
-        f"ctid = ANY ('{{{','.join(exact[start : start + _BATCH_ROWS])}}}')"
-        for start in range(0, len(exact), _BATCH_ROWS)
-    ]
-    conditions += [
-        f"ctid >= '({p.block},0)' AND ctid < '({p.block + 1},0)'" for p in locations if p.offset == UNKNOWN_OFFSET
-    ]
-    for condition in conditions:
-        cursor = await session.execute(f"SELECT {values} FROM ONLY {name} WHERE {condition}".encode())
-        for visible in _parse_tuples(cursor, locations[0].relation, table):
-            yield visible
+def _build_conditions(locations: list[TupleLocation]) -> Iterator[str]:
+    if exact := [f'"({p.block},{p.offset})"' for p in locations if p.offset != UNKNOWN_OFFSET]:
+        yield f"ctid = ANY ('{{{','.join(exact)}}}')"
+    for location in locations:
+        if location.offset == UNKNOWN_OFFSET:
+            yield f"ctid >= '({location.block},0)' AND ctid < '({location.block + 1},0)'"
 
 
-def _parse_tuples(cursor: psycopg.AsyncCursor[Any], relation: str, table: TableDefinition) -> Iterator[VisibleTuple]:
-    """Yield tuples with their raw text values, bypassing psycopg's type conversion."""
-    result = cursor.pgresult
-    assert result is not None
-    for number in range(result.ntuples):
-        ctid, xmin, *values = (_decode(result.get_value(number, i)) for i in range(result.nfields))
-        block, offset = str(ctid).strip("()").split(",")
-        row = {column.name: value for column, value in zip(table.columns, values, strict=True)}
-        yield VisibleTuple(TupleLocation(relation, int(block), int(offset)), int(str(xmin)), table, row)
-
-
-def _decode(raw: bytes | None) -> str | None:
-    return None if raw is None else raw.decode("utf-8", "surrogateescape")
+def _unescape(value: str) -> str | None:
+    if "\\" not in value:
+        return value
+    return None if value == "\\N" else _COPY_ESCAPE.sub(lambda match: _ESCAPED_CHARACTERS[match[1]], value)
