@@ -135,7 +135,11 @@ class Repository:
         """Return the state of the newest timeline that has one, optionally among ``timelines``."""
         names = await self.store.list_objects("progress")
         name = max((n for n in names if timelines is None or int(Path(n).stem, 16) in timelines), default=None)
-        return None if name is None else await _read_record(self.store, name, ArchiveState)
+        try:
+            return None if name is None else await _read_record(self.store, name, ArchiveState)
+        except RepositoryDamageError as error:
+            hint = "Without a copy, remove the file; a restore then cannot tell whether the newest WAL is missing"
+            raise RepositoryDamageError(f"{error}. {hint}") from error
 
     async def require_present(self) -> None:
         """Raise unless the repository is reachable, and has been neither removed nor recreated."""
