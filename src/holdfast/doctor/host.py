@@ -32,7 +32,8 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
         postgres, data_dir = _inspect_postgres(settings.postgres), settings.postgres.data_dir
         if settings.backup.repository is not None and settings.backup.scheduled and postgres.version is not None:
             major = postgres.version[0]
-            problem = find_pgbackrest_problem(major, uses_http=settings.backup.uses_http)
+            uses_http = settings.backup.uses_http or settings.backup.second.uses_http
+            problem = find_pgbackrest_problem(major, uses_http=uses_http)
             postgres = replace(postgres, backup_problem=problem or "", backup_advice=find_pgbackrest_advice(major))
         for path in filter(None, (data_dir, data_dir / "pg_wal", settings.node.state_dir, settings.capture.directory)):
             disks.setdefault(*_inspect_disk(path))
@@ -48,6 +49,7 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
         disks=tuple(disks.values()),
         certificate=certificate,
         backup_repository=settings.backup.repository if isinstance(settings, NodeSettings) else None,
+        second_repository=settings.backup.second.repository if isinstance(settings, NodeSettings) else None,
     )
 
 

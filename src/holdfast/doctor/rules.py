@@ -60,7 +60,7 @@ def run_checks(facts: ClusterFacts) -> list[CheckResult]:
     for name, agent in facts.agents.items():
         results += _skip_host_checks(name) if agent.host is None else _check_host(name, agent.host, facts.now_s)
     results += _check_repositories(
-        {n: a.host.backup_repository for n, a in facts.agents.items() if a.host and a.host.postgres}
+        {n: _describe_repositories(a.host) for n, a in facts.agents.items() if a.host and a.host.postgres}
     )
     return sorted(
         results, key=lambda result: (list(CheckArea).index(result.area), list(CheckStatus).index(result.status))
@@ -249,10 +249,16 @@ def _check_pgbackrest(name: str, postgres: PostgresFacts) -> CheckResult:
     return check.passed("pgBackRest supports this version of PostgreSQL")
 
 
+def _describe_repositories(host: HostFacts) -> str | None:
+    if host.second_repository is None:
+        return host.backup_repository
+    return f"{host.backup_repository} (second: {host.second_repository})"
+
+
 def _check_repositories(repositories: Mapping[str, str | None]) -> Results:
-    """Compare ``backup.repository`` of the nodes whose agents have responded."""
+    """Compare the repositories of the nodes whose agents have responded."""
     check, distinct = _Check(CheckArea.BACKUPS, "backup_repository", "cluster"), set(repositories.values())
-    hint = "Set the same backup.repository on every node, and restart the agents."
+    hint = "Set the same backup.repository, and any [backup.second], on every node, and restart the agents."
     if not distinct:
         yield check.unknown("no node reported its repository", "Make an agent reachable.")
     elif len(distinct) > 1:

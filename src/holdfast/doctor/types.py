@@ -103,6 +103,7 @@ class HostFacts(JsonRecord):
     certificate: CertificateFacts | None = None
     """None without ``[tls]``."""
     backup_repository: str | None = None
+    second_repository: str | None = None
 
 
 class TlsState(StrEnum):

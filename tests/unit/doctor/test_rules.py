@@ -72,6 +72,7 @@ CASES = [
     (host(overcommit_mode=None), "unknown memory_overcommit"),
     (host(certificate=CertificateFacts("key mismatch")), "error certificate_files"),
     (host(certificate=CertificateFacts(None, 90 * DAY_S, DAY_S)), "warning certificate_expiry"),
+    (host(second_repository="/mnt/second"), "error backup_repository"),
     (host(backup_repository=None), "error backup_repository"),
     (
         replace(HEALTHY, agents={"n1": replace(AGENT, host=NO_BACKUPS), "n2": replace(AGENT, host=NO_BACKUPS)}),

@@ -10,7 +10,6 @@ from pathlib import Path
 
 FETCHED_DIR = Path(sys.prefix, "holdfast-programs")
 """Location to which the `./holdfast` launcher downloads the programs that the host lacks."""
-BARMAN_HINT = "run `pipx install 'barman[cloud,lz4]>=3.19'` and add its programs to PATH"
 
 Release = tuple[int, ...]
 """The numbers of a release, such as ``(2, 55, 1)``."""
@@ -22,7 +21,6 @@ _FIRST_SUPPORTING: dict[int, Release] = {14: (2, 45), 15: (2, 45), 16: (2, 48), 
 """The same, without the releases that appeared before that version of PostgreSQL and treat it as unreleased."""
 _FIRST_WITH_HTTP: Release = (2, 58)
 _SOURCE = "from the PostgreSQL project's repository (https://www.postgresql.org/download/linux/)"
-_FIRST_BARMAN = (3, 19)
 _VERSION_TIMEOUT_S = 60
 
 
@@ -72,17 +70,6 @@ def _get_release(releases: dict[int, Release], major: int) -> Release:
 def _recommend(major: int) -> str:
     release = max(TESTED_RELEASE, _get_release(_FIRST_SUPPORTING, major))
     return f"install the package pgbackrest, release {format_release(release)} or newer, {_SOURCE}"
-
-
-def find_barman_problem() -> str | None:
-    """Return why Barman cannot be used on this host, with a hint, or None. Blocks."""
-    program = find_program("barman", "barman-cloud-backup")
-    if program is None:
-        return f"Barman is not installed: {BARMAN_HINT}"
-    # Asking for the version takes most of a second, and the launcher's is locked.
-    if not program.startswith(str(FETCHED_DIR)) and (_read_version(program, "--version") or ()) < _FIRST_BARMAN:
-        return f"{program} is too old or does not start: {BARMAN_HINT}"
-    return None
 
 
 def _read_version(*command: str) -> Release | None:
