@@ -9,9 +9,9 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -32,10 +32,24 @@ SUBSCRIBER_SLOT: Final = "subscriber"
 _INSERT: Final = re.compile(r"^table public\.changes: INSERT: writer\[integer\]:(\d+) number\[integer\]:(\d+)$", re.M)
 
 
-class Consumers:
-    """Both consumers. They reconnect by themselves, and the drill never tells them about a failover."""
+class ExternalConsumer(Protocol):
+    """A further consumer of the publication ``changes``, which the caller of the drill provides and stops."""
 
-    def __init__(self, cluster: LocalCluster, directory: Path) -> None:
+    slot: str
+
+    async def start(self, dsn: str) -> None:
+        """Create the slot, and return once the consumer streams from it."""
+
+    def read_changes(self) -> list[Change]:
+        """Return the changes that it has received, in order. Blocks."""
+
+
+class Consumers:
+    """All consumers. They reconnect by themselves, and the drill never tells them about a failover."""
+
+    def __init__(self, cluster: LocalCluster, directory: Path, external: Sequence[ExternalConsumer]) -> None:
+        self._external = external
+        self.slots = (RECEIVER_SLOT, SUBSCRIBER_SLOT, *(consumer.slot for consumer in external))
         self._source_dsn = cluster.write_dsn
         self._user = resolve_os_user(cluster.file.os_user)
         self._installation = find_installation(Path(cluster.file.postgresql.path), directory / "postgresql")
@@ -58,7 +72,7 @@ class Consumers:
             )
 
     async def start(self) -> None:
-        """Start both consumers, which create their slots through the proxy."""
+        """Start the consumers, which create their slots through the proxy."""
         make_directory(self._home, self._user)
         initdb = ["initdb", "--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", "data"]
         result = await run_program(self._installation, initdb, self._user, working_dir=self._home)
@@ -80,6 +94,8 @@ class Consumers:
         if await (await self._spawn("pg_recvlogical", *common, "--create-slot", PGPASSWORD=password)).wait() != 0:
             raise FaultInjectionError(f"pg_recvlogical could not create its slot: {self.read_logs()}")
         self.receiver = await self._spawn("pg_recvlogical", *common, "--start", "--file=stream", PGPASSWORD=password)
+        for consumer in self._external:
+            await consumer.start(self._source_dsn)
 
     async def read_changes(self) -> dict[str, list[Change]]:
         """Return the changes that each consumer has received, in order, by the name of its slot."""
@@ -88,10 +104,15 @@ class Consumers:
         return {
             RECEIVER_SLOT: [(int(w), int(n)) for w, n in _INSERT.findall(text[: text.rfind("\n") + 1])],
             SUBSCRIBER_SLOT: await fetch(self._subscriber_dsn, "SELECT writer, number FROM changes ORDER BY arrival"),
+            **{consumer.slot: await asyncio.to_thread(consumer.read_changes) for consumer in self._external},
         }
 
+    def count_commit_tokens(self) -> int:
+        """Return the number of Holdfast's messages that ``pg_recvlogical``, which has no filter, has received."""
+        return (self._home / "stream").read_text().count("prefix: holdfast,")
+
     def read_logs(self) -> str:
-        """Return the last messages of both consumers."""
+        """Return the last messages of ``pg_recvlogical`` and the subscriber."""
         return " | ".join(line for log in self._home.glob("*.log") for line in log.read_text().splitlines()[-3:])
 
     async def stop(self) -> None:
@@ -104,12 +125,12 @@ class Consumers:
 
 
 @contextlib.asynccontextmanager
-async def open_consumers(cluster: LocalCluster) -> AsyncIterator[Consumers]:
+async def open_consumers(cluster: LocalCluster, external: Sequence[ExternalConsumer]) -> AsyncIterator[Consumers]:
     """Yield running consumers of the table ``changes``. Stop them and remove their files afterwards."""
     directory = Path(tempfile.mkdtemp(prefix="holdfast-cdc-"))
     try:
         await asyncio.to_thread(directory.chmod, 0o755)  # they may run as another user
-        consumers = Consumers(cluster, directory)
+        consumers = Consumers(cluster, directory, external)
         try:
             await consumers.start()
             yield consumers

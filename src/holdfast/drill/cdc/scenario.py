@@ -1,4 +1,4 @@
-"""The scenario of ``cdc-failover``: ten changes of primary under load, then a comparison of both consumers' streams."""
+"""The scenario of ``cdc-failover``: ten changes of primary under load, then a comparison of all consumers' streams."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import itertools
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -19,7 +19,7 @@ from holdfast.api.requests import send_request
 from holdfast.cdc.operations import read_slots
 from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.cdc.checks import Change, check_stream
-from holdfast.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, open_consumers
+from holdfast.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, ExternalConsumer, open_consumers
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.hosts.probes import fetch
 from holdfast.drill.standalone import DrillDefinition
@@ -35,9 +35,12 @@ _FAULTS: Final = (
     *("discard", "crash", "switchover", "discard", "crash"),
 )
 _WRITERS: Final = (1, 2, 3)
+_BLOCK_WRITER: Final = 1
+"""The writer that uses transaction blocks, to which the proxy adds commit tokens."""
 _LOCAL_WRITER: Final = 0
 """The writer of the commits that no standby receives."""
 _WRITE_INTERVAL_S: Final = 0.03
+_READ_INTERVAL_S: Final = 1
 _HEALTHY_TIMEOUT_S: Final = 120
 _IDLE_S: Final = 12
 """Longer than the interval at which ``pg_recvlogical`` reports its position."""
@@ -57,12 +60,14 @@ class CdcResult:
     """Acknowledged writes that the cluster or a consumer lacks."""
     discarded: int = 0
     """Commits that the primary had sent to the proxy and that a failover discarded."""
+    commit_tokens: int = 0
+    """Holdfast's messages in the unfiltered stream."""
     duplicates: dict[str, int] = field(default_factory=dict)
     stall_reported_ms: int | None = None
     problems: list[str] = field(default_factory=list)
 
 
-async def run_cdc_drill(report: Callable[[str], None]) -> CdcResult:
+async def run_cdc_drill(report: Callable[[str], None], external: Sequence[ExternalConsumer] = ()) -> CdcResult:
     """Run the drill once on a temporary cluster. Raises `HoldfastError` if a step fails or times out."""
     async with temporary_cluster(nodes=3, progress=report, parameters={"wal_level": "logical"}) as cluster:
         await send_request(cluster, "/policy", {"capture_timeout_s": 0})  # other drills cover captures
@@ -70,7 +75,7 @@ async def run_cdc_drill(report: Callable[[str], None]) -> CdcResult:
         await fetch(cluster.write_dsn, "CREATE TABLE changes (writer int, number int, PRIMARY KEY (writer, number))")
         await fetch(cluster.write_dsn, "CREATE PUBLICATION changes FOR TABLE changes")
         report("starting pg_recvlogical and a subscriber, both through the proxy")
-        async with open_consumers(cluster) as consumers:
+        async with open_consumers(cluster, external) as consumers:
             try:
                 return await _Scenario(cluster, consumers, report).run()
             except FaultInjectionError as error:
@@ -109,7 +114,9 @@ class _Scenario:
         writers = [asyncio.create_task(self._write(writer)) for writer in _WRITERS]
         try:
             for number, fault in enumerate(_FAULTS, 1):
-                (description, inject), primary = faults[fault], await self._wait_until_ready()
+                description, inject = faults[fault]
+                await self._wait_for_new_changes()
+                primary = await self._wait_until_ready()
                 self._report(f"failover {number} of {len(_FAULTS)}: {description} {primary}")
                 await inject(primary)
                 await wait_for_successor(self._cluster, primary)
@@ -126,13 +133,28 @@ class _Scenario:
             with contextlib.suppress(psycopg.Error):
                 async with await psycopg.AsyncConnection.connect(self._cluster.write_dsn, autocommit=True) as session:
                     for number in numbers:
-                        await session.execute("INSERT INTO changes VALUES (%s, %s)", (writer, number))
+                        async with session.transaction() if writer == _BLOCK_WRITER else contextlib.nullcontext():
+                            await session.execute("INSERT INTO changes VALUES (%s, %s)", (writer, number))
                         self._acknowledged.append((writer, number))
                         await asyncio.sleep(_WRITE_INTERVAL_S)
             await asyncio.sleep(_WRITE_INTERVAL_S)
 
+    async def _wait_for_new_changes(self) -> None:
+        """Wait until every consumer has received a write that begins after this call.
+
+        An active slot does not show that: Debezium streams to find its position, and then connects again.
+        """
+        earlier = len(self._acknowledged) + len(_WRITERS)
+
+        async def has_arrived() -> bool:
+            await asyncio.sleep(_READ_INTERVAL_S)
+            streams = await self._consumers.read_changes()
+            return bool(set(self._acknowledged[earlier:]).intersection(*streams.values()))
+
+        await wait_for(has_arrived, "the consumers to receive new changes")
+
     async def _wait_until_ready(self) -> str:
-        """Return the primary once both consumers stream and every standby has their slots."""
+        """Return the primary once all consumers stream and every standby has their slots."""
         last = "no report"
 
         async def is_ready() -> bool:
@@ -141,7 +163,7 @@ class _Scenario:
                 report = await read_slots(self._cluster)
                 states = {slot.name: slot.state for slot in report.slots}
                 last = f"{states}; {report.list_not_ready()}; {report.gaps}"
-                is_streaming = states == dict.fromkeys((RECEIVER_SLOT, SUBSCRIBER_SLOT), "streaming")
+                is_streaming = states == dict.fromkeys(self._consumers.slots, "streaming")
                 return is_streaming and not report.list_not_ready() and not report.gaps
             return False
 
@@ -174,9 +196,9 @@ class _Scenario:
 
             async def is_sent() -> bool:
                 query = f"SELECT FROM {_WALSENDERS} WHERE slot_type = 'logical' AND sent_lsn >= %s::pg_lsn"
-                return (await session.execute(query, (lsn,))).rowcount == 2
+                return (await session.execute(query, (lsn,))).rowcount == len(self._consumers.slots)
 
-            await wait_for(is_sent, "the primary to send the commit to both consumers")
+            await wait_for(is_sent, "the primary to send the commit to all consumers")
         await asyncio.sleep(_DELIVERY_S)
         await self._cluster.kill_postgres(primary)
         self._result.discarded += 1
@@ -214,11 +236,12 @@ class _Scenario:
         await wait_for(has_arrived, "the consumers to receive the last commit")
         committed, streams = set(await fetch(dsn, "SELECT * FROM changes")), await self._consumers.read_changes()
         result.acknowledged = len(self._acknowledged)
+        result.commit_tokens = self._consumers.count_commit_tokens()
         result.lost = len(set(self._acknowledged) - committed.intersection(*streams.values()))
         for name, changes in streams.items():
             result.duplicates[name] = len(changes) - len(set(changes))
             result.problems += check_stream(name, changes, committed)
-        is_same_order = list(dict.fromkeys(streams[RECEIVER_SLOT])) == streams[SUBSCRIBER_SLOT]
+        is_same_order = all(list(dict.fromkeys(changes)) == streams[SUBSCRIBER_SLOT] for changes in streams.values())
         failures = {
             f"{result.lost} acknowledged writes are missing": result.lost,
             "the subscriber applied changes twice": result.duplicates[SUBSCRIBER_SLOT],
