@@ -1,3 +1,7 @@
+import pytest
+
+from holdfast.model.replication_progress import QuorumProgress
+from holdfast.proxy.replication.sampler import QuorumLsnSampler
 from tests.support.proxy.fixtures import (
     bin_dir,
     cluster,
@@ -23,3 +27,13 @@ __all__ = [
     "template",
     "unused_port",
 ]
+
+
+@pytest.fixture
+def confirmed_wal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Answer for the agent of epoch 1 that the quorum has all WAL, without which no replication login completes."""
+
+    async def sample(sampler: QuorumLsnSampler) -> QuorumProgress:
+        return QuorumProgress(epoch=1, flush_lsn=0, quorum_lsn=0)
+
+    monkeypatch.setattr(QuorumLsnSampler, "sample", sample)

@@ -255,6 +255,7 @@ async def test_pinned_session_is_named_and_then_terminated_but_listen_is_restore
         assert await fetch(listener, "select pg_listening_channels() || inet_server_port()") == f"jobs{move.new.port}"
 
 
+@pytest.mark.usefixtures("confirmed_wal")
 async def test_replication_connections_reach_their_own_cluster_until_the_move_is_final(move: Move) -> None:
     users = move.cluster.tmp_path / "users"
     for server in (move.old, move.new):

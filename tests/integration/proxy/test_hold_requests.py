@@ -65,6 +65,7 @@ async def announce_change(trio: ThreeNodeCluster) -> AsyncIterator[None]:
     await until(lambda: not trio.proxy.databases.holds.result_changes)
 
 
+@pytest.mark.usefixtures("confirmed_wal")
 async def test_hold_awaits_open_transactions_and_delays_only_new_ones(trio: ThreeNodeCluster) -> None:
     open_, idle, pinned = [await trio.connect() for _ in range(3)]
     unaffected = [

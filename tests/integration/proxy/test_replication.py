@@ -24,19 +24,21 @@ from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen
 from tests.integration.proxy.test_login import login_error
 from tests.integration.proxy.test_online_restart import OnlineRestart
+from tests.support.debezium.consumer import Debezium, debezium
 from tests.support.ports import free_port
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import PARAMETERS, Lab
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until
 from tests.support.proxy.servers import PASSWORD, USER
 
-__all__ = ["installation", "lab", "template"]
+__all__ = ["debezium", "installation", "lab", "template"]
 pytestmark = pytest.mark.live
 
 SETTINGS: dict[str, Any] = {
     "parameters": {**PARAMETERS, "wal_level": "logical", "wal_sender_timeout": "120s"},
     "hba": ("host all all 127.0.0.1/32 scram-sha-256", f"host replication {USER} 127.0.0.1/32 scram-sha-256"),
 }
+REFUSAL = "FATAL:  cannot accept a replication connection because"
 WALSENDER = f"FROM pg_stat_replication WHERE usename = '{USER}'"
 
 
@@ -115,6 +117,16 @@ class Publisher:
         await consumer.wait_for("'first'")
         return consumer
 
+    @contextlib.asynccontextmanager
+    async def without_agent(self) -> AsyncIterator[None]:
+        """Stop the agent's route, and shorten the proxy's wait for it."""
+        self.proxy.configure(self.cluster.settings(hold_timeout_ms=2000, server_connect_timeout_ms=30_000))
+        await until(lambda: self.proxy.replication.status()["held_bytes"] == 0)  # a running wait keeps its deadline
+        await self.http.stop()
+        yield
+        self.proxy.configure(self.cluster.settings(hold_timeout_ms=60_000, server_connect_timeout_ms=30_000))
+        await self.http.start(await listen("127.0.0.1", self.api_port, 16))
+
     async def wait_until_sent(self) -> None:
         """Wait until the walsender has sent all WAL, and the client has then answered two of the proxy's keepalives."""
         await self.lab.until_rows("a", f"SELECT {WALSENDER} AND sent_lsn >= '{await self.primary.read_flush_lsn()}'")
@@ -189,6 +201,83 @@ async def test_start_beyond_the_end_of_wal_is_refused_and_leaves_the_slot_unchan
     await (await publisher.consume("-I", "0/1")).wait_for("'kept'")
 
 
+async def test_login_that_waits_for_the_agent_survives_the_loss_of_its_walsender(publisher: Publisher) -> None:
+    await publisher.execute("INSERT INTO t VALUES ('kept')")
+    await publisher.http.stop()
+    consumer = await publisher.consume()
+    await until(lambda: publisher.proxy.replication.sampler._requests > 0)
+    assert await publisher.lab.execute("a", f"SELECT pg_terminate_backend(pid, 30000) {WALSENDER}") == [(True,)]
+    assert publisher.proxy.replication.status()["connections"] == 0
+    await publisher.http.start(await listen("127.0.0.1", publisher.api_port, 16))
+    await consumer.wait_for("'kept'")
+
+
+@pytest.mark.extended
+async def test_consumers_retry_until_the_agent_returns(publisher: Publisher, tmp_path: Path) -> None:
+    lab = publisher.lab
+    await publisher.execute("CREATE PUBLICATION p FOR TABLE t")
+    await lab.primary("d")
+    await lab.execute("d", "CREATE TABLE t (v text)")
+    subscribe = f"CONNECTION $${publisher.dsn}$$ PUBLICATION p WITH (copy_data = false)"
+    await lab.execute("d", f"CREATE SUBSCRIPTION sub {subscribe}")
+    wal_dir = tmp_path / "wal"
+    wal_dir.mkdir()
+    physical = await publisher.run("pg_receivewal", "-D", wal_dir)
+    logical = await publisher.run("pg_recvlogical", "-S", "s", "--start", "-f", "-")
+    await lab.until_rows("a", f"SELECT {WALSENDER} AND state = 'streaming' HAVING count(*) = 3")
+    async with publisher.without_agent():
+        await publisher.execute("INSERT INTO t VALUES ('during the outage')")
+        for consumer in (logical, physical):
+            await consumer.wait_for(f"{REFUSAL} the quorum LSN is unknown")
+        with pytest.raises(psycopg.errors.ConnectionFailure, match=REFUSAL):
+            await lab.execute("d", f"CREATE SUBSCRIPTION refused {subscribe}")
+    await logical.wait_for("'during the outage'")
+    await until(lambda: any(b"during the outage" in path.read_bytes() for path in wal_dir.iterdir()))
+    await lab.until_rows("d", "SELECT FROM t WHERE v = 'during the outage'")
+
+
+@pytest.mark.extended
+async def test_login_is_refused_while_no_standby_confirms_wal(publisher: Publisher) -> None:
+    publisher.proxy.configure(publisher.cluster.settings(hold_timeout_ms=3000))
+    with publisher.lab.frozen("b"), publisher.lab.frozen("c"):
+        await publisher.execute("INSERT INTO t VALUES ('unconfirmed')")
+        for mode in ("database", "true"):
+            error = await login_error(publisher.cluster, dbname="postgres", replication=mode)
+            assert f"{REFUSAL} the synchronous standbys are not confirming WAL" in error
+    await publisher.lab.until_rows("a", f"SELECT {WALSENDER}", present=False)
+
+
+@pytest.mark.extended
+async def test_login_that_waits_for_a_standby_survives_the_start_of_a_switchover(publisher: Publisher) -> None:
+    serving = publisher.cluster.state
+    assert serving is not None
+    with publisher.lab.frozen("b"), publisher.lab.frozen("c"):
+        await publisher.execute("INSERT INTO t VALUES ('kept')")
+        consumer = await publisher.consume()
+        await until(lambda: publisher.proxy.replication.sampler._requests > 0)
+        await publisher.cluster.write(replace(serving, switchover_target="n2"))
+        await publisher.lab.until_rows("a", f"SELECT {WALSENDER}", present=False)
+    await publisher.cluster.write(serving)
+    await consumer.wait_for("'kept'")
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+async def test_debezium_retries_until_the_agent_returns(debezium: Debezium, publisher: Publisher) -> None:
+    await publisher.execute("CREATE TABLE changes (writer int, number int, PRIMARY KEY (writer, number))")
+    await publisher.execute(f"GRANT SELECT ON changes TO {USER}; CREATE PUBLICATION changes FOR TABLE changes")
+    await debezium.start(publisher.dsn)
+    await publisher.execute("INSERT INTO changes VALUES (1, 1)")
+    await debezium.wait_until(lambda: (1, 1) in debezium.read_changes())
+    async with publisher.without_agent():
+        for prefix in ("holdfast", "application"):
+            await publisher.execute(f"SELECT pg_logical_emit_message(true, '{prefix}', '')")
+        await publisher.execute("INSERT INTO changes VALUES (1, 2)")
+        await debezium.wait_until(lambda: "cannot accept a replication connection" in debezium.read_log())
+    await debezium.wait_until(lambda: (1, 2) in debezium.read_changes())
+    assert debezium.read_message_prefixes() == {"application"}
+
+
 @pytest.mark.extended
 async def test_held_output_is_bounded_and_delivered_when_a_standby_returns(publisher: Publisher) -> None:
     lab, consumer = publisher.lab, await publisher.stream()
@@ -199,6 +288,8 @@ async def test_held_output_is_bounded_and_delivered_when_a_standby_returns(publi
         assert publisher.proxy.replication.status()["held_bytes"] < 2 * REPLICATION_HELD_BYTES_MAX
         assert b"holdfast_proxy_replication_connections 1" in publisher.proxy.metrics()
         assert "xxx" not in consumer.output
+    # Reading the file at every poll would block the event loop that the proxy and the agent's route share.
+    await until(lambda: consumer.process.returncode is not None or consumer.path.stat().st_size > 30_000_000)
     await consumer.wait_for("x30'")
     rows = [line.rpartition(":")[2] for line in consumer.output.splitlines() if "xxx" in line]
     assert rows == [f"'{'x' * 1_000_000}{i}'" for i in range(1, 31)]
@@ -298,7 +389,7 @@ async def test_stream_is_held_while_the_agent_restarts(publisher: Publisher) -> 
 
 
 @pytest.mark.extended
-async def test_rejected_agent_token_ends_the_connection_with_the_fix(publisher: Publisher) -> None:
+async def test_rejected_agent_token_refuses_the_login_with_the_fix(publisher: Publisher) -> None:
     (path := publisher.cluster.tmp_path / "wrong-token").write_text("wrong")
     publisher.proxy.configure(publisher.cluster.settings(agent_token_file=path))
     assert "Set proxy.agent_token_file" in await (await publisher.consume()).finish()

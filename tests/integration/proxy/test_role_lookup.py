@@ -165,6 +165,7 @@ async def test_wrong_token_refuses_logins_and_names_the_setting(agent: AgentRout
         await cluster.connect()
 
 
+@pytest.mark.usefixtures("confirmed_wal")
 async def test_only_physical_replication_matches_the_replication_keyword(agent: AgentRoute) -> None:
     agent.server.query("alter role newcomer replication")
     agent.prepend_rules("host replication newcomer all reject")

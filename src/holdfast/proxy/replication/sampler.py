@@ -35,6 +35,7 @@ class QuorumLsnError(Exception):
     def __init__(self, detail: str, status: int = 0) -> None:
         super().__init__(detail)
         self.hint = _HINT_BY_STATUS.get(status, _AGENT_HINT)
+        self.is_misconfiguration = status in (401, 404)
         self.is_permanent = status in _HINT_BY_STATUS
 
 

@@ -41,6 +41,11 @@ _ASYNCHRONOUS_WARNING: Final = m.ErrorReport(
     "A failover can discard changes that this connection has received.",
     "Run `holdfast status`. The guarantee needs a synchronous standby, which durability=strict enforces.",
 )
+_NO_QUORUM_ERROR: Final = m.fatal(
+    "57P03",
+    "cannot accept a replication connection because the synchronous standbys are not confirming WAL",
+    hint="Run `holdfast status`, and connect again.",
+)
 _STANDBY_REGION_ERROR: Final = m.fatal(
     "57P03", "a standby region does not accept physical replication connections", hint="Connect to the other region."
 )
@@ -76,7 +81,27 @@ class ReplicationSessions:
         return iter([session for session in self._tasks if not session.has_ended])
 
     async def connect(self, login: StartupMessage) -> ServerConnection:
-        """Log in to a walsender, and wait while there is no primary. Raises as `Endpoint.acquire` does."""
+        """Log in to a walsender, and wait until its output can be delivered. Raises as `Endpoint.acquire` does.
+
+        pg_recvlogical and pg_receivewal repeat a failed login, but exit if one of their first queries fails
+        (GetConnection in streamutil.c). Any wait that can end in an error must therefore precede the login.
+        """
+        started_s = time.monotonic()
+        while True:
+            server = await self._log_in(login)
+            try:
+                if await self._wait_until_deliverable(server, started_s):
+                    break
+            except BaseException:
+                server.close()
+                raise
+            server.close()
+        state = self.endpoint.routing.primary_state
+        if state is not None and state.committed.quorum.num_sync == 0:
+            server.login_notices += _ASYNCHRONOUS_WARNING.encode(m.NOTICE)
+        return server
+
+    async def _log_in(self, login: StartupMessage) -> ServerConnection:
         routing = self.endpoint.routing
         is_physical = get_replication_mode(login.parameters) is ReplicationMode.PHYSICAL
         if is_physical and routing.is_standby_region:
@@ -85,10 +110,50 @@ class ReplicationSessions:
         if is_physical and server.target.is_remote:  # the region was demoted during the wait
             server.close()
             raise ServerRefusedError(_STANDBY_REGION_ERROR)
-        state = routing.primary_state
-        if state is not None and state.committed.quorum.num_sync == 0:
-            server.login_notices += _ASYNCHRONOUS_WARNING.encode(m.NOTICE)
         return server
+
+    async def _wait_until_deliverable(self, server: ServerConnection, since_s: float) -> bool:
+        """Wait until the quorum has the server's present WAL. Return False if the connection must be replaced.
+
+        Raises `ServerRefusedError` if the quorum LSN has not advanced for ``hold_timeout_ms`` after ``since_s``.
+        """
+        first: QuorumProgress | None = None
+        last: QuorumProgress | None = None
+        delay_ms = _TIMEOUTS.min_reconnect_delay_ms
+        while True:
+            try:
+                progress = await self.sample(server)
+            except QuorumLsnError as error:
+                text = "cannot accept a replication connection because the quorum LSN is unknown"
+                refusal = m.fatal("57P03", text, detail=str(error), hint=error.hint)
+                if error.is_misconfiguration:
+                    raise ServerRefusedError(refusal) from None
+            else:
+                first = first or progress
+                if progress.quorum_lsn >= first.flush_lsn:
+                    return self._is_current(server)
+                if last is not None and progress.quorum_lsn > last.quorum_lsn:
+                    since_s = time.monotonic()
+                last = progress
+                refusal = _NO_QUORUM_ERROR
+            if time.monotonic() - since_s >= self.endpoint.settings.timeouts.hold_timeout_ms / 1000:
+                raise ServerRefusedError(refusal)
+            await asyncio.sleep(delay_ms / 1000)
+            delay_ms = min(2 * delay_ms, _TIMEOUTS.max_reconnect_delay_ms)
+            if not self._is_current(server):
+                return False
+
+    def _is_current(self, server: ServerConnection) -> bool:
+        if not server.is_open or self.endpoint.routing.is_switchover_pending():
+            return False
+        return self.endpoint.get_drop_reason(server) is None
+
+    async def sample(self, server: ServerConnection) -> QuorumProgress:
+        """Return a new sample that is valid for ``server``. Raises `QuorumLsnError`."""
+        progress = await self.sampler.sample()
+        if progress.epoch != server.target.epoch or self.endpoint.must_withhold(server):
+            raise QuorumLsnError(f"{server.target.node} may no longer be the primary.")
+        return progress
 
     def start(self, session: ReplicationSession) -> None:
         task = self._tasks[session] = session.start()
@@ -137,7 +202,9 @@ class ReplicationSession:
         process_id: int,
         cancel_key: bytes,
     ) -> None:
-        self._endpoint, self._sampler, self._client = sessions.endpoint, sessions.sampler, client
+        self._sessions = sessions
+        self._endpoint = sessions.endpoint
+        self._client = client
         self.server, self.login, self.process_id, self.cancel_key = server, login, process_id, cancel_key
         self.queue = OutputQueue()
         self.has_ended = False
@@ -272,7 +339,7 @@ class ReplicationSession:
         try:
             while True:
                 await self._has_work.wait()
-                await self._sampler.pace(self._choose_interval_ms(backlog_bytes))
+                await self._sessions.sampler.pace(self._choose_interval_ms(backlog_bytes))
                 self.queue.seal()
                 start_lsn = self._start_lsn
                 progress = await self._sample()
@@ -297,10 +364,7 @@ class ReplicationSession:
         delay_ms = _TIMEOUTS.min_reconnect_delay_ms
         while True:
             try:
-                progress = await self._sampler.sample()
-                if progress.epoch != self.server.target.epoch or self._endpoint.must_withhold(self.server):
-                    raise QuorumLsnError(f"{self.server.target.node} may no longer be the primary.")
-                return progress
+                return await self._sessions.sample(self.server)
             except QuorumLsnError as error:
                 if error.is_permanent or time.monotonic() >= deadline_s:
                     raise
