@@ -40,7 +40,7 @@ def run_gpg(home: str, *arguments: str, text: str = "") -> bytes:
 def keys() -> Iterator[str]:
     with tempfile.TemporaryDirectory() as home:  # short enough for the socket of gpg-agent
         try:
-            for name in ("debian", "stranger"):
+            for name in ("debian", "other"):
                 run_gpg(home, "--quick-generate-key", name, "ed25519")
             yield home
         finally:
@@ -96,7 +96,7 @@ def test_signed_package_is_downloaded_from_a_working_mirror_without_changing_the
     assert list((mirror.root / "state").iterdir()) == []
 
 
-@pytest.mark.parametrize(("signer", "reason"), [(None, "is not signed"), ("stranger", "debian-archive-keyring")])
+@pytest.mark.parametrize(("signer", "reason"), [(None, "is not signed"), ("other", "debian-archive-keyring")])
 def test_release_without_debians_signature_is_refused(mirror: Mirror, signer: str | None, reason: str) -> None:
     mirror.publish(signer)
     with pytest.raises(InstallError) as refused:
