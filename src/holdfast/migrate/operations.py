@@ -24,6 +24,7 @@ from holdfast.migrate.forms import PlannedTransaction
 from holdfast.migrate.planner import plan_as_written, plan_transactions
 from holdfast.migrate.preparation import remove_preparations
 from holdfast.migrate.progress import MigrationProgress, Position
+from holdfast.migrate.restored_records import build_procedure_record
 from holdfast.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.migrate.session import MigrationSession, describe_error, is_connection_lost
 from holdfast.migrate.statements import (
@@ -43,6 +44,7 @@ from holdfast.migrate.types import (
     MigrationResult,
     MigrationState,
     MigrationStep,
+    Milestone,
     WaitError,
     compute_checksum,
 )
@@ -50,7 +52,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.postgres.session import format_error
 from holdfast.procedure.runner import Procedure, open_procedure
-from holdfast.procedure.types import ProcedureKind, ProcedureRecord, Progress
+from holdfast.procedure.types import Progress
 
 _LOGIN: Final = "SELECT datname, oid, current_user FROM pg_database WHERE datname = current_database()"
 _DEFAULTS: Final = """
@@ -101,9 +103,7 @@ async def open_migration(target: MigrationTarget) -> AsyncIterator[Migration]:
             ) from error
         if not target.dry_run:
             await require_operator_right(target.cluster)
-        option = f"--dbname {shlex.quote(database)}"
-        commands = f"holdfast migrate run FILE {option}", f"holdfast migrate abort {option}"
-        record = ProcedureRecord(ProcedureKind.MIGRATION, database, f"the migration of database {database}", *commands)
+        record = build_procedure_record(database)
         async with open_procedure(target.cluster, record, target.progress, dry_run=target.dry_run) as procedure:
             yield Migration(target, session, procedure, oid, role)
     except psycopg.Error as error:
@@ -162,17 +162,20 @@ class Migration:
         data: dict[str, object] = {"name": name, "path": path, "checksum": checksum, "oid": self._oid}
         data |= {"role": self._role, "direct": direct, "single_transaction": single_transaction}
         data |= {"defaults": self._defaults, "schemas": schemas, "options": self._options_checksum}
+        data["milestones"] = await self._progress.read_milestones(Milestone.BEGUN)
         await procedure.update(data=procedure.data | data, resume_command=command, error=None, is_waiting=False)
         await self._progress.record(self._progress.position)
         count = sum(contract or CONTRACT not in transaction.directives for transaction in self._transactions)
         try:
-            await self._advance_through_failovers(count, restore_point=restore_point)
+            milestones = await self._advance_through_failovers(count, restore_point=restore_point)
         except (psycopg.Error, MigrationError) as error:
             raise await self._handle_failure(name, error) from error
         if self._progress.position.done < len(self._transactions):
             await procedure.wait_for_operator(f"{name} waits for contract", f"holdfast migrate contract {self._option}")
             return MigrationResult(self.database, MigrationState.AWAITING_CONTRACT, name, steps)
-        finished = FinishedMigration(self.database, self._oid, name, sql_checksum, time.time(), self._role, schemas)
+        finished = FinishedMigration(
+            self.database, self._oid, name, sql_checksum, time.time(), self._role, schemas, milestones
+        )
         identity = compute_checksum(f"{sql_checksum} {name} {schemas}")
         key = f"{DcsKeys(self._target.cluster.name).migrations}{self._oid}/{identity}"
         await self._target.cluster.dcs().put(key, finished.to_json())
@@ -283,7 +286,8 @@ class Migration:
         self._plans |= {plan.transaction: plan for plan in plans}
         return plans
 
-    async def _advance_through_failovers(self, count: int, *, restore_point: bool) -> None:
+    async def _advance_through_failovers(self, count: int, *, restore_point: bool) -> dict[str, int]:
+        """Run `_advance`, and return the milestones for the case that the file has ended."""
         losses: list[Position] = []
         while True:
             try:
@@ -291,13 +295,12 @@ class Migration:
                     await self._reconnect()
                     await self._resume()
                 await self._advance(count, restore_point=restore_point)
+                return await self._progress.read_milestones(Milestone.FINISHED)
             except psycopg.Error as error:
                 losses.append(self._progress.position)
                 if not is_connection_lost(error) or losses.count(losses[-1]) > _MAX_LOSSES:
                     raise
                 self.session.report(f"reconnecting: {format_error(error)}")
-            else:
-                return
 
     async def _reconnect(self) -> None:
         deadline = time.monotonic() + MIGRATION_RECONNECT_TIMEOUT_S
@@ -323,9 +326,12 @@ class Migration:
             plan = self._plans[transaction]
             if number == first and not plan.is_online:
                 await remove_preparations(self.session)
+            if CONTRACT in transaction.directives:
+                await self._progress.record_expanded()
             if restore_point and CONTRACT in transaction.directives:
                 await self._create_restore_point()
                 restore_point = False
+            await self._progress.record_contracting()
             if any(statement.is_procedural for statement in transaction.statements):
                 # With rows, code may change the schema in another way than it did on the copy.
                 self._plans = {key: other for key, other in self._plans.items() if not other.is_online}
@@ -334,6 +340,8 @@ class Migration:
             await self._procedure.update(activity=activity)
             await executor.run(plan)
         await self.session.confirm_commit()  # the file may have turned synchronous_commit off
+        if count < len(self._transactions):
+            await self._progress.record_expanded()
 
     async def _handle_failure(self, name: str, error: psycopg.Error | MigrationError) -> MigrationError:
         """Remove the preparations, and end a migration that has changed nothing. Return the error with a hint."""

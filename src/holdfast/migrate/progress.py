@@ -17,7 +17,7 @@ import psycopg
 from holdfast.api.client import ClusterClient
 from holdfast.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_RECONNECT_TIMEOUT_S
 from holdfast.migrate.session import MigrationSession
-from holdfast.migrate.types import MigrationError
+from holdfast.migrate.types import MigrationError, Milestone
 from holdfast.model.errors import HoldfastError
 from holdfast.model.json_record import get_adapter
 from holdfast.outcome.operations import find_outcome
@@ -99,6 +99,8 @@ class MigrationProgress:
         if not rows:
             raise MigrationError("cannot migrate: the server is a standby. Connect to a proxy's read-write port")
         self._timeline = int(rows[0][0], 16)
+        if not self._entries:
+            raise MigrationError(f"cannot continue: the cluster was restored to a point within the migration. {_HINT}")
         entries = [*self._entries, *filter(None, [self._pending])]
         for index in reversed(range(len(entries))):
             if entries[index].xid is None:
@@ -136,6 +138,23 @@ class MigrationProgress:
                 cause = result.reason
             await asyncio.sleep(MIGRATION_MAX_RETRY_DELAY_S)
         raise MigrationError(f"cannot continue: the outcome of transaction {entry.xid} is unknown: {cause}. {_HINT}")
+
+    async def read_milestones(self, reached: Milestone) -> dict[str, int]:
+        """Return the recorded milestones, with the current LSN for ``reached`` unless it has one."""
+        ((lsn,),) = await self._session.read_catalog("SELECT (pg_current_wal_insert_lsn() - '0/0')::int8")
+        return {reached.value: lsn, **self._procedure.data.get("milestones", {})}
+
+    async def record_expanded(self) -> None:
+        """Record the position at which a cluster that is restored to this point continues."""
+        if "expanded" not in self._procedure.data:
+            milestones = await self.read_milestones(Milestone.EXPANDED)
+            await self._procedure.save(milestones=milestones, expanded=asdict(self.position))
+
+    async def record_contracting(self) -> None:
+        """Record that the database is about to leave the position of `record_expanded`, if it is there."""
+        data = self._procedure.data
+        if "expanded" in data and Milestone.CONTRACTING not in data["milestones"]:
+            await self._procedure.save(milestones=await self.read_milestones(Milestone.CONTRACTING))
 
     async def register(self, position: Position) -> None:
         """Record that the commit of the session's open transaction leads to ``position``."""

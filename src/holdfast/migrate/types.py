@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
@@ -95,6 +95,17 @@ class MigrationResult:
     steps: tuple[MigrationStep, ...] = ()
 
 
+class Milestone(StrEnum):
+    """The points of a migration whose LSNs tell how much of it a restored cluster contains."""
+
+    BEGUN = "begun"
+    EXPANDED = "expanded"
+    """The transactions before the contract phase have committed."""
+    CONTRACTING = "contracting"
+    """The first transaction after that is about to begin."""
+    FINISHED = "finished"
+
+
 @dataclass(frozen=True, slots=True)
 class FinishedMigration(JsonRecord):
     """The DCS record of a file that has been applied."""
@@ -107,3 +118,5 @@ class FinishedMigration(JsonRecord):
     role: str = ""
     schemas: str = ""
     """The search path that the connection options or a schema named after the role have selected, if any."""
+    milestones: dict[str, int] = field(default_factory=dict)
+    """The LSN of each `Milestone`."""
