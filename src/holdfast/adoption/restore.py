@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import fcntl
 import os
-import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -15,39 +14,50 @@ from pathlib import Path
 import psycopg
 from psycopg import sql
 
-from holdfast.adoption.files import find_owner
+from holdfast.adoption.files import PATRONI_FILES, find_owner
+from holdfast.adoption.restored_configuration import ConfigurationInstaller, adapt_policy, convert_backup_files
 from holdfast.agent.bootstrap_request import REQUEST_FILE
+from holdfast.agent.config_service import COPY_FILE
 from holdfast.agent.persistent_state import STATE_FILE, IdGenerator, PersistentState, PersistentStateFile
 from holdfast.backup.archived_wal import StageCallback
+from holdfast.backup.configuration import (
+    StoredConfiguration,
+    choose_version,
+    find_version_at,
+    list_versions,
+    read_configuration,
+)
 from holdfast.backup.planning import RestorePlan, RestoreTarget
 from holdfast.backup.recovery import Recovery, open_recovery
 from holdfast.backup.repository import Repository
+from holdfast.config.policy import Policy
 from holdfast.config.settings import NodeSettings
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.migrate.restored_records import select_records
+from holdfast.model.cluster_config import ClusterConfig
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError, RepositoryDamageError
+from holdfast.model.inventory import format_names
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.config import (
-    CONF_FILE,
-    MANAGED_SETTINGS,
     REPLICATION_ROLE,
-    RuntimeConfig,
-    parse_settings_file,
     read_secret,
-    read_settings,
 )
+from holdfast.postgres.config_files import ServerFiles, render_settings
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.isolated_server import IsolatedServer
+from holdfast.postgres.inventory import list_unlogged_relations
+from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout
 from holdfast.postgres.programs import run_program
+from holdfast.postgres.recovery_parameters import read_required_parameters
+from holdfast.postgres.schema import BOOTSTRAP_SQL
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
 from holdfast.system.files import make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
 
-_SOURCE_ONLY_SETTING = re.compile(
-    r"^\s*(archive_(mode|command|library)|ssl(_\w+)?)\s*=.*\n?", re.MULTILINE | re.IGNORECASE
-)
-"""Settings with which the new cluster would write to the source's external archive, or need its certificates."""
+_LATER_VERSIONS = 2
+"""Stored versions after the target that show a migration which was running. The first may have been read before it."""
 
 
 class RestoreInProgressError(ConfigurationError):
@@ -62,6 +72,8 @@ class RestoreRequest:
     target: RestoreTarget
     label: str | None = None
     tablespace_dir: Path | None = None
+    restores_configuration: bool = True
+    """If false, only the backup's ``postgresql.conf`` and ``postgresql.auto.conf`` are kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,18 +95,48 @@ class RestoreReport(JsonRecord):
     rpo_ms: int | None = None
     """From then to the target time or, for other targets, to the start of the restore."""
     rto_ms: int | None = None
+    configuration_ms: int | None = None
+    """The time at which the restored parameters, HBA rules and policy were stored; None if no stored ones are used."""
     notes: tuple[str, ...] = ()
 
 
-async def describe_plan(repository: Repository, target: RestoreTarget, plan: RestorePlan) -> RestoreReport:
-    """Return the report of a dry run. Raises `BackupError`."""
+async def describe_plan(
+    repository: Repository, target: RestoreTarget, plan: RestorePlan, *, restores_configuration: bool
+) -> tuple[RestoreReport, StoredConfiguration | None]:
+    """Return the report of a dry run, and the stored configuration to restore, if any. Raises `BackupError`."""
     backup, stop = plan.backup, plan.stop.position
     end_lsn = stop if isinstance(stop, Lsn) else plan.end_lsn
     test = (await repository.list_verifications()).get(backup.label)
-    notes = (f"the last test of this backup failed, so consider --backup: {test.error}",) if test and test.error else ()
-    return RestoreReport(
-        repository.store.url, str(target), backup.label, backup.size_bytes, backup.start_lsn, end_lsn, notes=notes
+    notes = [f"the last test of this backup failed, so consider --backup: {test.error}"] if test and test.error else []
+    versions = await list_versions(repository)
+    version = choose_version(versions, target, plan) if restores_configuration else None
+    stored = None if version is None else await read_configuration(repository, version)
+    if not restores_configuration:
+        notes.append("the source's cluster-wide and agent parameters, HBA rules and policy are left out, as requested")
+    elif stored is None:
+        notes.append(
+            "the repository has no stored configuration for this target: parameters and HBA rules are those in the "
+            "backup's files, the policy is the default, and records of applied migrations may be lacking"
+        )
+    elif version != versions[-1]:
+        try:
+            if names := _list_changes(stored, await read_configuration(repository, versions[-1])):
+                notes.append(f"the source changed these after the target: {format_names(names)}")
+        except RepositoryDamageError as error:
+            notes.append(f"later changes of the configuration are unknown: {error}")
+    report = RestoreReport(
+        repository.store.url, str(target), backup.label, backup.size_bytes, backup.start_lsn, end_lsn
     )
+    return replace(report, configuration_ms=version.at_ms if version else None, notes=tuple(notes)), stored
+
+
+def _list_changes(before: StoredConfiguration, after: StoredConfiguration) -> list[str]:
+    def flatten(stored: StoredConfiguration) -> set[tuple[str, object]]:
+        files = stored.files
+        others = {"HBA rules": files.hba, "ident maps": files.ident, "the policy": stored.entries.get("policy")}
+        return {*files.effective.items(), *others.items()}
+
+    return sorted({name for name, _ in flatten(before) ^ flatten(after)})
 
 
 def require_agent_user(config: Path, settings: NodeSettings) -> None:
@@ -152,10 +194,9 @@ async def restore_node(
                 await run_in_thread(_discard, layout, state_dir)
                 plan = await recovery.plan(request.target, request.label)
                 write_durably(layout.restore_marker, f"{layout.data_dir}\n{tablespace_dir}\n", instance.user)
-                await recovery.restore_files(plan, tablespace_dir)
-                report = await _recover(recovery, instance, request, plan, progress, started_s)
+                report, entries = await _recover(recovery, instance, request, plan, progress, started_s)
             assert report.epoch is not None
-            await register_first_node(settings.cluster.name, instance, report.epoch, report.cluster_id)
+            await register_first_node(settings.cluster.name, instance, report.epoch, report.cluster_id, entries)
         except BaseException:
             await run_in_thread(_discard, layout, state_dir)
             raise
@@ -170,10 +211,21 @@ async def _recover(
     plan: RestorePlan,
     progress: StageCallback,
     started_s: float,
-) -> RestoreReport:
-    target, server = request.target, recovery.server
-    report = await describe_plan(recovery.repository, target, plan)
-    position = await recovery.replay(plan, may_create_tablespaces=True)
+) -> tuple[RestoreReport, dict[str, str]]:
+    """Fill the data directory. Return the report, and the first DCS values by key below the cluster's prefix."""
+    target = request.target
+    server = recovery.server
+    report, stored = await describe_plan(
+        recovery.repository, target, plan, restores_configuration=request.restores_configuration
+    )
+    files = await recovery.restore_files(plan, _get_tablespace_dir(request))
+    if not request.restores_configuration:
+        stored = StoredConfiguration(ServerFiles(files.base, files.auto))
+    elif stored is None:
+        control_values = await read_required_parameters(server.installation, server.data_dir, server.user)
+        stored = StoredConfiguration(convert_backup_files(files, control_values))
+    # A login trigger of the source must not run in the superuser's sessions.
+    position = await recovery.replay(plan, {"event_triggers": "off"} if server.installation.major >= 17 else {})
     progress("Preparing the new cluster", 0)
     times = [moment for moment in (await recovery.read_heartbeat(), position.last_commit) if moment is not None]
     mark = plan.archive.mark
@@ -183,12 +235,13 @@ async def _recover(
     reference_ms = round(1000 * (started_s if target.time is None else target.time.timestamp()))
     notes, prepared_count = await _detach_from_source(server, request.settings)
     await server.shut_down()
-    notes += await run_in_thread(_replace_configuration, instance, prepared_count)
+    entries = await _install_configuration(instance, request.settings, stored, prepared_count, notes)
+    entries |= await _select_migration_records(recovery.repository, plan, position.end.lsn, notes)
     result = await run_program(server.installation, ["initdb", "--sync-only", "-D", str(server.data_dir)], server.user)
     if result.status != 0:
         raise HostEnvironmentError(f"could not sync {server.data_dir} to disk: {result.last_error}")
     progress("Preparing the new cluster", 1)
-    return replace(
+    report = replace(
         report,
         wal_end_lsn=position.end.lsn,
         cluster_id=IdGenerator().new_cluster_id(),
@@ -197,16 +250,20 @@ async def _recover(
         rpo_ms=None if until_ms is None else max(0, reference_ms - until_ms),
         notes=(*report.notes, *notes),
     )
+    return report, entries
 
 
 async def _detach_from_source(server: IsolatedServer, settings: NodeSettings) -> tuple[list[str], int]:
-    """Set the new passwords and disable subscriptions. Return notes, and the number of prepared transactions."""
+    """Set up Holdfast's roles and disable subscriptions. Return notes, and the number of prepared transactions."""
     try:
         session = await server.connect()
+        if not await (
+            await session.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (REPLICATION_ROLE,))
+        ).fetchone():
+            await _create_own_objects(session)
         for role, password in _read_passwords(settings).items():
             secret = session.pgconn.encrypt_password(password.encode(), role.encode(), b"scram-sha-256").decode()
-            if await (await session.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (role,))).fetchone():
-                await session.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), secret))
+            await session.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), secret))
         # ALTER SUBSCRIPTION would need a session in each database, and some may accept none.
         cursor = await session.execute(
             "UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING subname"
@@ -219,55 +276,99 @@ async def _detach_from_source(server: IsolatedServer, settings: NodeSettings) ->
         prepared = await (await session.execute("SELECT gid FROM pg_prepared_xacts")).fetchall()
     except psycopg.Error as error:
         raise PostgresError(f"could not prepare the restored server for the new cluster: {error}") from error
+    try:
+        if unlogged := await list_unlogged_relations(server.build_dsn()):
+            notes.append(f"unlogged relations are empty, because they are in no backup: {format_names(unlogged)}")
+    except PostgresError as error:
+        notes.append(f"any unlogged tables are empty, but their names are unknown: {error}")
     if prepared:
         notes.append(f"{len(prepared)} prepared transactions are open and hold locks: see pg_prepared_xacts")
-    return notes, len(prepared)
-
-
-def _replace_configuration(instance: Instance, prepared_count: int) -> list[str]:
-    """Replace the source's configuration with this node's, keeping copies, and return notes on the differences."""
-    layout, user = instance.layout, instance.user
-    data_dir, saved_dir = layout.data_dir, layout.agent_dir / "source-configuration"
-    make_directory(saved_dir, user)
-    source = dict(read_settings(data_dir / CONF_FILE))
-    for name in (CONF_FILE, "pg_hba.conf", "postgresql.conf", "postgresql.auto.conf"):
-        text = (data_dir / name).read_bytes() if (data_dir / name).exists() else b""
-        write_durably(saved_dir / name, text, user)
-        if name.startswith("postgresql"):
-            kept = _SOURCE_ONLY_SETTING.sub("", text.decode(errors="surrogateescape"))
-            if name == "postgresql.conf" and prepared_count:  # the server would not start with fewer
-                limit = max(prepared_count, int(source.get("max_prepared_transactions", 0)))
-                kept += f"\nmax_prepared_transactions = {limit}\n"
-            write_durably(data_dir / name, kept.encode(errors="surrogateescape"), user)
-    instance.configuration.write(RuntimeConfig())
-    own = dict(parse_settings_file(instance.configuration.render(RuntimeConfig())))
-    differing = [
-        f"{name} = {value}"
-        for name, value in source.items()
-        if own.get(name) != value and name not in MANAGED_SETTINGS and not name.startswith(("ssl", "hot_standby_"))
-    ]
-    notes = (
-        [f"the source had other parameters, which you can apply with `holdfast config set`: {'; '.join(differing)}"]
-        if differing
-        else []
-    )
-    if (saved_dir / "pg_hba.conf").read_bytes() != (data_dir / "pg_hba.conf").read_bytes():
-        notes.append(f"the source had other HBA rules, which were not carried over: see {saved_dir / 'pg_hba.conf'}")
-    if tablespaces := [str(link.resolve()) for link in list_entries(data_dir / "pg_tblspc") if link.is_symlink()]:
+    if tablespaces := [
+        str(link.resolve()) for link in list_entries(server.data_dir / "pg_tblspc") if link.is_symlink()
+    ]:
         notes.append(
             f"each standby needs its own host, on which it can create the tablespaces {', '.join(tablespaces)}"
         )
-    return notes
+    return notes, len(prepared)
 
 
-async def register_first_node(cluster: str, instance: Instance, timeline: int, cluster_id: str | None = None) -> None:
-    """Give the node a new identity, and ask its agent to create the cluster on the data directory's timeline."""
+async def _create_own_objects(session: Connection) -> None:
+    """Add Holdfast's role and schema to a server that had neither, without firing event triggers of any mode."""
+    modes = await (await session.execute("SELECT evtenabled::text, oid FROM pg_event_trigger")).fetchall()
+    await session.execute("UPDATE pg_event_trigger SET evtenabled = 'D'")
+    await session.execute(f"CREATE ROLE {REPLICATION_ROLE} LOGIN REPLICATION; {BOOTSTRAP_SQL}")
+    for mode in modes:
+        await session.execute("UPDATE pg_event_trigger SET evtenabled = %s WHERE oid = %s", mode)
+
+
+async def _install_configuration(
+    instance: Instance, settings: NodeSettings, stored: StoredConfiguration, prepared_count: int, notes: list[str]
+) -> dict[str, str]:
+    """Configure the stopped node, append to ``notes``, and return the DCS values by key below the cluster's prefix."""
+    saved_dir = instance.layout.agent_dir / "source-configuration"
+    make_directory(saved_dir, instance.user)
+    write_durably(saved_dir / "postgresql.conf", render_settings(stored.files.effective), instance.user)
+    write_durably(saved_dir / "pg_hba.conf", "".join(f"{rule}\n" for rule in stored.files.hba), instance.user)
+    for name in PATRONI_FILES:
+        remove_durably(instance.layout.data_dir / name)
+
+    installer = ConfigurationInstaller(instance, stored.files)
+    config = await installer.install(
+        ClusterConfig.from_json(stored.entries.get("config", "{}").encode()), prepared_count
+    )
+    notes += installer.notes
+    if installer.notes:
+        notes.append(f"the source's parameters and HBA rules are in {saved_dir}")
+    keys = DcsKeys(settings.cluster.name)
+    entries = {k: v for k, v in stored.entries.items() if (keys.prefix + k).startswith(keys.quarantined_queries)}
+    write_durably(instance.state_dir / COPY_FILE, config.to_json(), None)
+    entries["config"] = config.to_json().decode()
+    if "policy" in stored.entries:
+        policy, omitted = adapt_policy(Policy.from_json(stored.entries["policy"].encode()), settings)
+        entries["policy"] = policy.to_json().decode()
+        if omitted:
+            notes.append(f"policy settings were left out: {'; '.join(omitted)}")
+    return entries
+
+
+async def _select_migration_records(
+    repository: Repository, plan: RestorePlan, end_lsn: Lsn, notes: list[str]
+) -> dict[str, str]:
+    """Return the DCS records of the migrations that the data contains, and append to ``notes``."""
+    versions = await list_versions(repository)
+    current = find_version_at(versions, plan.archive.history, end_lsn)
+    later = [version for version in versions if version.lsn > end_lsn and (current is None or version > current)]
+    copies = []
+    for version in (current, *later[:_LATER_VERSIONS]):
+        try:
+            copies.append({} if version is None else (await read_configuration(repository, version)).entries)
+        except RepositoryDamageError as error:
+            copies.append({})
+            notes.append(f"check `holdfast migrate status` before any migration, as it may be incomplete: {error}")
+    entries, unfinished = select_records(copies[0], copies[1:], end_lsn)
+    notes += unfinished
+    return entries
+
+
+async def register_first_node(
+    cluster: str,
+    instance: Instance,
+    timeline: int,
+    cluster_id: str | None = None,
+    entries: Mapping[str, str] | None = None,
+) -> None:
+    """Give the node a new identity, and ask its agent to create the cluster on the data directory's timeline.
+
+    The agent first writes ``entries`` to the DCS, below the cluster's prefix.
+    """
     cluster_id = cluster_id or IdGenerator().new_cluster_id()
     incarnation, state_dir = IdGenerator().new_incarnation(), instance.state_dir
     instance.layout.set_incarnation(incarnation)
     for stale in (instance.layout.standby_record, instance.layout.incomplete_marker):
         remove_durably(stale)
-    state = PersistentState(cluster, cluster_id, 0, incarnation, first_epoch=timeline)
+    state = PersistentState(
+        cluster, cluster_id, 0, incarnation, first_epoch=timeline, first_entries=tuple((entries or {}).items())
+    )
     await PersistentStateFile(state_dir, instance.disk, instance.timeouts.stop_timeout_ms).save(state)
     write_durably(state_dir / REQUEST_FILE, b"", None)
 
@@ -296,7 +397,8 @@ def _discard(layout: InstanceLayout, state_dir: Path) -> None:
     for entry in (entry for directory in directories for entry in (*list_entries(directory), directory / WORK_DIR)):
         if entry.name != LOST_AND_FOUND:
             remove_entry(entry)
-    for path in (state_dir / STATE_FILE, state_dir / REQUEST_FILE, layout.restore_marker) if directories else ():
+    state_files = [state_dir / name for name in (STATE_FILE, REQUEST_FILE, COPY_FILE)]
+    for path in (*state_files, layout.restore_marker) if directories else ():
         remove_durably(path)
 
 

@@ -418,11 +418,25 @@ class ActionExecutor(Coordinator):
             await self._reload_cluster_state()
         self._in_doubt_swap = None
 
+    async def _write_first_entries(self, entries: tuple[tuple[str, str], ...]) -> None:
+        """Write restored values before the cluster state, so that no agent or proxy ever acts on the defaults."""
+        if not entries:
+            return
+        existing = {entry.key: entry.value for entry in (await self._dcs.list(self._keys.prefix)).entries}
+        if self._keys.cluster_state in existing:
+            return
+        for name, value in entries:
+            if existing.get(self._keys.prefix + name) != value.encode():
+                await self._dcs.put(self._keys.prefix + name, value.encode())
+        if policy := await self._dcs.get(self._keys.policy):
+            self._dcs_cache.update_policy(policy)
+
     async def _create_cluster_state(self, action: a.CreateClusterState, rule: str, o: Observation) -> bool:
         system_id = self._server.get_system_identifier()
         saved = self._state_store.current
         if o.member is None or saved is None or system_id is None:
             raise PostgresError("could not read the new data directory")
+        await self._write_first_entries(saved.first_entries)
         witnesses = self._settings.cluster.witnesses
         voters = (*(self._settings.cluster.nodes or (self._node,)), *witnesses)
         initial = LeaderConfiguration(o.member, 0, NO_QUORUM)

@@ -71,6 +71,8 @@ class DcsCache:
         self.policy_revision = ABSENT_REVISION
         self.config_entry: DcsEntry | None = None
         self.config_changed = asyncio.Event()
+        self.backed_up_changes = 0
+        """A count that rises whenever a key of `DcsKeys.backed_up` may have changed."""
         self.approved_epoch: int | None = None
         self.scheduled_switchover: PlannedSwitchover | None = None
         self.lease: LeaseRecord | None = None
@@ -166,6 +168,7 @@ class DcsCache:
         self.proxy_epochs.clear()
         self.quarantined_queries.clear()
         self.config_entry = None
+        self.backed_up_changes += 1
         for entry in entries:
             self._apply_put(entry)
 
@@ -175,6 +178,8 @@ class DcsCache:
         Needless iterations delay a failover. An agent that waits for proxies to apply an epoch already polls quickly.
         """
         key, keys = entry.key, self._keys
+        if key.startswith(keys.backed_up):
+            self.backed_up_changes += 1
         try:
             if key == keys.cluster_state:
                 if entry.revision > self.cluster_state_revision:
@@ -234,6 +239,8 @@ class DcsCache:
                 del self.nodes[node]
 
     def _apply_delete(self, key: str) -> None:
+        if key.startswith(self._keys.backed_up):
+            self.backed_up_changes += 1
         if key == self._keys.cluster_state:
             self.cluster_state, self.cluster_state_revision = None, ABSENT_REVISION
         elif key == self._keys.policy:

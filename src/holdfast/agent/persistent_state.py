@@ -43,6 +43,8 @@ class PersistentState:
     """The incarnation of the data directory that a clone or rewind in progress will replace."""
     first_epoch: int = 1
     """The epoch with which this node creates the cluster: the timeline of its data directory, after a restore."""
+    first_entries: tuple[tuple[str, str], ...] = ()
+    """Restored DCS values, by key below the cluster's prefix, that this node writes before it creates the cluster."""
     verified_postmaster: str | None = None
     """The ID of the last postmaster whose WAL was verified. It never matches a server that was started later."""
 
@@ -78,7 +80,7 @@ class PersistentStateStore(ABC):
         if self.current is None:
             raise ConfigurationError("node.state_dir: could not advance the epoch: no state has been saved yet")
         if epoch > self.current.epoch:
-            await self.save(replace(self.current, epoch=epoch, generation=0))
+            await self.save(replace(self.current, epoch=epoch, generation=0, first_entries=()))
 
     async def advance_version(self, version: ClusterStateVersion, membership: Membership | None = None) -> None:
         """Reject cluster states older than ``version`` from now on, including after a restart."""

@@ -44,6 +44,7 @@ from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.backup import jobs
 from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
+from holdfast.backup.configuration_recorder import ConfigurationRecorder
 from holdfast.backup.fallback import ArchiveFallback
 from holdfast.backup.rescue import service as rescue
 from holdfast.backup.seeding import Seeder
@@ -178,13 +179,23 @@ class _BackupServices(NamedTuple):
     fallback: ArchiveFallback
     second_archiver: Archiver
     second_service: backup.BackupService
+    recorder: ConfigurationRecorder
+    second_recorder: ConfigurationRecorder
+
+
+def _create_recorder(agent: Agent, instance: Instance, archiver: Archiver) -> ConfigurationRecorder:
+    report_findings = partial(agent.findings.replace, f"stored configuration {archiver.number}")
+    return ConfigurationRecorder(agent, instance, archiver, lambda: agent.dcs_cache.backed_up_changes, report_findings)
 
 
 def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:
     job_runner = jobs.JobRunner(agent)
     archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
     agent.report_extensions.append(archiver.extend_report)
-    service = backup.BackupService(agent, instance, archiver, job_runner, partial(agent.findings.replace, "backup"))
+    recorder = _create_recorder(agent, instance, archiver)
+    service = backup.BackupService(
+        agent, instance, archiver, recorder, job_runner, partial(agent.findings.replace, "backup")
+    )
     report_findings = partial(agent.findings.replace, "delayed standby")
     rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
     fallback = ArchiveFallback(agent, instance)
@@ -193,10 +204,15 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
     second_archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, report_findings, archiver)
     agent.report_extensions.append(second_archiver.extend_report)
     report_findings = partial(agent.findings.replace, "second backup")
-    second_service = backup.BackupService(agent, instance, second_archiver, job_runner, report_findings)
+    second_recorder = _create_recorder(agent, instance, second_archiver)
+    second_service = backup.BackupService(
+        agent, instance, second_archiver, second_recorder, job_runner, report_findings
+    )
     second_service.is_paused = lambda: service.is_paused()
     backup.register_restore_points(job_runner, (service, second_service))
-    return _BackupServices(job_runner, archiver, service, rescuer, fallback, second_archiver, second_service)
+    return _BackupServices(
+        job_runner, archiver, service, rescuer, fallback, second_archiver, second_service, recorder, second_recorder
+    )
 
 
 def _create_prewarm_service(agent: Agent, instance: Instance, token: Tokens) -> prewarm.PrewarmService:

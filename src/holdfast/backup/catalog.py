@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from holdfast.backup.archived_wal import read_archive
+from holdfast.backup.configuration import expire_configuration
 from holdfast.backup.logical import list_dump_labels, remove_dumps
 from holdfast.backup.planning import Archive, find_recoverable_windows, format_time
 from holdfast.backup.repository import Repository, list_clusters, open_repository
@@ -91,3 +92,4 @@ async def remove_backups(repository: Repository, listing: BackupListing, plan: E
     await remove_dumps(repository.store, set(plan.expired) & await list_dump_labels(repository.store))
     if any(entry.is_physical for entry in listing.backups):
         await repository.engine.expire(set(plan.expired) & await repository.engine.list_labels())
+        await expire_configuration(repository)

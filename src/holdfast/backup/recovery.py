@@ -27,8 +27,11 @@ from pathlib import Path
 import psycopg
 
 from holdfast.backup.archived_wal import ArchivedWal, StageCallback, WalRecord, open_archived_wal, read_archive
+from holdfast.backup.configuration import choose_version, list_versions, read_configuration
 from holdfast.backup.planning import RestorePlan, RestoreTarget
+from holdfast.backup.portable_settings import write_portable_settings
 from holdfast.backup.repository import Repository
+from holdfast.backup.tablespace_records import PAGE_BYTES, apply_patch, build_patch
 from holdfast.backup.targets import plan_restore
 from holdfast.model.errors import (
     BackupError,
@@ -39,6 +42,7 @@ from holdfast.model.errors import (
 )
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.node_report import DEFAULT_DISK_LOW_BYTES
+from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
@@ -58,7 +62,6 @@ from holdfast.system.threads import run_in_thread
 
 _SOCKET_PREFIX = "holdfast-restore-"
 _PREFETCH_SEGMENTS = 8
-_PAGE_BYTES = 8192
 _RESERVE_BYTES = DEFAULT_DISK_LOW_BYTES
 _MIN_PREPARED_TRANSACTIONS = 1000
 """Replay needs a slot for every prepared transaction, and the source may have raised its limit since the backup."""
@@ -71,7 +74,7 @@ REPLAY_SETTINGS = {
 }  # fmt: skip
 _STALE_FILES = ("postmaster.pid", "standby.signal", "tablespace_map", "holdfast.incarnation")
 _SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
-_CREATE_TABLESPACE = re.compile(r'CREATE \d+ "(.+)"\Z', re.DOTALL)
+_CREATE_TABLESPACE = re.compile(r'CREATE (\d+) ".+"\Z', re.DOTALL)
 _LAST_COMMIT = re.compile(r"^LOG:  last completed transaction was at log time (.+)$", re.MULTILINE)
 _BAD_WAL = re.compile(r"recovery ended before|WAL ends before|could not locate .*checkpoint record")
 _BAD_PAGE = re.compile(r"invalid page")
@@ -95,6 +98,7 @@ class Recovery:
         self, repository: Repository, wal: ArchivedWal, server: IsolatedServer, progress: StageCallback
     ) -> None:
         self.repository, self.wal, self.server = repository, wal, server
+        self._tablespace_dir = server.work_dir / "tablespaces"
         self._progress = progress
         self.pins = AsyncExitStack()
 
@@ -105,10 +109,13 @@ class Recovery:
             await self.pins.enter_async_context(self.repository.pin(plan.backup.label))
         return plan
 
-    async def restore_files(self, plan: RestorePlan, tablespace_dir: Path | None = None) -> None:
-        """Copy the plan's backup. Tablespaces go below ``tablespace_dir``, by default inside the work directory."""
+    async def restore_files(self, plan: RestorePlan, tablespace_dir: Path | None = None) -> ServerFiles:
+        """Copy the plan's backup. Tablespaces go below ``tablespace_dir``, by default inside the work directory.
+
+        Returns the backup's configuration files, which are replaced by one that needs nothing of the source's host.
+        """
         server, backup = self.server, plan.backup
-        tablespace_dir = tablespace_dir or server.work_dir / "tablespaces"
+        tablespace_dir = self._tablespace_dir = tablespace_dir or self._tablespace_dir
         for directory in (server.data_dir, tablespace_dir):
             if not is_empty(directory):
                 raise ConfigurationError(f"{directory} is not empty: a restore overwrites nothing; choose another one")
@@ -144,18 +151,29 @@ class Recovery:
                 raise BackupError(f"tablespace {oid} still points to {location}, which may be in use. Report this bug")
         for directory in (server.data_dir, tablespace_dir):
             await run_in_thread(change_owner, directory, server.user)
+        return await self._replace_configuration(plan)
 
-    async def replay(
-        self, plan: RestorePlan, settings: Mapping[str, str] | None = None, *, may_create_tablespaces: bool = False
-    ) -> RecoveredPosition:
+    async def _replace_configuration(self, plan: RestorePlan) -> ServerFiles:
+        data_dir = self.server.data_dir.resolve()
+        files = await run_in_thread(ConfigReader(data_dir, lambda path: path.is_relative_to(data_dir)).read)
+        settings = files.effective
+        stop = plan.stop.position
+        target = RestoreTarget(lsn=stop) if isinstance(stop, Lsn) else RestoreTarget(time=stop)
+        # Replay can need a library that was added after the backup. Damage must not keep the data from being read.
+        if version := choose_version(await list_versions(self.repository), target, plan):
+            with suppress(RepositoryDamageError):
+                settings |= (await read_configuration(self.repository, version)).files.effective
+        await write_portable_settings(self.server, settings)
+        return files
+
+    async def replay(self, plan: RestorePlan, settings: Mapping[str, str] | None = None) -> RecoveredPosition:
         """Replay to the plan's stop point and promote. The server then runs with the additional ``settings``.
 
-        Replay of CREATE TABLESPACE writes to the original location. It is an error unless ``may_create_tablespaces``
-        is set and that directory is empty.
+        A tablespace that replay creates is put beside those of the backup, never at its original location.
         """
         server = self.server
         settings = {**await self._prepare_replay(plan), **(settings or {})}
-        feeder = _SegmentFeeder(self.wal, plan, server, self._progress, may_create_tablespaces)
+        feeder = _SegmentFeeder(self.wal, plan, server, self._progress, self._tablespace_dir)
         with feeder.open_pipes() as command:
             server.spawn({**settings, "restore_command": command})
             tasks = asyncio.create_task(feeder.run()), asyncio.create_task(server.wait_until_ready())
@@ -174,6 +192,7 @@ class Recovery:
                 ) from error
             finally:
                 await cancel_and_wait(*tasks)
+        feeder.remove_unused_links()
         return self._read_position(plan)
 
     async def read_heartbeat(self) -> datetime | None:
@@ -243,15 +262,16 @@ class _SegmentFeeder:
     """
 
     def __init__(
-        self, wal: ArchivedWal, plan: RestorePlan, server: IsolatedServer, progress: StageCallback, may_create: bool
+        self, wal: ArchivedWal, plan: RestorePlan, server: IsolatedServer, progress: StageCallback, tablespace_dir: Path
     ) -> None:
         self._wal, self._plan, self._server, self._progress = wal, plan, server, progress
-        self._may_create_tablespaces = may_create
+        self._tablespace_dir = tablespace_dir
         self._requests: asyncio.Queue[str] = asyncio.Queue()
         self._prepared: dict[int, asyncio.Task[Path]] = {}
         self._answers = -1
-        self._accepted: set[Path] = set()
-        """Tablespace locations that were empty when first seen; replay may have written to them since."""
+        self._patch: dict[int, int] = {}
+        """The bytes, by LSN, that redirect CREATE TABLESPACE."""
+        self._links: list[Path] = []
 
     @contextmanager
     def open_pipes(self) -> Iterator[str]:
@@ -276,7 +296,7 @@ class _SegmentFeeder:
         """Answer requests until cancelled. A failure is raised only when replay needs the segment concerned."""
         archive, numbers = self._plan.archive, self._plan.numbers
         stop = self._plan.stop.position
-        last = min(numbers[-1], stop // archive.segment_bytes) if isinstance(stop, Lsn) else numbers[-1]
+        last = min(numbers[-1], (stop + PAGE_BYTES) // archive.segment_bytes) if isinstance(stop, Lsn) else numbers[-1]
         transferred = self._server.work_dir / "segment"
         try:
             while True:
@@ -288,11 +308,30 @@ class _SegmentFeeder:
                     self._progress("Replaying WAL", min(1, (number - numbers[0]) / max(1, last - numbers[0])))
                     await self._prepare_only(range(number, max(number, min(number + _PREFETCH_SEGMENTS, last)) + 1))
                     transferred.unlink(missing_ok=True)
-                    transferred.hardlink_to(await self._prepared[number])
+                    await self._transfer(number, transferred)
                     change_owner(transferred, self._server.user)
                 os.write(self._answers, b"y\n" if is_planned else b"n\n")
         finally:
             await self._prepare_only(range(0))
+
+    def remove_unused_links(self) -> None:
+        """Remove what was prepared for tablespaces that were created after the stop point."""
+        for link in self._links:
+            if link.is_symlink() and is_empty(link.readlink()):
+                link.readlink().rmdir()
+                link.unlink()
+
+    async def _transfer(self, number: int, target: Path) -> None:
+        path = await self._prepared[number]
+        if number + 1 in self._prepared:  # a record that continues there is found with that segment
+            await asyncio.wait([self._prepared[number + 1]])
+        size = self._plan.archive.segment_bytes
+        patch = {lsn: value for lsn, value in self._patch.items() if lsn // size == number}
+        if not patch:
+            await run_in_thread(target.hardlink_to, path)
+            return
+        await run_in_thread(shutil.copyfile, path, target)
+        await run_in_thread(apply_patch, target, patch, size)
 
     def _require_space(self) -> None:
         """Keep a temporary copy, which grows during replay, from filling the volume of a live server."""
@@ -312,32 +351,25 @@ class _SegmentFeeder:
         self._prepared |= {n: asyncio.create_task(self._prepare(n)) for n in numbers if n not in self._prepared}
 
     async def _prepare(self, number: int) -> Path:
-        """Fetch a segment, and check that replaying it would not write to a tablespace of another server."""
-        size, stop = self._plan.archive.segment_bytes, self._plan.stop
+        """Fetch a segment, and keep its replay from writing to a tablespace of another server."""
+        size = self._plan.archive.segment_bytes
         records: list[WalRecord] = []
         # Such a record is shorter than a page. Replay reports an invalid record itself, if it gets that far.
-        start = max(self._plan.backup.start_lsn, number * size - _PAGE_BYTES)
+        start = max(self._plan.backup.start_lsn, number * size - PAGE_BYTES)
         if await self._wal.scan(start, (number + 1) * size, "Tablespace", records.append):
             # The previous page is padding after a segment switch.
             await self._wal.scan(max(start, number * size), (number + 1) * size, "Tablespace", records.append)
         for record in records:
             match = _CREATE_TABLESPACE.match(record.description)
-            if not match or (isinstance(stop.position, Lsn) and record.lsn >= stop.position + stop.inclusive):
+            if not match or record.lsn in self._patch:
                 continue
-            location = Path(match[1])
-            if not self._may_create_tablespaces or (
-                location not in self._accepted and not _is_empty_directory(location)
-            ):
-                fix = (
-                    "Restore on a host on which that is an empty directory"
-                    if self._may_create_tablespaces
-                    else "Take a new backup"
-                )
-                raise HostEnvironmentError(
-                    f"cannot replay CREATE TABLESPACE at {record.lsn}: it would write to {location}, which may belong "
-                    f"to another server. {fix}, or choose that LSN as the target"
-                )
-            self._accepted.add(location)
+            segments = {n: await self._wal.get(n) for n in range(record.lsn // size, number + 1)}
+            self._patch |= build_patch(record.lsn, segments, size)
+            link = self._server.data_dir / "pg_tblspc" / match[1]
+            if not link.is_symlink():  # otherwise, it was created during the backup
+                make_directory(self._tablespace_dir / link.name, self._server.user)
+                link.symlink_to(self._tablespace_dir / link.name)
+                self._links.append(link)
         return await self._wal.get(number)
 
 
@@ -415,7 +447,3 @@ def change_owner(path: Path, user: OsUser | None) -> None:
 def _get_other_free(server: IsolatedServer, directory: Path) -> int:
     """Return the free bytes in ``directory``, or 0 if it shares the data directory's file system."""
     return 0 if directory.stat().st_dev == server.data_dir.stat().st_dev else get_free_bytes(directory)
-
-
-def _is_empty_directory(path: Path) -> bool:
-    return path.is_dir() and is_empty(path)

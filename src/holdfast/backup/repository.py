@@ -5,6 +5,7 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
 - ``repository.json``: the `RepositoryRecord`
 - ``timelines/``: the history file of each committed epoch; the newest one defines which WAL is valid. A demoted region
   adds the other region's as ``<its own newest timeline>_<timeline>.history``, because that timeline can be lower
+- ``configuration/``, ``configuration-index/``: the settings over time (`holdfast.backup.configuration`)
 - ``progress/``: the `ArchiveState` of each epoch
 - ``backups/``, ``verifications/``: one record per backup, and a pin for each running restore
 - ``gaps/``: the ranges of WAL that were never archived, as opposed to those that have disappeared

@@ -19,6 +19,7 @@ from aiohttp import web
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.backup import catalog, logical, rules
 from holdfast.backup.archiver import Archiver
+from holdfast.backup.configuration_recorder import ConfigurationRecorder
 from holdfast.backup.jobs import JobRunner
 from holdfast.backup.metrics import BACKUP_METRICS
 from holdfast.backup.recovery import remove_leftovers
@@ -71,10 +72,12 @@ class BackupService:
         agent: AgentContext,
         instance: Instance,
         archiver: Archiver,
+        recorder: ConfigurationRecorder,
         runner: JobRunner,
         report_findings: Callable[[list[HealthFinding]], None],
     ) -> None:
         self._agent, self._instance, self._archiver, self._runner = agent, instance, archiver, runner
+        self._recorder = recorder
         self._number = archiver.number
         self._report_findings: Callable[[list[HealthFinding]], None] = lambda findings: report_findings(
             rules.qualify_findings(findings, self._number)
@@ -290,6 +293,7 @@ class BackupService:
             await catalog.read_backups(repository), await engine.list_labels()
         ):
             kind = BackupKind.FULL
+        await self._recorder.sample()
         progress("waiting for a checkpoint", None)
         await self._fetch("CHECKPOINT")  # after a promotion, pg_control names the old timeline until one has ended
         source = BackupSource(
@@ -300,6 +304,8 @@ class BackupService:
         archive = await self._archiver.wait_until_archived(backup.stop_lsn)
         if any(gap.end_lsn > backup.start_lsn and gap.start_lsn < backup.stop_lsn for gap in archive.gaps):
             raise BackupError("WAL of the backup was removed before it was archived: raise max_slot_wal_keep_size")
+        await self._recorder.sample()
+        await self._recorder.flush()
         return repository, backup
 
     async def _dump(self, request: BackupRequest, progress: JobProgress) -> BackupRecord:
@@ -390,6 +396,8 @@ class BackupService:
         services = [service for service in services if service._archiver.is_enabled]
         if not services:
             raise ConfigurationError("a restore point is of no use before a backup: run `holdfast backup create`")
+        for service in services:
+            await service._recorder.sample()
         ((lsn,),) = await self._fetch("SELECT pg_create_restore_point(%s)::text", request.name)
         progress("archiving the restore point", None)
         tasks = [asyncio.create_task(service._archive_point(str(request.name), lsn)) for service in services]
@@ -410,6 +418,7 @@ class BackupService:
 
     async def _archive_point(self, name: str, lsn: str) -> None:
         await self._archiver.wait_until_archived(Lsn.parse(lsn))
+        await self._recorder.flush()
         self._record("backup.marked", name=name, lsn=lsn)
 
     async def _fetch(self, query: str, *parameters: object) -> list[tuple[Any, ...]]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.backup.archived_wal import StageCallback
+from holdfast.backup.configuration import check_configuration
 from holdfast.backup.data_checks import check_data
 from holdfast.backup.planning import Archive, RestoreTarget, choose_backup, find_recoverable_windows
 from holdfast.backup.recovery import Recovery, open_recovery
@@ -97,6 +98,8 @@ class _Test:
         for backup in archive.usable_backups:
             if backup not in originals:
                 self.faults[backup.label] = f"backups/{backup.label}.json does not match any backup of pgBackRest"
+        with self.record_damage("configuration"):
+            await check_configuration(repository)
         with self.record_damage("history"):
             await _check_history(recovery)
         for number in find_lost_segments(archive, await repository.list_closed_gaps()):

@@ -19,7 +19,7 @@ import click
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import ProgressBars, echo, expand_commands, format_timestamp, json_option, print_json
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.model.formatting import format_bytes, format_duration
 from holdfast.model.lsn import Lsn
 
@@ -40,6 +40,10 @@ _PROGRESS_STEPS = 1000
 class _Options:
     source: str | None
     cluster_id: str | None
+    repo: int
+    stanza: str | None
+    timeline: int | None
+    no_configuration: bool
     key_file: Path | None
     directory: Path | None
     config: Path | None
@@ -58,10 +62,17 @@ class _Options:
     "--from",
     "source",
     metavar="SOURCE",
-    help="A repository's directory, a local cluster's directory, or a TOML file with a [backup] section.  "
+    help="A repository's directory or URL, a local cluster's directory, or a TOML file with a [backup] section.  "
     "[default: [backup] of --config]",
 )
 @click.option("--cluster-id", metavar="ID", help="The cluster to restore, if the repository has several.")
+@click.option(
+    "--repo", type=click.IntRange(1, 2), default=1, help="Use [backup] (1, the default) or [backup.second] (2)."
+)
+@click.option("--stanza", metavar="NAME", help="The stanza, if plain pgBackRest has written several to the repository.")
+@click.option(
+    "--timeline", type=click.IntRange(1), help="The timeline to follow in such a stanza.  [default: the newest]"
+)
 @click.option("--key-file", type=_FILE, help="File with the repository's passphrase.")
 @click.option("--dir", "directory", type=_DIRECTORY, help="Directory of a new local cluster.")
 @click.option("--config", type=_FILE, help="Configuration file of the agent whose data directory is filled.")
@@ -72,6 +83,7 @@ class _Options:
 @click.option("--to-name", metavar="NAME", help="Stop at the most recent restore point of this name.")
 @click.option("--backup", "label", metavar="LABEL", help="Backup to start from.  [default: the newest suitable one]")
 @click.option("--tablespace-dir", type=_DIRECTORY, help="Directory for tablespaces.  [default: DATA_DIR.tablespaces]")
+@click.option("--no-configuration", is_flag=True, help="Do not restore the stored parameters, HBA rules and policy.")
 @click.option("--nodes", type=int, default=3, show_default=True, help="Nodes of a new local cluster.")
 @click.option("--tls", is_flag=True, help="Use verified TLS on every link of a new local cluster.")
 @click.option(
@@ -90,7 +102,8 @@ def restore(
 ) -> None:
     """Restore a backup and the WAL archive into a new cluster.
 
-    Only the repository is needed. Without a target, the whole archive is replayed. The destination must be empty, and
+    Only the repository is needed, which plain pgBackRest may have written. Without a target, the whole archive is
+    replayed. Parameters, HBA rules and the policy are restored as of the target. The destination must be empty, and
     an interrupted restore can be run again.
     """
     from holdfast.backup.planning import RestoreTarget
@@ -146,11 +159,15 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
     if options.config is not None:
         settings = parse_settings(read_config(options.config), NodeSettings, str(options.config))
         require_agent_user(options.config, settings)
-        request = RestoreRequest(settings, target, options.label, options.tablespace_dir)
+        request = RestoreRequest(settings, target, options.label, options.tablespace_dir, not options.no_configuration)
         check_destination(request)
     elif options.directory is not None:
         _check_directory(options.directory)
-    with make_scratch_dir(None) as scratch_dir, show_progress(hidden=options.as_json) as progress:
+    with (
+        make_scratch_dir(None) as scratch_dir,
+        show_progress(hidden=options.as_json) as progress,
+        _suggest_second_repository(options, BackupError),
+    ):
         repository = await _open_source(options, scratch_dir)
         if options.dry_run:
             bin_dir = None if request is None else request.settings.postgres.bin_dir
@@ -158,7 +175,9 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
         if request is not None:
             return await restore_node(repository, request, progress, started_s)
         async with _create_local_cluster(options, repository) as settings:
-            request = RestoreRequest(settings, target, options.label, options.tablespace_dir)
+            request = RestoreRequest(
+                settings, target, options.label, options.tablespace_dir, not options.no_configuration
+            )
             return await restore_node(repository, request, progress, started_s)
 
 
@@ -175,7 +194,9 @@ async def _plan(
 
     installation = _find_installation(bin_dir, scratch_dir, repository.record.cluster.major)
     async with open_recovery(repository, installation, None, scratch_dir / "plan", progress) as recovery:
-        return await describe_plan(repository, target, await recovery.plan(target, options.label))
+        plan = await recovery.plan(target, options.label)
+        report, _ = await describe_plan(repository, target, plan, restores_configuration=not options.no_configuration)
+    return report
 
 
 def _find_installation(bin_dir: Path | None, scratch_dir: Path, major: int | None) -> Installation:
@@ -201,16 +222,13 @@ async def _create_local_cluster(options: _Options, repository: Repository) -> As
     from holdfast.sandbox.layout import ClusterLayout, remove_cluster
 
     assert options.directory is not None
-    layout, source = ClusterLayout.from_directory(options.directory), ClusterLayout.from_directory(options.source or "")
+    layout = ClusterLayout.from_directory(options.directory)
     existed = layout.root.is_dir()
     if layout.restore_marker.exists():
         cluster = LocalCluster.open(layout.root)
     else:
-        parameters = source.load().parameters if source.cluster_file.is_file() else None
         major = repository.record.cluster.major
-        cluster = LocalCluster.create(
-            layout.root, nodes=options.nodes, parameters=parameters, tls=options.tls, major=major
-        )
+        cluster = LocalCluster.create(layout.root, nodes=options.nodes, tls=options.tls, major=major)
         layout.restore_marker.touch()
     await cluster.close()
     try:
@@ -224,11 +242,13 @@ async def _create_local_cluster(options: _Options, repository: Repository) -> As
     layout.restore_marker.unlink()
 
 
-def read_backup_settings(source: str | None, config: Path | None, key_file: Path | None) -> BackupSettings:
-    """Return the repository that ``--from``, ``--config`` and ``--key-file`` describe."""
-    from pydantic import create_model
+def read_backup_settings(
+    source: str | None, config: Path | None, key_file: Path | None, repo: int = 1
+) -> BackupSettings:
+    """Return the repository that ``--from``, ``--config``, ``--key-file`` and ``--repo`` describe."""
+    from pydantic import ValidationError, create_model
 
-    from holdfast.config.settings import BackupSettings, parse_settings
+    from holdfast.config.settings import BackupSettings, RepositorySettings, parse_settings
     from holdfast.sandbox.configs import build_node_settings
     from holdfast.sandbox.layout import ClusterLayout
 
@@ -239,30 +259,65 @@ def read_backup_settings(source: str | None, config: Path | None, key_file: Path
 
     settings = read_section(config) if config else BackupSettings()
     layout = ClusterLayout.from_directory(source or "")
-    if source is None:
-        if settings.repository is None:
-            raise click.UsageError("Name the repository with --from.")
-    elif source.startswith("s3://"):
-        if not settings.is_s3:
-            raise click.UsageError("For S3, --from must name a TOML file whose [backup] section has the S3 settings.")
-        settings = settings.model_copy(update={"repository": source})
+    location = None
+    if source is None or "://" in source:
+        location = source
     elif layout.root.is_file():
         settings = read_section(layout.root)
     elif layout.exists():
         file = layout.load()
         settings = build_node_settings(layout, file, file.nodes[0]).backup
     else:
-        settings = settings.model_copy(update={"repository": str(layout.root)})
+        location = str(layout.root)
+    settings = settings.select(repo)
+    if location is not None:
+        settings = settings.model_copy(update={"repository": location})
+        try:
+            RepositorySettings(**{name: getattr(settings, name) for name in RepositorySettings.model_fields})
+        except ValidationError as error:
+            problem = error.errors()[0]["msg"].removeprefix("Value error, ")
+            hint = "For further settings, --from must name a TOML file with a [backup] section."
+            raise click.UsageError(f"--from: {problem}. {hint}") from error
+    if settings.repository is None:
+        problem = "No repository is configured" if repo == 1 else "--repo 2 needs a section [backup.second]"
+        raise click.UsageError(f"{problem}. Name the repository with --from.")
     return settings.model_copy(update={"key_file": key_file, "key_command": ()}) if key_file else settings
+
+
+@contextmanager
+def _suggest_second_repository(options: _Options, error_type: type[HoldfastError]) -> Iterator[None]:
+    """Add a hint to an error of the first repository. The operator must choose, because the second may lag."""
+    settings = read_backup_settings(options.source, options.config, options.key_file, options.repo)
+    try:
+        yield
+    except error_type as error:
+        if settings.second.repository in (None, settings.repository):
+            raise
+        hint = f"To restore from {settings.second.repository} instead, use --repo 2"
+        raise type(error)(f"{str(error).rstrip('.')}. {hint}") from error
 
 
 async def _open_source(options: _Options, work_dir: Path) -> Repository:
     from holdfast.backup.catalog import choose_cluster
-    from holdfast.backup.repository import open_repository
+    from holdfast.backup.plain_repository import list_stanzas, open_plain_repository
+    from holdfast.backup.repository import list_clusters, open_repository
 
-    settings = read_backup_settings(options.source, options.config, options.key_file)
-    cluster = await choose_cluster(settings, None, options.cluster_id)
-    return await open_repository(settings, cluster.name, cluster.cluster_id, work_dir / "engine")
+    if options.stanza and options.cluster_id:
+        raise click.UsageError("--stanza and --cluster-id are mutually exclusive.")
+    settings = read_backup_settings(options.source, options.config, options.key_file, options.repo)
+    with _suggest_second_repository(options, ConfigurationError):
+        stanzas = [] if options.cluster_id else await list_stanzas(settings)
+        if stanzas and not options.stanza and (records := await list_clusters(settings)):
+            raise ConfigurationError(
+                f"{settings.repository} has backups of both plain pgBackRest and Holdfast. Choose with --stanza "
+                f"({', '.join(stanzas)}) or --cluster-id ({', '.join(r.cluster.cluster_id for r in records)})"
+            )
+        if stanzas or options.stanza:
+            return await open_plain_repository(settings, options.stanza, options.timeline, work_dir / "engine")
+        cluster = await choose_cluster(settings, None, options.cluster_id)
+        if options.timeline is not None:
+            raise click.UsageError("A restore of Holdfast's backups follows the committed history: omit --timeline.")
+        return await open_repository(settings, cluster.name, cluster.cluster_id, work_dir / "engine")
 
 
 async def _serve_capture(options: _Options, directory: Path) -> None:
@@ -330,6 +385,8 @@ def _print_report(report: RestoreReport, options: _Options, target: RestoreTarge
         "Backup": f"{report.backup} ({format_bytes(report.backup_bytes)})",
         "WAL": f"{report.wal_start_lsn} to {report.wal_end_lsn}",
     }
+    if report.configuration_ms is not None:
+        rows["Settings"] = f"parameters, HBA rules and policy as stored at {format_timestamp(report.configuration_ms)}"
     if report.recovered_until_ms is not None and report.rpo_ms is not None:
         reference = "the target" if target.time else "the start of this restore"
         rows["RPO"] = (

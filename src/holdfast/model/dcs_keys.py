@@ -62,6 +62,10 @@ class DcsKeys:
         self.ramp_request = f"{self.prefix}ramp-request"
         self.error_budget = f"{self.prefix}error-budget/"
         self.game_days = f"{self.prefix}game-days"
+        self.backed_up = (
+            self.policy, self.config, self.quarantined_queries, self.procedure("migration", ""), self.migrations,
+        )  # fmt: skip
+        """Prefixes of the keys that are stored with the backups. Read in this order, no migration is missed."""
 
     def list_proxy_prefixes(self) -> list[str]:
         """Return the prefixes of all keys that a proxy writes. Its etcd user can write no others."""

@@ -28,6 +28,15 @@ def normalize_rule(rule: str) -> str:
     return " ".join(",".join(items) for items in _split(rule))
 
 
+def build_rejection(text: str) -> str | None:
+    """Return a rule that rejects the connections that a rule matches, or None if it is malformed."""
+    rule = _parse(text)
+    if rule is None:
+        return None
+    address = "" if rule.type == "local" else f" {rule.address}"
+    return f"{rule.type} {','.join(sorted(rule.databases))} {','.join(sorted(rule.users))}{address} reject"
+
+
 def find_hba_warnings(rules: Sequence[str]) -> list[str]:
     """Describe the rules that reject all TCP clients, and those that an earlier rule certainly shadows."""
     parsed = [(text, rule) for text in rules if (rule := _parse(text)) is not None]

@@ -42,13 +42,13 @@ def find_foreign(layout: InstanceLayout, major: int) -> list[Path]:
 def find_unreadable(layout: InstanceLayout, major: int) -> list[Path]:
     """Return the foreign entries that the server cannot read, and therefore neither uses nor can send."""
     entries = (entry for entry in find_foreign(layout, major) if not _TEMPORARY.fullmatch(entry.name))
-    return [entry for entry in entries if not _has_access(layout, entry, os.R_OK)]
+    return [entry for entry in entries if not has_access(layout, entry, os.R_OK)]
 
 
 def protect_from_rewind(layout: InstanceLayout, major: int) -> None:
     """Set aside all foreign entries, and the configuration files that pg_rewind could not overwrite."""
     files = [path for name in volumes.CONFIGURATION_FILES if (path := layout.data_dir / name).is_file()]
-    unwritable = [path for path in files if path.is_symlink() or not _has_access(layout, path, os.W_OK)]
+    unwritable = [path for path in files if path.is_symlink() or not has_access(layout, path, os.W_OK)]
     set_aside(layout, [*find_foreign(layout, major), *unwritable])
 
 
@@ -121,10 +121,10 @@ def _copy(source: Path, target: Path) -> None:
 
 def _is_server_writable(layout: InstanceLayout, directory: Path) -> bool:
     """Return whether the server may change a directory. An agent that runs as root must not follow links elsewhere."""
-    return directory.is_dir() and _has_access(layout, directory, os.W_OK)
+    return directory.is_dir() and has_access(layout, directory, os.W_OK)
 
 
-def _has_access(layout: InstanceLayout, path: Path, access: int) -> bool:
+def has_access(layout: InstanceLayout, path: Path, access: int) -> bool:
     """Return whether the server's user has ``access`` (``os.R_OK`` or ``os.W_OK``); True if there is no such file."""
     try:
         file_stat = path.stat()

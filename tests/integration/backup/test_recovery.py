@@ -26,8 +26,10 @@ from holdfast.forensics.capture.inventory import CaptureWalRange
 from holdfast.forensics.capture.repository import verify_capture
 from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker
 from holdfast.model.capture import CaptureRequest, CaptureTrigger
-from holdfast.model.errors import BackupError, HostEnvironmentError
+from holdfast.model.errors import BackupError
 from holdfast.model.lsn import Lsn
+from holdfast.system.files import make_directory
+from tests.support.backup.plain import list_files
 from tests.support.backup.source import Source, ignore, start_restore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
@@ -122,12 +124,23 @@ async def test_tablespaces_of_the_source_are_never_written(lab: Lab) -> None:
     await source.insert(1)
     await source.archive()
     end = Lsn(source.archived_lsn)
-    await source.query(f"CREATE TABLESPACE late LOCATION '{lab.root / 'late'}'")
+    # Padding, so that the record begins in one segment and ends in the next.
+    remaining = f"({source.segment_bytes} - (pg_current_wal_insert_lsn() - '0/0') % {source.segment_bytes})::int"
+    location = lab.root.joinpath("late", *["x" * 200] * 4)
+    make_directory(location, source.server.instance.user)
+    await source.query("ALTER TABLESPACE early RENAME TO first")  # full-page images
+    while (missing := await source.query(f"SELECT {remaining}")) > 800:
+        await source.query(f"SELECT pg_logical_emit_message(false, '', repeat('x', {(missing - 800) * 9 // 10}))")
+    await source.query(f"CREATE TABLESPACE late LOCATION '{location}'")
+    assert await source.query(f"SELECT {remaining}") > source.segment_bytes - 900
+    await source.query("ALTER TABLE t SET TABLESPACE late")
     await source.insert(2)
     await source.archive()
+    await source.query("CHECKPOINT")
+    before = list_files(location)
     assert await source.restore(RestoreTarget(lsn=end)) == [1]
-    with pytest.raises(HostEnvironmentError, match="cannot replay CREATE TABLESPACE"):
-        await source.restore(RestoreTarget())
+    assert await source.restore(RestoreTarget()) == [1, 2]
+    assert list_files(location) == before
     await source.query("CHECKPOINT")
     assert await source.query("SELECT count(*) FROM t") == 2
 
