@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Callable
@@ -20,6 +21,8 @@ from holdfast.config.settings import BackupSettings
 from holdfast.drill.backup.context import BackupDrill, BackupDrillContext
 from holdfast.drill.backup.load import Commit, CommitLoad, read_commits
 from holdfast.drill.errors import FaultInjectionError
+from holdfast.drill.hosts.probes import fetch
+from holdfast.migrate.types import MigrationState
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import remove_cluster
 from holdfast.sandbox.supervisor import kill_all, wait_for_exit
@@ -27,6 +30,11 @@ from holdfast.sandbox.supervisor_plan import RunFiles, SupervisorPlan
 
 _MAX_RPO_S: Final = 15
 _EXPECTED_STATUSES: Final = (1, 2)
+_PARAMETERS: Final = {"work_mem": "7MB", "temp_buffers": "9MB", "maintenance_work_mem": "33MB"}
+"""Set with `holdfast config`, with ALTER SYSTEM and in a file outside the data directory."""
+_HBA_RULE: Final = "host all former_employee all reject"
+_RTO_OBJECTIVE_MS: Final = 654_321
+_MIGRATION: Final = "CREATE TABLE migrated (id int PRIMARY KEY);\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,16 +157,60 @@ async def _destroy(cluster: LocalCluster) -> None:
     remove_cluster(cluster.layout)
 
 
+def _include_host_file(cluster: LocalCluster, path: Path) -> None:
+    """Make the servers depend on a file that is in no backup."""
+    path.parent.mkdir()
+    path.parent.chmod(0o755)
+    path.touch()
+    path.chmod(0o644)
+    for node in cluster.nodes:
+        with (cluster.layout.data_dir(node) / "postgresql.conf").open("a") as file:
+            file.write(f"include '{path}'\n")
+
+
+async def _change_settings(context: BackupDrillContext, host_file: Path) -> None:
+    primary = await context.wait_for_primary()
+    await asyncio.to_thread(host_file.write_text, f"maintenance_work_mem = {_PARAMETERS['maintenance_work_mem']}\n")
+    await context.fetch(primary, f"ALTER SYSTEM SET temp_buffers = '{_PARAMETERS['temp_buffers']}'")
+    await context.run_command("config", "set", f"work_mem={_PARAMETERS['work_mem']}", "--hba", _HBA_RULE)
+    await context.run_command("policy", "set", f"objective_rto_ms={_RTO_OBJECTIVE_MS}")
+    await _migrate(context)
+
+
+async def _migrate(context: BackupDrillContext) -> str:
+    path = context.directory / "migration.sql"
+    path.write_text(_MIGRATION)
+    return str((await context.run_command("migrate", "run", path, "--direct"))["state"])
+
+
+async def _check_settings(context: BackupDrillContext) -> None:
+    """Check what the first client gets, and then every node."""
+    cluster = context.cluster
+    query = "SELECT " + ", ".join(f"current_setting('{name}')" for name in _PARAMETERS)
+    expected = [tuple(_PARAMETERS.values())]
+    context.expect("parameters of the first client", await fetch(cluster.write_dsn, query), expected)
+    context.expect("policy objective_rto_ms", (await cluster.read_policy()).objective_rto_ms, _RTO_OBJECTIVE_MS)
+    await context.wait_for_primary()
+    rules = "SELECT auth_method FROM pg_hba_file_rules WHERE user_name = '{former_employee}'"
+    for node in cluster.nodes:
+        context.expect(f"parameters of {node}", await context.fetch(node, query), expected)
+        context.expect(f"HBA rule of {node}", await context.fetch(node, rules), [("reject",)])
+    context.expect("a second run of the migration", await _migrate(context), MigrationState.ALREADY_APPLIED)
+
+
 async def _run_cluster_loss(context: BackupDrillContext) -> None:
+    host_file = context.directory / "etc" / "site.conf"
+    _include_host_file(context.cluster, host_file)
     async with context.load.run():
         await context.run_command("backup", "create")
         await context.run_command("switchover")
-        await context.wait_for_primary()
+        await _change_settings(context, host_file)
         # Long enough that a restore of the backup alone would miss the RPO, and at any phase of the archiver.
         await asyncio.sleep(context.random.uniform(_MAX_RPO_S, 2 * _MAX_RPO_S))
         await context.load.wait_for_commits()
         context.report("killing and deleting all nodes and etcd")
         await _destroy(context.cluster)
+        shutil.rmtree(host_file.parent)
     lost_at, started_s = max(context.load.acknowledged.values()), time.monotonic()
     directory = context.directory / "rebuilt"
     report = await context.run_command(
@@ -171,6 +223,7 @@ async def _run_cluster_loss(context: BackupDrillContext) -> None:
         await cluster.wait_until_proxy_ready()
         context.result.measurements |= {"restore_s": report["rto_ms"] / 1000, "rto_s": time.monotonic() - started_s}
         _check_rpo(context, await read_commits(cluster.write_dsn), lost_at, report["recovered_until_ms"])
+        await _check_settings(context)
         await _check_new_cluster(context, report["cluster_id"])
     finally:
         await cluster.stop()
@@ -221,7 +274,8 @@ BACKUP_CORRUPTION: Final = BackupDrill(
 CLUSTER_LOSS: Final = BackupDrill(
     "cluster-loss",
     "Loss of the whole cluster",
-    "All nodes and etcd are killed and deleted under load.",
-    f"A new cluster is built from the repository with an RPO of at most {_MAX_RPO_S} s, is healthy and accepts writes.",
+    "Settings change after the backup. Then all nodes, their configuration files and etcd are deleted under load.",
+    f"A new cluster is built from the repository with an RPO of at most {_MAX_RPO_S} s, is healthy, accepts writes, "
+    "and has the parameters, HBA rules, policy and applied migrations of the lost one.",
     _run_cluster_loss,
 )
