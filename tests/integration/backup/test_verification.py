@@ -11,12 +11,14 @@ from pathlib import Path
 import pytest
 
 from holdfast.backup import catalog, rules
+from holdfast.backup.configuration import ConfigurationVersion, StoredConfiguration, write_configuration
 from holdfast.backup.planning import RestoreTarget
 from holdfast.backup.repository import CommittedHistory, Repository, open_repository
 from holdfast.backup.types import BackupKind, VerificationRecord
 from holdfast.backup.verification import verify_backup
 from holdfast.model.errors import BackupError, HoldfastError, HostEnvironmentError
-from holdfast.model.lsn import Lsn
+from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.postgres.config_files import ServerFiles
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
@@ -123,9 +125,8 @@ async def test_fault_of_the_host_or_the_test_is_not_damage(lab: Lab) -> None:
     await source.back_up()
     with pytest.raises(HostEnvironmentError, match=r"could not be tested.*syntax error"):
         await verify(source, "SELEC true")
-    await source.query("ALTER SYSTEM SET shared_preload_libraries = 'not_installed'")
-    await source.back_up(BackupKind.INCREMENTAL)
-    with pytest.raises(HostEnvironmentError, match=r"could not be tested.*not_installed"):
+    (lab.root / "scratch").touch()
+    with pytest.raises(HostEnvironmentError, match=r"could not be tested.*space and permissions"):
         await verify(source)
     assert {entry.state for entry in await catalog.read_backups(source.repository)} == {"unverified"}
 
@@ -162,6 +163,8 @@ async def test_expiry_spares_a_backup_that_is_being_restored(lab: Lab) -> None:
 async def test_random_damage_never_passes_if_a_restore_fails(lab: Lab, key_command: tuple[str, ...]) -> None:
     source = await Source.start(lab, key_command=key_command)
     standby, _ = await lab.standby("b")
+    stored = StoredConfiguration(ServerFiles(parameters={"work_mem": "7MB"}))
+    await write_configuration(source.repository, ConfigurationVersion.build(stored, WalPosition(1, Lsn(1)), 1), stored)
     await source.back_up()
     points = [await add_row(source, 0)]
     await source.back_up(BackupKind.INCREMENTAL)

@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
+from holdfast.adoption.restore import describe_plan
 from holdfast.backup.planning import RestoreTarget
 from holdfast.backup.recovery import Recovery, open_recovery
 from holdfast.backup.repository import Repository, create_repository
@@ -86,6 +87,7 @@ class Source:
     async def restore(self, target: RestoreTarget) -> list[int]:
         async with self.open() as recovery:
             plan = await recovery.plan(target)
+            await describe_plan(self.repository, target, plan, restores_configuration=True)
             await recovery.restore_files(plan)
             position = await recovery.replay(plan)
             history = read_history(recovery.server.data_dir / "pg_wal", position.timeline)
