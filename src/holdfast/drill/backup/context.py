@@ -23,6 +23,7 @@ from holdfast.drill.backup.load import Commit, CommitLoad, read_commits
 from holdfast.drill.campaign import archive_logs
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.fixture_database import create_fixture_database, read_fingerprint
+from holdfast.drill.hosts.namespaces import create_network
 from holdfast.drill.hosts.probes import fetch
 from holdfast.drill.standalone import StandaloneOptions
 from holdfast.model.archive import ArchiveState
@@ -202,6 +203,8 @@ async def run_backup_drill(
 
     The logs of a run that does not pass are saved in ``report_dir``.
     """
+    if drill.needs_hosts:
+        create_network()  # in a new namespace, even the loopback interface is down
     async with contextlib.AsyncExitStack() as stack:
         directory = prerequisites.make_temporary_root(3, prerequisites.find_server_user())
         stack.callback(shutil.rmtree, directory, ignore_errors=True)
