@@ -128,9 +128,10 @@ class BackupDrillContext:
     def write_source(self) -> Path:
         """Return a file with only the ``[backup]`` section, as an operator keeps it outside the cluster."""
         path = self.directory / "backup.toml"
-        path.write_text(
-            "[backup]\n" + "".join(f"{name} = {json.dumps(value)}\n" for name, value in self.settings.items())
-        )
+        second = self.cluster.file.backup.get("second", {})
+        assert isinstance(second, dict)
+        values = {**self.settings, **{f"second.{name}": value for name, value in second.items()}}
+        path.write_text("[backup]\n" + "".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items()))
         return path
 
     async def restore(self, *options: object, source: Path | None = None) -> list[Commit]:

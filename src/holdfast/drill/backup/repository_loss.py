@@ -41,7 +41,7 @@ async def _run(context: BackupDrillContext) -> None:
     await context.run_command("backup", "verify", "--repo", 2)
     await context.cluster.stop()
 
-    restored = await context.restore("--repo", 2, source=context.cluster.layout.root)
+    restored = await context.restore("--repo", 2)
     context.report(f"the second repository restored {len(restored)} of {len(expected)} commits")
     context.result.lost = len(context.load.acknowledged.keys() - {commit.id for commit in restored})
     context.expect("acknowledged commits that the restore lacks", context.result.lost, 0)
@@ -96,6 +96,7 @@ REPOSITORY_LOSS: Final = BackupDrill(
     "The first repository's file system fills under load and is then removed. The primary is killed in each phase.",
     "Commits continue, and the second repository, which has another key, restores every one of them.",
     _run,
+    scenarios=("C1",),
     needs_hosts=True,
     has_second_repository=True,
 )
