@@ -65,7 +65,7 @@ _PREFILTER = re.compile(rf"\b(?:{'|'.join(RETIRED)})\b")
 """Matches the lower-case form of the same lines as `_PATTERN`, several times faster."""
 _FIXED_NAMES = re.compile(
     r"""structlog\.processors|\bprocessors=|(["'`])(nobody|fork_lsn)\1|\}journal|var/log/journal|--link-journal"""
-    r"""|"handover":null|"parity",|BatchSpanProcessor|add_span_processor|(?i:waiting.?room)"""
+    r"""|PRAGMA journal_mode|"handover":null|"parity",|BatchSpanProcessor|add_span_processor|(?i:waiting.?room)"""
 )
 """Names that cannot change: library APIs, an OS user, names in stored data, a former command under test, and the
 standard term for a queue of visitors."""
