@@ -209,6 +209,7 @@ def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> 
         agent, instance, second_archiver, second_recorder, job_runner, report_findings
     )
     second_service.is_paused = lambda: service.is_paused()
+    second_service.reserved_bytes = service.reserved_bytes
     backup.register_restore_points(job_runner, (service, second_service))
     return _BackupServices(
         job_runner, archiver, service, rescuer, fallback, second_archiver, second_service, recorder, second_recorder

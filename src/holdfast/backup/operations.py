@@ -111,6 +111,10 @@ async def list_jobs(cluster: ClusterClient) -> list[JobStatus]:
     return [JobStatus.from_json(entry.value) for entry in snapshot.entries]
 
 
+async def _has_job(cluster: ClusterClient, repo: int) -> bool:
+    return any(job.repository == repo for job in await list_jobs(cluster))
+
+
 async def cancel_jobs(cluster: ClusterClient) -> list[JobStatus]:
     """Cancel the running jobs, and return them."""
     return [await _call(cluster, job.node, "DELETE", {"id": job.id}) for job in await list_jobs(cluster)]
@@ -139,7 +143,7 @@ async def create_backup(
             cluster, await _find_primary(cluster), JobKind.BACKUP.qualify(repo), request, BackupRecord, progress
         )
     summary = await read_summary(cluster, repo)
-    if summary is None or not (summary.newest or summary.newest_logical or await list_jobs(cluster)):
+    if summary is None or not (summary.newest or summary.newest_logical or await _has_job(cluster, repo)):
         await run_job(
             cluster,
             await _find_primary(cluster),
@@ -198,7 +202,7 @@ async def expire_backups(cluster: ClusterClient, progress: JobProgress, *, dry_r
             cluster, await _find_primary(cluster), JobKind.EXPIRY.qualify(repo), BackupRequest(), ExpiryPlan, progress
         )
     listing, policy = await fetch_listing(cluster, repo), await cluster.read_policy()
-    if await list_jobs(cluster):  # an expiry would wait for the running backup
+    if await _has_job(cluster, repo):  # an expiry would wait for the running backup
         listing = replace(listing, incomplete=())
     return plan_expiry(listing, policy.backup_retention_days, round(time.time() * 1000))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -20,6 +20,7 @@ from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, bu
 from holdfast.backup import catalog, logical, rules
 from holdfast.backup.archiver import Archiver
 from holdfast.backup.configuration_recorder import ConfigurationRecorder
+from holdfast.backup.engines.programs import find_pgbackrest_problem
 from holdfast.backup.jobs import JobRunner
 from holdfast.backup.metrics import BACKUP_METRICS
 from holdfast.backup.recovery import remove_leftovers
@@ -92,6 +93,8 @@ class BackupService:
         self._has_cleaned_up = asyncio.Event()
         self.is_paused: Callable[[], bool] = lambda: False
         """True while the node has no resources for a scheduled test restore. Backups continue."""
+        self.reserved_bytes: dict[int, int] = {}
+        """The space that running test restores may take, by repository. The services of a node share it."""
         self._scheduled_test_id = ""
         for kind, function, access in (
             (JobKind.BACKUP, self._back_up, JobAccess.WRITE),
@@ -266,6 +269,10 @@ class BackupService:
 
     async def _enable(self, request: BackupRequest, *, must_exist: bool = False) -> Repository:
         """Start archiving. An empty mount point must not become a new repository, which would release the WAL."""
+        if self._number == 2:
+            major = self._instance.installation.major
+            if problem := await run_on_disk_thread(partial(find_pgbackrest_problem, major, has_second=True)):
+                raise HostEnvironmentError(problem)
         has_backups = self._summary.newest is not None or self._summary.newest_logical is not None
         if (must_exist or has_backups) and not request.may_recreate_repository:
             try:
@@ -344,16 +351,16 @@ class BackupService:
         with low_priority():
             if entry.is_physical:
                 await self._has_cleaned_up.wait()
-                await self._require_space(entry.backup)
                 queries = [
                     (database, query)
                     for database, texts in self._settings.verification_queries.items()
                     for query in texts
                 ]
-                test = await verify_backup(
-                    repository, entry.backup, instance.installation, self._scratch_dir, progress,
-                    user=instance.user, queries=queries,
-                )  # fmt: skip
+                async with self._reserve_space(entry.backup):
+                    test = await verify_backup(
+                        repository, entry.backup, instance.installation, self._scratch_dir, progress,
+                        user=instance.user, queries=queries,
+                    )  # fmt: skip
             else:
                 test = await logical.verify_dumps(repository.store, entry.backup, instance.installation, progress)
         await repository.add_verification(test)
@@ -364,7 +371,8 @@ class BackupService:
         await self._refresh_summary(repository, **({"tested_epoch": epoch} if entry.is_physical else {}))
         return test
 
-    async def _require_space(self, backup: BackupRecord) -> None:
+    @contextlib.asynccontextmanager
+    async def _reserve_space(self, backup: BackupRecord) -> AsyncIterator[None]:
         """Leave a reserve, because the node's own server usually shares the file system."""
         directory = self._scratch_dir.parent
         needed_bytes = backup.size_bytes + min(backup.size_bytes, self._agent.settings.thresholds.disk_low_bytes)
@@ -375,6 +383,16 @@ class BackupService:
                 f"not enough space for a test restore in {directory} on {self._instance.node}: {needed_bytes:,} bytes "
                 f"needed, {free_bytes:,} free. Set postgres.salvage_dir to a larger volume, or use another --node"
             )
+        if free_bytes < needed_bytes + sum(self.reserved_bytes.values()):
+            raise HostEnvironmentError(
+                f"not enough space in {directory} on {self._instance.node} to test both repositories at once. "
+                "Wait for the other test restore, or use another --node"
+            )
+        self.reserved_bytes[self._number] = backup.size_bytes + backup.size_bytes // 10
+        try:
+            yield
+        finally:
+            del self.reserved_bytes[self._number]
 
     async def _expire(self, request: BackupRequest, progress: JobProgress) -> ExpiryPlan:
         listing, now_ms = await self.read_listing(), self._get_time_ms()

@@ -33,7 +33,8 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
         if settings.backup.repository is not None and settings.backup.scheduled and postgres.version is not None:
             major = postgres.version[0]
             uses_http = settings.backup.uses_http or settings.backup.second.uses_http
-            problem = find_pgbackrest_problem(major, uses_http=uses_http)
+            has_second = settings.backup.second.repository is not None
+            problem = find_pgbackrest_problem(major, uses_http=uses_http, has_second=has_second)
             postgres = replace(postgres, backup_problem=problem or "", backup_advice=find_pgbackrest_advice(major))
         for path in filter(None, (data_dir, data_dir / "pg_wal", settings.node.state_dir, settings.capture.directory)):
             disks.setdefault(*_inspect_disk(path))

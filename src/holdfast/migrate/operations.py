@@ -366,7 +366,8 @@ class Migration:
 
     async def _create_restore_point(self) -> None:
         cluster = self._target.cluster
-        if not any(report and report.archive for report in (await cluster.fetch_reports()).values()):
+        reports = filter(None, (await cluster.fetch_reports()).values())
+        if not any(report.archive or report.second_archive for report in reports):
             self.session.report("no restore point is created, because the cluster has no backup")
             return
         name = f"contract-{self._procedure.data['checksum'][:8]}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"

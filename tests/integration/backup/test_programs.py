@@ -36,8 +36,16 @@ def test_release_that_predates_the_server_gets_a_recommendation(
     monkeypatch.setattr(programs, "FETCHED_DIR", tmp_path)
     problem = programs.find_pgbackrest_problem(major)
     assert (problem is None) == is_usable
+    assert programs.find_pgbackrest_problem(major, has_second=True) == problem
     message = problem or programs.find_pgbackrest_advice(major)
     if recommended is None:
         assert message is None
     else:
         assert f"release {recommended} or newer" in str(message)
+
+
+def test_second_repository_needs_concurrent_backups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(programs, "find_program", lambda *_: "pgbackrest")
+    monkeypatch.setattr(programs, "_read_version", lambda *_: (2, 52, 1))
+    assert programs.find_pgbackrest_problem(15) is None
+    assert "too old for a second repository" in str(programs.find_pgbackrest_problem(15, has_second=True))

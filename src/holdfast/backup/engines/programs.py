@@ -20,6 +20,8 @@ _FIRST_WORKING: dict[int, Release] = {14: (2, 45), 15: (2, 45), 16: (2, 46), 17:
 _FIRST_SUPPORTING: dict[int, Release] = {14: (2, 45), 15: (2, 45), 16: (2, 48), 17: (2, 54), 18: (2, 57)}
 """The same, without the releases that appeared before that version of PostgreSQL and treat it as unreleased."""
 _FIRST_WITH_HTTP: Release = (2, 58)
+_FIRST_CONCURRENT: Release = (2, 53)
+"""Earlier releases hold an advisory lock during a backup, so a repository that hangs would block the other."""
 _SOURCE = "from the PostgreSQL project's repository (https://www.postgresql.org/download/linux/)"
 _VERSION_TIMEOUT_S = 60
 
@@ -39,7 +41,7 @@ def format_release(release: Release) -> str:
     return ".".join(map(str, release))
 
 
-def find_pgbackrest_problem(major: int, *, uses_http: bool = False) -> str | None:
+def find_pgbackrest_problem(major: int, *, uses_http: bool = False, has_second: bool = False) -> str | None:
     """Return why pgBackRest cannot back up PostgreSQL ``major`` on this host, with a hint, or None. Blocks."""
     program = find_program("pgbackrest", "pgbackrest")
     if program is None:
@@ -50,6 +52,8 @@ def find_pgbackrest_problem(major: int, *, uses_http: bool = False) -> str | Non
     name = f"pgBackRest {format_release(release)}"
     if release < _get_release(_FIRST_WORKING, major):
         return f"{name} is too old for PostgreSQL {major}: {_recommend(major)}"
+    if has_second and release < _FIRST_CONCURRENT:
+        return f"{name} is too old for a second repository: {_recommend(major)}"
     if uses_http and release < _FIRST_WITH_HTTP:
         return f"{name} requires TLS: use https:// in backup.s3_endpoint"
     return None

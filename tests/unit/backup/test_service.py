@@ -1,0 +1,27 @@
+"""The backup services of one node."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from holdfast.backup.service import BackupService
+from holdfast.model.errors import HostEnvironmentError
+
+
+async def test_two_test_restores_do_not_count_on_the_same_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast.backup.service.get_free_bytes", lambda _: 1500)
+    agent = Mock()
+    agent.settings.cluster.name = "main"
+    agent.settings.thresholds.disk_low_bytes = 100
+    first = BackupService(agent, Mock(), Mock(number=1), Mock(), Mock(), Mock())
+    second = BackupService(agent, Mock(), Mock(number=2), Mock(), Mock(), Mock())
+    second.reserved_bytes = first.reserved_bytes
+    backup = Mock(size_bytes=1000)
+    async with first._reserve_space(backup):
+        with pytest.raises(HostEnvironmentError, match="both repositories at once"):
+            async with second._reserve_space(backup):
+                pass
+    async with second._reserve_space(backup):
+        pass
