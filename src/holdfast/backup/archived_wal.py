@@ -31,8 +31,16 @@ _PARALLEL_FETCHES = 4
 _MAX_SEARCH_SEGMENTS = 16
 _RECORD = re.compile(rf"{RECORD_HEADER_PATTERN}(?P<desc>.*)\Z", re.DOTALL)
 _NO_RECORD_BEGINS = "could not find a valid record"
+_RECORD_IS_INVALID = "error in WAL record"
+_ERROR_LSN = re.compile(r"\b(?:at|after) ([0-9A-F]+/[0-9A-F]+)")
 _RECORD_IS_CUT_OFF = "missing contrecord"
 """Some minor releases report this for a record that continues beyond the requested range."""
+
+
+class InvalidWalError(RepositoryDamageError):
+    """WAL that cannot be read beyond ``lsn``, although its files match their checksums."""
+
+    lsn = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +99,7 @@ class ArchivedWal:
     async def scan(
         self, start: int, end: int, manager: str | None, on_record: Callable[[WalRecord], None]
     ) -> str | None:
-        """Pass the records that lie between two LSNs to ``on_record``, and return pg_waldump's error, if any.
+        """Pass the records that lie between two LSNs to ``on_record``, and describe an invalid one, if any.
 
         ``manager`` selects the records of one resource manager, such as ``Transaction``.
         """
@@ -108,7 +116,11 @@ class ArchivedWal:
         )
         if status == 0 or _RECORD_IS_CUT_OFF in errors:
             return None
-        return errors.splitlines()[-1] if errors else f"pg_waldump exited with status {status}"
+        error = errors.splitlines()[-1] if errors else f"pg_waldump exited with status {status}"
+        if _NO_RECORD_BEGINS in error or _RECORD_IS_INVALID in error:
+            return error
+        # The server could replay records that the caller has not seen.
+        raise BackupError(f"could not search the WAL between {Lsn(start)} and {Lsn(end)}: {error}. Try again")
 
     async def find_last(
         self, start: int, end: int, manager: str | None, is_wanted: Callable[[WalRecord], bool], progress: StageCallback
@@ -130,10 +142,11 @@ class ArchivedWal:
             if error is None:
                 high = min(end, (low // size + 1) * size)  # overlap, for the record that crosses the boundary
             elif _NO_RECORD_BEGINS not in error or (low == start and end - start > size):
-                is_damage = _NO_RECORD_BEGINS in error or "error in WAL record" in error
-                raise (RepositoryDamageError if is_damage else BackupError)(
+                damage = InvalidWalError(
                     f"could not read the WAL between {Lsn(low)} and {Lsn(high)}: {error}. Choose an earlier target"
                 )
+                damage.lsn = min(max([low, *map(Lsn.parse, _ERROR_LSN.findall(error))]), high - 1)
+                raise damage
             count = min(2 * count, _MAX_SEARCH_SEGMENTS)
         return found
 

@@ -22,6 +22,7 @@ _DAMAGE_STATES: Final = ("XX001", "XX002")
 _MISSING_RELATION: Final = re.compile(r'could not open file "(base|global|pg_tblspc)/.*No such file')
 _BAD_PAGE: Final = re.compile(r"checksum verification failed|could not read block .*: read \d+ of")
 _DATABASES_QUERY: Final = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
+_PREPARED_QUERY: Final = f"SELECT database, gid FROM pg_prepared_xacts WHERE database IN ({_DATABASES_QUERY})"
 _HAS_AMCHECK_QUERY: Final = "SELECT FROM pg_available_extensions WHERE name = 'amcheck'"
 _INSTALL_AMCHECK: Final = (
     "UPDATE pg_event_trigger SET evtenabled = 'D'",  # they would run the application's code for the next commands
@@ -46,6 +47,7 @@ async def check_data(server: IsolatedServer, queries: Sequence[tuple[str, str]],
     Raises `RepositoryDamageError` for wrong data, and `BackupError` or `PostgresError` if a check could not be made.
     """
     with _translate_errors("the catalog"):
+        await _roll_back_prepared(server)
         session = await server.connect()
         databases = [name for (name,) in await (await session.execute(_DATABASES_QUERY)).fetchall()]
         has_amcheck = (await session.execute(_HAS_AMCHECK_QUERY)).rowcount > 0
@@ -75,6 +77,14 @@ def _translate_errors(subject: str) -> Iterator[None]:
 def _build_damage_error(subject: str, detail: str) -> RepositoryDamageError:
     detail = " ".join(detail.split())[:_MAX_REPORTED_CHARACTERS]
     return RepositoryDamageError(f"the check of {subject} found damage: {detail}. Check the primary for it too")
+
+
+async def _roll_back_prepared(server: IsolatedServer) -> None:
+    """Release the locks of prepared transactions, for which the checks would wait forever."""
+    session = await server.connect()
+    for database, gid in await (await session.execute(_PREPARED_QUERY)).fetchall():
+        async with await server.connect(database) as own_session:
+            await own_session.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
 
 
 async def _create_query_role(session: Connection, databases: Sequence[str]) -> None:

@@ -210,14 +210,15 @@ class PgBackRest:
         database = await self.read_database()
         directory = self.work_dir / f"control-{database.system_identifier}"
         path = directory / "global" / "pg_control"
-        if not path.exists():
-            content = _CONTROL_HEADER.pack(
-                database.system_identifier, database.control_version, database.catalog_version, _BLOCK_BYTES, 1 << 24
-            )
-            for _ in range(2):  # in PostgreSQL 18, the CRC is four bytes further on
-                content += struct.pack("=I", compute_crc32c(content))
+        content = _CONTROL_HEADER.pack(
+            database.system_identifier, database.control_version, database.catalog_version, _BLOCK_BYTES, 1 << 24
+        )
+        for _ in range(2):  # in PostgreSQL 18, the CRC is four bytes further on
+            content += struct.pack("=I", compute_crc32c(content))
+        content = content.ljust(_BLOCK_BYTES, b"\0")
+        if not path.exists() or path.read_bytes() != content:  # a power failure can leave it empty
             path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(path, content.ljust(_BLOCK_BYTES, b"\0"), None)
+            write_atomically(path, content, None)
         return directory
 
     async def _read_info(self) -> dict[str, Any]:

@@ -163,6 +163,7 @@ class Recovery:
         if version := choose_version(await list_versions(self.repository), target, plan):
             with suppress(RepositoryDamageError):
                 settings |= (await read_configuration(self.repository, version)).files.effective
+        settings.pop("reserved_connections", None)  # it must be below the copy's own max_connections
         await write_portable_settings(self.server, settings)
         return files
 

@@ -38,6 +38,7 @@ from holdfast.backup.types import (
     VerificationRecord,
 )
 from holdfast.config.settings import BackupSettings
+from holdfast.config.timeouts import PIN_REMOVAL_TIMEOUT_S
 from holdfast.model.archive import ArchiveState, WalGap
 from holdfast.model.errors import (
     BackupError,
@@ -56,6 +57,8 @@ PIN_LIFETIME_S = 3 * 86400
 """Time after which the pin of a restore that was killed has no effect."""
 _PIN_NAME = re.compile(r"backups/([^.]+)\.(\d+)\.\w+\.pin")
 _GAP_NAME = re.compile(r"gaps/([0-9A-F]{16})-([0-9A-F]{16})")
+_HISTORY_NAME = re.compile(r"timelines/([0-9A-F]{8}_)?[0-9A-F]{8}\.history")
+_PROGRESS_NAME = re.compile(r"progress/[0-9A-F]{8}\.json")
 _RECORD_NAME = "repository.json"
 
 
@@ -106,8 +109,9 @@ class Repository:
         try:
             yield
         finally:
-            with suppress(BackupError):
-                await self.store.delete(name)
+            with suppress(BackupError, TimeoutError):
+                async with asyncio.timeout(PIN_REMOVAL_TIMEOUT_S):
+                    await self.store.delete(name)
 
     async def list_pinned(self) -> set[str]:
         """Return the labels of the backups that are being restored."""
@@ -121,7 +125,7 @@ class Repository:
 
     async def read_history(self) -> CommittedHistory | None:
         """Return the newest committed timeline, or None if nothing has been archived."""
-        name = max(await self.store.list_objects("timelines"), default=None)
+        name = max(filter(_HISTORY_NAME.fullmatch, await self.store.list_objects("timelines")), default=None)
         text = None if name is None else await self.store.get(name)
         if name is None or text is None:
             return None
@@ -134,7 +138,7 @@ class Repository:
 
     async def read_archive_state(self, timelines: Collection[int] | None = None) -> ArchiveState | None:
         """Return the state of the newest timeline that has one, optionally among ``timelines``."""
-        names = await self.store.list_objects("progress")
+        names = filter(_PROGRESS_NAME.fullmatch, await self.store.list_objects("progress"))
         name = max((n for n in names if timelines is None or int(Path(n).stem, 16) in timelines), default=None)
         try:
             return None if name is None else await _read_record(self.store, name, ArchiveState)

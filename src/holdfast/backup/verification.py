@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from holdfast.backup.archived_wal import StageCallback
+from holdfast.backup.archived_wal import InvalidWalError, StageCallback
 from holdfast.backup.configuration import check_configuration
 from holdfast.backup.data_checks import check_data
 from holdfast.backup.planning import Archive, RestoreTarget, choose_backup, find_recoverable_windows
@@ -18,7 +18,10 @@ from holdfast.backup.repository import Repository
 from holdfast.backup.types import BackupRecord, VerificationRecord
 from holdfast.model.archive import WalGap
 from holdfast.model.errors import BackupError, HoldfastError, HostEnvironmentError, RepositoryDamageError
+from holdfast.model.lsn import Lsn
+from holdfast.model.node_report import DEFAULT_DISK_LOW_BYTES
 from holdfast.postgres.installation import Installation
+from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.account import OsUser
 from holdfast.system.threads import run_in_thread
@@ -51,6 +54,7 @@ async def verify_backup(
             async with open_recovery(repository, installation, user, scratch_dir, progress) as recovery:
                 await test.check_records(recovery)
                 await test.check_files(recovery)
+                await test.check_wal_records(recovery)
                 await test.restore(recovery, queries)
         await repository.require_present()  # the files of a missing volume are not damaged
     except HoldfastError as error:
@@ -115,7 +119,7 @@ class _Test:
             for backup in window.backups:
                 if backup.label not in (*intact_labels, self._backup.label):
                     with self.record_damage(backup.label):
-                        await self._read_backup(recovery, backup.label)
+                        await self._read_backup(recovery, backup)
             if intact_segments >= len(wal.archive.segments):
                 continue
             size = wal.archive.segment_bytes
@@ -128,7 +132,39 @@ class _Test:
                     await wal.get(number)
         await wal.retain(range(0))
 
-    async def _read_backup(self, recovery: Recovery, label: str) -> None:
+    async def check_wal_records(self, recovery: Recovery) -> None:
+        """Find WAL that was damaged before it was archived, and so has a correct checksum in the repository.
+
+        A test without any fault has read all WAL before its backup, and the checksums show that it is unchanged.
+        """
+        wal = recovery.wal
+        archive = wal.archive.without(self.faults)
+        tests = await recovery.repository.list_verifications()
+        verified = {label for label, test in tests.items() if test.error is None}
+        for window in find_recoverable_windows(archive):
+            starts = [backup.start_lsn for backup in window.backups if backup.label in verified]
+            start = max(starts, default=window.backups[0].start_lsn)
+            end = int(window.end_lsn)
+            while start < end:
+                try:
+                    # pg_waldump checks every record, but prints only those of this rarely used resource manager.
+                    await wal.find_last(start, end, "Tablespace", lambda _: False, self._progress)
+                    break
+                except InvalidWalError as error:
+                    number = error.lsn // archive.segment_bytes
+                    name = archive.get_segment_name(number)
+                    self.faults[name] = f"WAL segment {name} has an invalid record at or after {Lsn(error.lsn)}"
+                    end = number * archive.segment_bytes
+        await wal.retain(range(0))
+
+    async def _read_backup(self, recovery: Recovery, backup: BackupRecord) -> None:
+        label = backup.label
+        needed_bytes = backup.size_bytes + min(backup.size_bytes, DEFAULT_DISK_LOW_BYTES)
+        if get_free_bytes(recovery.server.work_dir) < needed_bytes:  # it can be larger than the tested backup
+            raise HostEnvironmentError(
+                f"not enough space to read backup {label}, which pgBackRest does not find intact: {needed_bytes:,} "
+                "bytes needed. Set postgres.salvage_dir to a larger volume, or use another --node"
+            )
         directory = recovery.server.work_dir / label
         (directory / "data").mkdir(0o700, parents=True)
         try:

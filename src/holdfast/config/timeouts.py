@@ -70,6 +70,8 @@ GAME_DAY_RECOVERY_TIMEOUT_MS = 1_800_000
 JOB_LEASE_S = 15
 """Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
 BACKUP_LISTING_TIMEOUT_MS = 120_000
+PIN_REMOVAL_TIMEOUT_S = 10
+"""Time for which a restore that has ended or was cancelled waits for a repository that may hang."""
 CONFIGURATION_POLL_INTERVAL_S = 0.5
 """Interval at which the primary looks for changes of the configuration to store with the backups."""
 BACKUP_SCHEDULE_INTERVAL_S = 10

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -21,7 +23,7 @@ from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.postgres.config_files import ServerFiles
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.fixtures import installation, lab, template
-from tests.support.postgres.lab import Lab
+from tests.support.postgres.lab import PARAMETERS, Lab
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
@@ -129,6 +131,81 @@ async def test_fault_of_the_host_or_the_test_is_not_damage(lab: Lab) -> None:
     with pytest.raises(HostEnvironmentError, match=r"could not be tested.*space and permissions"):
         await verify(source)
     assert {entry.state for entry in await catalog.read_backups(source.repository)} == {"unverified"}
+
+
+@pytest.mark.extended
+async def test_wal_that_was_damaged_before_it_was_archived_ends_the_window(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.back_up()
+    await add_row(source, 1)
+    assert (await verify(source)).error is None
+    name = await source.query("SELECT pg_walfile_name(pg_logical_emit_message(true, 'test', 'payload'))")
+    await source.query("SELECT pg_switch_wal()")
+    path = source.server.instance.layout.wal_dir / name
+    path.write_bytes(path.read_bytes().replace(b"payload", b"damaged"))
+    await add_row(source, 2)
+    await source.back_up(BackupKind.INCREMENTAL)
+    for _ in range(2):  # the first result must not exempt the WAL from the next test
+        assert (await verify(source)).damaged == (name,)
+    windows = (await catalog.read_listing(source.repository)).windows
+    assert [window.missing_segment for window in windows] == [name, None]
+    assert await source.restore(RestoreTarget(lsn=windows[0].end_lsn)) == [1]
+
+
+@pytest.mark.extended
+async def test_prepared_transaction_and_reserved_connections_do_not_prevent_a_test(lab: Lab) -> None:
+    lab.settings_of("a", parameters={**PARAMETERS, "max_prepared_transactions": "1", "max_connections": "100"})
+    source = await Source.start(lab)
+    if lab.installation.major >= 16:
+        await source.query("ALTER SYSTEM SET reserved_connections = 50")
+    await source.insert(1)
+    await source.query("BEGIN; TRUNCATE t; PREPARE TRANSACTION 'it''s open'")
+    await source.back_up()
+    assert (await verify(source, "SELECT n = 1 FROM t")).error is None
+
+
+@pytest.mark.extended
+async def test_stray_and_local_files_are_no_damage(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.repository.write_history(CommittedHistory(1, ""))
+    await source.back_up()
+    assert await source.restore(RestoreTarget()) == []
+    (control_file,) = (lab.root / "engine").rglob("pg_control")
+    control_file.write_bytes(b"")  # as after a power failure
+    assert (await verify(source)).error is None
+    for path in (*list_files(source, "timelines/*"), *list_files(source, "progress/*")):
+        path.with_name(f"{path.name}.damaged").touch()
+    assert (await verify(source)).error is None
+
+
+@pytest.mark.extended
+async def test_replay_stops_unless_the_wal_was_searched_for_tablespaces(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = await Source.start(lab)
+    await source.back_up()
+    async with source.open() as recovery:
+        plan = await recovery.plan(RestoreTarget())
+        await recovery.restore_files(plan)
+        monkeypatch.setattr("holdfast.backup.archived_wal.run_waldump", AsyncMock(return_value=(-9, "")))
+        with pytest.raises(BackupError, match="pg_waldump exited with status -9"):
+            await recovery.replay(plan)
+
+
+@pytest.mark.extended
+async def test_restore_can_be_cancelled_while_the_repository_hangs(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hang(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    async def restore() -> None:
+        async with asyncio.timeout(None) as timeout, source.repository.pin("label"):
+            timeout.reschedule(0)
+            await hang()
+
+    source = await Source.start(lab)
+    monkeypatch.setattr("holdfast.backup.store.ObjectStore.delete", hang)
+    with pytest.raises(TimeoutError):
+        await restore()
 
 
 @pytest.mark.extended
