@@ -92,7 +92,9 @@ async def wait_until_after(time_ms: int) -> None:
     await asyncio.sleep(max(0, time_ms / 1000 - time.time()))
 
 
-async def test_bad_record_with_a_valid_file_checksum_fails_instead_of_ending_replay(lab: Lab) -> None:
+async def test_bad_record_with_a_valid_file_checksum_fails_instead_of_ending_replay(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source = await Source.start(lab)
     await source.back_up()
     await source.query("SELECT pg_logical_emit_message(true, 'test', 'needle')")
@@ -100,13 +102,13 @@ async def test_bad_record_with_a_valid_file_checksum_fails_instead_of_ending_rep
     await source.insert(1)
     await source.archive()
 
-    async def fetch_and_damage(name: str, target: Path) -> bool:
+    async def fetch_and_damage(_: object, name: str, target: Path) -> bool:
         exists = await fetch(name, target)
         target.write_bytes(target.read_bytes().replace(b"needle", b"noodle"))  # noqa: ASYNC240
         return exists
 
     fetch = source.repository.engine.fetch_wal
-    source.repository.engine.fetch_wal = fetch_and_damage  # type: ignore[method-assign]
+    monkeypatch.setattr(type(source.repository.engine), "fetch_wal", fetch_and_damage)
     with pytest.raises(BackupError, match=r"did not reach the target.*incorrect resource manager data checksum"):
         await source.restore(RestoreTarget())
     assert not (lab.root / "work dir%").exists()
