@@ -64,6 +64,9 @@ async def read_listing(repository: Repository) -> BackupListing:
     listing = BackupListing(
         repository.store.url, tuple(backups), incomplete, pinned=tuple(await repository.list_pinned())
     )
+    if incomplete:
+        finished = await repository.engine.list_backups()
+        listing = replace(listing, unrecorded=tuple(backup for backup in finished if backup.label in incomplete))
     usable = tuple(e.backup for e in backups if e.state != "failed" and e.backup.label in stored)
     try:
         archive = replace(await read_archive(repository), backups=usable)

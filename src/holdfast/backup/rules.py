@@ -171,6 +171,8 @@ def plan_expiry(listing: BackupListing, retention_days: int, now_ms: int) -> Exp
     usable = [entry for entry in listing.backups if entry.backup.label in recoverable]
     kept = select_kept(usable, retention_days, now_ms) | kept
     kept = dict.fromkeys(listing.pinned, "it is being restored") | kept
+    candidates = sorted([*usable, *map(ListedBackup, listing.unrecorded)], key=lambda entry: entry.backup.finished_ms)
+    kept = select_kept(candidates, retention_days, now_ms) | kept
     for entry in reversed(listing.backups):
         if entry.backup.label in kept and entry.backup.parent is not None:
             kept.setdefault(entry.backup.parent, f"needed by {entry.backup.label}")

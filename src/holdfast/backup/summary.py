@@ -63,6 +63,8 @@ class BackupListing(JsonRecord):
     """The reason why the windows could not be determined."""
     pinned: tuple[str, ...] = ()
     """Labels of the backups that are being restored."""
+    unrecorded: tuple[BackupRecord, ...] = ()
+    """The incomplete backups that pgBackRest has finished. They may only have lost their record."""
 
 
 @dataclass(frozen=True, slots=True)

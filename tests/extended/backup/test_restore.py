@@ -252,6 +252,7 @@ psql -c "CREATE FUNCTION f() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN AS
 pgbackrest backup --type=full --start-fast
 psql -c 'INSERT INTO t VALUES (2)'
 pgbackrest backup --type=incr --start-fast
+psql -c 'ALTER SYSTEM RESET recovery_target_name'
 touch $PGDATA/standby.signal
 pg_ctl restart --log=source.log
 pg_ctl promote

@@ -192,3 +192,10 @@ def test_damaged_wal_after_the_newest_backup_causes_a_backup() -> None:
     window = WindowBounds(START_MS, Lsn(200), None, Lsn(300), "segment", ("00",))
     assert find_due_job(current) is None
     assert find_due_job(replace(current, summary=replace(current.summary, windows=(window,)))) is JobKind.BACKUP
+
+
+def test_finished_backup_without_a_record_is_kept_as_long_as_any_other() -> None:
+    windows = (WindowBounds(START_MS, Lsn(200), None, Lsn(300), None, ("05",)),)
+    listing = BackupListing("", (entry(5),), ("01", "02"), windows, unrecorded=(entry(1).backup,))
+    assert plan_expiry(listing, 14, START_MS + 18 * DAY_MS).expired == ("02",)
+    assert plan_expiry(listing, 14, START_MS + 20 * DAY_MS).expired == ("01", "02")
