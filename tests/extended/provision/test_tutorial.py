@@ -269,6 +269,7 @@ def test_shared_repository_recovers_a_dropped_table_and_a_lost_cluster(workstati
     run_commands(workstation, commands.RESCUE)
     assert workstation.run(f"{PSQL} 'table rescued.greetings'") == rows
 
+    workstation.run("holdfast config set work_mem=7MB && holdfast backup mark configured")
     former = workstation.wait_until_healthy()
     for host in sorted(HOSTS, key=lambda name: name == former["primary"]):  # the primary last, to avoid switchovers
         bed.hosts[host].run("systemctl stop holdfast-agent holdfast-proxy")
@@ -285,6 +286,7 @@ def test_shared_repository_recovers_a_dropped_table_and_a_lost_cluster(workstati
         bed.hosts[host].run("systemctl start holdfast-agent holdfast-proxy")
     status = workstation.wait_until_healthy()
     assert (status["primary"], status["epoch"]) == (FIRST, former["epoch"] + 1)
+    assert "7MB" in workstation.run(f"{PSQL} 'show work_mem'")
     assert workstation.run(f"{PSQL} 'table rescued.greetings'") == rows
 
 

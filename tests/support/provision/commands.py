@@ -95,7 +95,7 @@ ADDED_HOST = (
 BACKUP = (
     ("backup create", "full backup .* is complete"),
     ("backup verify", "is verified"),
-    ("backup list", "\\(pgbackrest\\)\\n.*\\n.* full .* verified .*\\nrecoverable from"),
+    ("backup list", "repository .*\\n.*\\n.* full .* verified .*\\nrecoverable from"),
 )
 
 RESCUE = (
