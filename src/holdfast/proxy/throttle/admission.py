@@ -186,7 +186,9 @@ class Admission(AdmissionBase):
         """
         if epoch == self.epoch:
             return
-        is_first, self.epoch = self.epoch == 0, epoch
+        is_first = self.epoch == 0
+        self.epoch = epoch
+        self._load = UNKNOWN_LOAD  # the last reading describes the former primary
         if is_remote and self.ramp is not None:
             self._end_ramp("ramp.end")
             self._set_limit()
