@@ -10,6 +10,7 @@ import pytest
 from holdfast_client.migrations.retries import may_end_transaction
 from tests.support.migrate.frameworks import TABLES, finish, start_command, wait_for_output, write_project
 from tests.support.migrate.schemas import dump_schema
+from tests.support.proxy.cluster import until
 from tests.support.proxy.fixtures import bin_dir, template
 from tests.support.proxy.servers import Server
 
@@ -64,6 +65,34 @@ async def test_migration_is_applied_once_after_lock_timeout_and_lost_commit_resp
             blocker.execute("COMMIT")
             assert "terminating connection" in await finish(process)
     assert server.query("SELECT n, code FROM counter, orders_order") == [(1, 7)]
+
+
+_HANDLER = "$$ BEGIN ALTER TABLE busy ADD note text; EXCEPTION WHEN OTHERS THEN NULL; END $$"
+_CATCH = f"try:\n    with {{}}: {_ALTER}\nexcept Exception: pass"
+
+
+@pytest.mark.extended
+@with_frameworks
+@pytest.mark.parametrize("handler", ["block", "function", "python"])
+async def test_code_that_catches_errors_does_not_skip_its_work_for_a_lock(
+    server: Server, dsn: str, tmp_path: Path, framework: str, handler: str
+) -> None:
+    savepoint = "transaction.atomic()" if framework == "Django" else "op.get_bind().begin_nested()"
+    code = {"block": f"execute('DO {_HANDLER}')", "function": "execute('SELECT f()')", "python": _CATCH}[handler]
+    if handler == "function":
+        server.query(f"CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS {_HANDLER}")
+    command = write_project(framework, tmp_path, dsn, code.format(savepoint))
+    is_waiting = "SELECT pid FROM pg_locks WHERE waitstart < clock_timestamp() - interval '0.2 s'"
+    with server.session("postgres") as blocker:
+        blocker.execute("BEGIN; TABLE busy")
+        async with start_command(command, tmp_path) as process:
+            if handler == "python":
+                await wait_for_output(process, "lock timeout")
+            else:
+                await until(lambda: process.returncode is not None or bool(server.query(is_waiting)))
+            blocker.execute("COMMIT")
+            await finish(process)
+    assert server.query("SELECT n, (SELECT count(note) FROM busy) FROM counter") == [(1, 0)]
 
 
 @pytest.mark.extended

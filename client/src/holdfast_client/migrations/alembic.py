@@ -13,8 +13,8 @@ from sqlalchemy import Connection, Engine, event
 
 from holdfast_client.migrations.retries import (
     LOCK_TIMEOUT_MS,
-    RESET_LOCK_TIMEOUT,
     RETRY_TIMEOUT_S,
+    LockTimeout,
     Retries,
     may_end_transaction,
 )
@@ -39,6 +39,7 @@ def run_with_retries(
         listeners: dict[str, Callable[..., None]] = {
             "before_cursor_execute": observer.before_statement,
             "commit": observer.before_commit,
+            "handle_error": observer.on_error,
         }
         with ExitStack() as stack:
             for name, listener in listeners.items():
@@ -67,7 +68,7 @@ class _Observer:
         self._is_relative = False
         self._is_recorded = False
         self._is_committing = False
-        self._has_lock_timeout = False
+        self._timeout: LockTimeout | None = None
 
     def before_statement(
         self, connection: Connection, cursor: Any, sql: str, parameters: Any, execution: Any, many: bool
@@ -88,13 +89,17 @@ class _Observer:
             self._forbid_retries("it is not atomic")
         if connection is not self._connection:
             return
-        if self._retries.hazard is None and not self._has_lock_timeout:
-            self._has_lock_timeout = True
-            connection.exec_driver_sql(f"SET LOCAL lock_timeout = {self._lock_timeout_ms:d}")
+        if self._retries.hazard is None:
+            self._timeout = self._timeout or LockTimeout(self._lock_timeout_ms, self._execute)
+            self._timeout.before_statement(sql)
         try:
             self._is_recorded = execution.compiled.statement.table.name == context.version_table
         except AttributeError:  # not an INSERT, UPDATE or DELETE
             self._is_recorded = False
+
+    def on_error(self, context: Any) -> None:
+        if self._timeout is not None and context.connection is self._connection:
+            self._timeout.note_error(context.statement or "", context.original_exception)
 
     def before_commit(self, connection: Connection) -> None:
         is_migrating = _find_context() is not None
@@ -102,7 +107,9 @@ class _Observer:
             if is_migrating:
                 self._forbid_retries("it commits on a second database connection")
             return
-        self._has_lock_timeout = False
+        if self._timeout is not None:
+            self._timeout.raise_caught_error()
+        self._timeout = None
         if self._is_relative:
             self._forbid_retries("its target is relative to the current revision")
         elif self._is_recorded:
@@ -111,7 +118,15 @@ class _Observer:
             self._forbid_retries("it is not atomic")
 
     def _forbid_retries(self, hazard: str) -> None:
+        timeout = self._timeout
+        if timeout is not None:
+            timeout.raise_caught_error()
         self._retries.hazard = hazard
-        if self._connection is not None and self._has_lock_timeout:
-            self._has_lock_timeout = False
-            self._connection.exec_driver_sql(RESET_LOCK_TIMEOUT)
+        self._timeout = None
+        if timeout is not None:
+            timeout.remove()
+
+    def _execute(self, sql: str) -> Any:
+        assert self._connection is not None
+        result = self._connection.exec_driver_sql(sql)
+        return result.scalar() if result.returns_rows else None

@@ -6,14 +6,14 @@ import re
 import sys
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from holdfast_client.errors import ClientError
 
 LOCK_TIMEOUT_MS: Final = 50
 RETRY_TIMEOUT_S: Final = 600
-RESET_LOCK_TIMEOUT: Final = "SET LOCAL lock_timeout TO DEFAULT"
 
+_DEFAULT: Final = "DEFAULT"
 _FIRST_DELAY_S: Final = 0.1
 _MAX_DELAY_S: Final = 2.0
 _TRANSIENT_STATES: Final = ("55P03", "40001", "40P01", "08", "57P01", "57P02", "57P03", "53300", "VC001")
@@ -24,6 +24,13 @@ _QUOTED: Final = re.compile(
 _TRANSACTION_END: Final = re.compile(
     r"(?:^|;|\*/)\s*(?:COMMIT|END|ABORT|PREPARE\s+TRANSACTION|ROLLBACK(?!\s+TO\b))\b", re.IGNORECASE
 )
+_ROLLBACK: Final = re.compile(r"\s*ROLLBACK\b", re.IGNORECASE)
+_RUNS_CODE: Final = re.compile(
+    r"(?:^|;|\*/)[\s(]*(?:DO|CALL|SELECT|WITH|INSERT|UPDATE|DELETE|MERGE|EXECUTE)\b", re.IGNORECASE
+)
+_HANDLER: Final = r"\s(when|or)\s+(others|lock_not_available|object_not_in_prerequisite_state|sqlstate\s*.55)"
+"""The conditions of PL/pgSQL that match a lock timeout, as a regular expression of Python and of PostgreSQL."""
+_HAS_HANDLER: Final = f"SELECT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE prosrc ~* $${_HANDLER}$$)"
 
 
 class AlreadyApplied(ClientError):
@@ -35,6 +42,12 @@ def may_end_transaction(sql: str) -> bool:
     return _TRANSACTION_END.search(_QUOTED.sub(" ", sql)) is not None
 
 
+def _get_sqlstate(error: BaseException | None) -> str:
+    if error is None:
+        return ""
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or _get_sqlstate(error.__cause__)
+
+
 def _is_transient(error: BaseException) -> bool:
     if sqlstate := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
         return str(sqlstate).startswith(_TRANSIENT_STATES)
@@ -43,6 +56,61 @@ def _is_transient(error: BaseException) -> bool:
     if type(error).__module__.startswith("psycopg"):
         return type(error).__name__ in ("OperationalError", "ConnectionTimeout")
     return error.__cause__ is not None and _is_transient(error.__cause__)
+
+
+class LockTimeout:
+    """The lock timeout of one transaction. Code that catches it must not commit without the work that it skipped.
+
+    ``execute`` runs a statement in the transaction, and returns its first value, if any.
+    """
+
+    def __init__(self, timeout_ms: int, execute: Callable[[str], Any]) -> None:
+        self._timeout = f"{timeout_ms:d}"
+        self._execute = execute
+        self._value: str | None = _DEFAULT
+        """None if a rollback to a savepoint may have changed it."""
+        self._has_handler: bool | None = None
+        self._error: BaseException | None = None
+        self._is_executing = False
+
+    def before_statement(self, sql: str) -> None:
+        """Set the timeout unless the statement could catch it. Raises an earlier timeout that Python code caught."""
+        if self._is_executing:
+            return
+        if _ROLLBACK.match(sql):
+            self._value = None
+            return
+        self.raise_caught_error()
+        if re.search(_HANDLER, sql, re.IGNORECASE):
+            self._has_handler = True
+        runs_code = _RUNS_CODE.search(_QUOTED.sub(" ", sql)) is not None
+        if runs_code and self._has_handler is None:
+            self._has_handler = self._run(_HAS_HANDLER)
+        self._set(_DEFAULT if runs_code and self._has_handler else self._timeout)
+
+    def note_error(self, sql: str, error: BaseException) -> None:
+        if self._value == self._timeout and _get_sqlstate(error) == "55P03" and "nowait" not in sql.lower():
+            self._error = error
+
+    def raise_caught_error(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+    def remove(self) -> None:
+        """Let the rest of the transaction wait for its locks."""
+        self._set(_DEFAULT)
+
+    def _set(self, value: str) -> None:
+        if value != self._value:
+            self._value = value
+            self._run(f"SET LOCAL lock_timeout TO {value}")
+
+    def _run(self, sql: str) -> Any:
+        self._is_executing = True
+        try:
+            return self._execute(sql)
+        finally:
+            self._is_executing = False
 
 
 class Retries:

@@ -8,14 +8,14 @@ from functools import partial
 from typing import Any, Final
 
 from django.core.management.commands import migrate
-from django.db import connections
+from django.db import OperationalError, connections
 from django.db.migrations.recorder import MigrationRecorder
 
 from holdfast_client.migrations.retries import (
     LOCK_TIMEOUT_MS,
-    RESET_LOCK_TIMEOUT,
     RETRY_TIMEOUT_S,
     AlreadyApplied,
+    LockTimeout,
     Retries,
     may_end_transaction,
 )
@@ -27,7 +27,8 @@ class Command(migrate.Command):  # type: ignore[misc]
     """The command, which repeats a migration only if its changes and its record form one transaction."""
 
     _retries: Retries | None = None
-    _is_applying = False
+    _timeout: LockTimeout | None = None
+    """Set while an atomic migration is applied."""
 
     def add_arguments(self, parser: Any) -> None:
         super().add_arguments(parser)
@@ -73,8 +74,9 @@ class Command(migrate.Command):  # type: ignore[misc]
 
     def _apply(self, migration: Any, state: Any, schema_editor: Any) -> Any:
         assert self._retries is not None
-        self._execute(f"SET LOCAL lock_timeout = {self._lock_timeout_ms}")
-        self._is_applying = True
+        timeout = LockTimeout(self._lock_timeout_ms, self._execute)
+        timeout.before_statement("")  # this begins the transaction, which `_observe` expects
+        self._timeout = timeout
         try:
             state = type(migration).apply(migration, state, schema_editor)
             # If deferred statements remained, Django would record the migration only after its commit.
@@ -85,7 +87,7 @@ class Command(migrate.Command):  # type: ignore[misc]
             if self._connection.run_on_commit:
                 self._forbid_retries("its on_commit callbacks may not have run")
         finally:
-            self._is_applying = False
+            self._timeout = None
         return state
 
     def _require_unrecorded(self, migration: Any) -> None:
@@ -97,19 +99,30 @@ class Command(migrate.Command):  # type: ignore[misc]
                 raise AlreadyApplied(f"migration {migration} was applied by another session")
 
     def _observe(self, execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
-        if self._is_applying:
-            if context["connection"] is not self._connection:
-                self._forbid_retries("it uses a second database connection")
-            elif may_end_transaction(str(sql)) or self._connection.connection.info.transaction_status == _IDLE:
-                self._forbid_retries("it ends its own transaction")
-        return execute(sql, parameters, many, context)
+        assert self._retries is not None
+        if self._timeout is None or self._retries.hazard is not None:
+            return execute(sql, parameters, many, context)
+        if context["connection"] is not self._connection:
+            self._forbid_retries("it uses a second database connection")
+        elif may_end_transaction(str(sql)) or self._connection.connection.info.transaction_status == _IDLE:
+            self._forbid_retries("it ends its own transaction")
+        else:
+            self._timeout.before_statement(str(sql))
+        try:
+            return execute(sql, parameters, many, context)
+        except OperationalError as error:
+            self._timeout.note_error(str(sql), error)
+            raise
 
     def _forbid_retries(self, hazard: str) -> None:
         assert self._retries is not None
+        assert self._timeout is not None
         if self._retries.hazard is None:
+            self._timeout.raise_caught_error()
             self._retries.hazard = hazard
-            self._execute(RESET_LOCK_TIMEOUT)
+            self._timeout.remove()
 
-    def _execute(self, sql: str) -> None:
+    def _execute(self, sql: str) -> Any:
         with self._connection.cursor() as cursor:
             cursor.execute(sql)
+            return cursor.fetchone()[0] if cursor.description else None
