@@ -7,6 +7,7 @@ The library's own statements use the underlying psycopg connection, and their er
 from __future__ import annotations
 
 import inspect
+import re
 import socket
 import threading
 import weakref
@@ -27,6 +28,13 @@ CANCEL_TIMEOUT_S = 1.0
 _SURVIVABLE_ERRORS = "holdfast.survivable_errors"
 _MODE_OPTIONS = ("isolation_level", "postgresql_readonly", "postgresql_deferrable")
 _opted_in: weakref.WeakSet[Any] = weakref.WeakSet()
+_CHANGES_SESSION = re.compile(
+    r"(?:^|;)\s*SET\s+(?!\s|LOCAL\b|TRANSACTION\b|CONSTRAINTS\b)"
+    r"|set_config\s*\((?![^()]*,\s*true\s*\))|advisory_lock(?:_shared)?\s*\(",
+    re.IGNORECASE,
+)
+_session_changes: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+"""The latest statement with which the application has changed the session of each of Django's connections."""
 
 
 async def resolve(value: Any) -> Any:
@@ -45,6 +53,8 @@ class Connection:
         self.raw: Any = None
         self.is_interrupted = False
         self.is_reusable = False
+        self.origin: tuple[Any, str | None] = (None, None)
+        """The connection that the caller had when the call began, and the latest change to its session."""
         self.is_running_hooks = False
         """True once the commit has succeeded, so that a later error comes from one of the framework's commit hooks."""
         self._lock = threading.Lock()
@@ -228,13 +238,30 @@ class Connection:
         await resolve(self._source.putconn(raw))
 
 
+def _observe_session(execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    if _CHANGES_SESSION.search(str(sql)):
+        _session_changes[context["connection"].connection] = repr((sql, parameters))
+    return execute(sql, parameters, many, context)
+
+
+def _watch_session(alias: str, connection: Any, **_: Any) -> None:
+    wrappers = connection.execute_wrappers
+    if connection.alias == alias and connection.Database is psycopg and _observe_session not in wrappers:
+        wrappers.insert(0, _observe_session)  # Django removes wrappers from the end
+
+
 class _DjangoConnection(Connection):
+    """The connection of the caller's thread, on which middleware may have selected a tenant."""
+
     def __init__(self, source: Any) -> None:
         from django import db
 
         super().__init__(source)
         self.errors = (psycopg.Error, db.Error)
         self._wrapper = db.connections[source]
+        _watch_session(source, self._wrapper)
+        if (raw := self._wrapper.connection) is not None and self._wrapper.Database is psycopg:
+            self.origin = (raw, _session_changes.get(raw))
 
     async def _check_out(self, timeout_s: float) -> None:
         if self._wrapper.Database is not psycopg:
@@ -245,7 +272,14 @@ class _DjangoConnection(Connection):
                 "Call this outside atomic() and read(), and exempt the view from ATOMIC_REQUESTS. "
                 "To make a function part of the open transaction, call its __wrapped__ attribute."
             )
-        self.raw = self._wrapper.connection
+        original, change = self.origin
+        current = self._wrapper.connection
+        if current is not original and change not in (None, _session_changes.get(current)):
+            raise UsageError(
+                f"cannot continue on database {self._source!r}: its connection was lost, with the settings or advisory "
+                "locks of its session. Make them in the function, with SET LOCAL or pg_advisory_xact_lock."
+            )
+        self.raw = current
 
     def _create_transaction(self) -> Any:
         from django.db import transaction
@@ -377,6 +411,9 @@ def adapt(source: Any, *, is_async: bool) -> Callable[[], Connection]:
         kind, is_source_async = _DjangoConnection, False
         if not source or any(mark in source for mark in "=:"):
             raise TypeError("a string must be an alias in Django's DATABASES. For a DSN, pass ConnectionPool(dsn).")
+        from django.db.backends.signals import connection_created
+
+        connection_created.connect(partial(_watch_session, source), weak=False, dispatch_uid=(__name__, source))
     elif hasattr(source, "getconn") and hasattr(source, "timeout"):
         kind, is_source_async = Connection, inspect.iscoroutinefunction(source.getconn)
     elif hasattr(source, "class_") and hasattr(source, "kw"):

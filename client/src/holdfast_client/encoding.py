@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum
 from typing import Any
 
 _TEXT_MODULES = {"datetime", "decimal", "fractions", "ipaddress", "pathlib", "uuid", "zoneinfo"}
+_DJANGO_MODULES = {"django.db.models.base", "django.db.models.query"}
 _PYDANTIC_TEXT_CLASSES = {"_BaseUrl", "_BaseMultiHostUrl", "Url", "MultiHostUrl", "NameEmail"}
 
 
@@ -21,15 +22,33 @@ def hash_call(name: str, arguments: Mapping[str, Any]) -> bytes:
 
 
 def capture_state(arguments: Mapping[str, Any]) -> dict[str, str]:
-    """Return the content of those arguments, and of those of their attributes, that have a stable form."""
+    """Return the content that has a stable form: of the arguments, their items, and the attributes of these.
+
+    Of the objects in attributes, only those of an ORM are examined further, because others may be shared services.
+    """
     state = {}
-    for name, argument in arguments.items():
-        for attribute, value in getattr(argument, "__dict__", {}).copy().items():
-            with suppress(TypeError, RecursionError):
-                state[f"{name}.{attribute}"] = repr(_normalize(value))
+    seen: dict[int, object] = {}
+    pending = deque((name, argument, True) for name, argument in arguments.items())
+    while pending:
+        name, value, is_owned = pending.popleft()
         with suppress(TypeError, RecursionError):
-            state[name] = repr(_normalize(argument))
+            state[name] = repr(_normalize(value))
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if name not in state and isinstance(value, dict | list | tuple | set | frozenset):
+            items = list(value.items() if isinstance(value, dict) else enumerate(value))
+            if found := [(f"{name}[{key!r}]", item, is_owned) for key, item in items if is_owned or _is_mapped(item)]:
+                state[name] = f"{len(found)} items"  # an object that was added may have been changed too
+                pending += found
+        if is_owned or _is_mapped(value):
+            pending += ((f"{name}.{key}", item, False) for key, item in getattr(value, "__dict__", {}).copy().items())
     return state
+
+
+def _is_mapped(value: object) -> bool:
+    kind = type(value)
+    return hasattr(kind, "_sa_class_manager") or any(base.__module__ in _DJANGO_MODULES for base in kind.__mro__)
 
 
 def _normalize(value: Any) -> Any:

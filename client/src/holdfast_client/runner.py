@@ -58,6 +58,8 @@ class Call:
         self.result: Any = _UNSET
         """Set as soon as the work is done, so that a failure during clean-up cannot hide a commit."""
         self.failure: tuple[Cause, float | None] = (Cause.OTHER, None)
+        self.origin: tuple[Any, str | None] | None = None
+        """The `Connection.origin` of the first attempt."""
 
     @property
     def remaining_s(self) -> float:
@@ -151,6 +153,8 @@ class Runner:
 
     async def _attempt(self, call: Call, work: Callable[[Connection], Awaitable[Any]], keep: bool) -> None:
         connection, call.phase, call.failure = self.connect(), Phase.CONNECT, (Cause.DEADLINE, None)
+        call.origin = call.origin or connection.origin
+        connection.origin = call.origin
         is_kept, first_error = False, None
         try:
             async with self.limit(connection, call.remaining_s):

@@ -10,12 +10,15 @@ from typing import Any
 
 import django.db.transaction
 import pytest
+from django.db import models
+from django.db.backends.signals import connection_created
 from psycopg_pool import ConnectionPool
 from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from holdfast_client import STALE_OK, Database, KeyReused, UsageError
 from holdfast_client.connections import resolve
+from holdfast_client.runner import complete
 from tests.support.client.fixtures import App, FaultyRelay, Observer, every_driver, execute, insert, open_app
 
 pytestmark = pytest.mark.live
@@ -253,3 +256,51 @@ async def test_function_that_has_changed_an_argument_is_not_repeated(
         with pytest.raises(UsageError, match="has changed"):
             await app.transaction(consume)(cart)
     assert sql.orders == 0
+
+
+@pytest.mark.parametrize("driver", ["django"])
+async def test_function_that_has_changed_a_nested_model_is_not_repeated(app: App, relay: FaultyRelay) -> None:
+    class Account(models.Model):  # type: ignore[misc]
+        balance = models.IntegerField(default=100)
+        payer = models.ForeignKey("self", models.CASCADE, null=True)
+
+        class Meta:
+            app_label = "equivalence"
+
+    async def charge(tx: Any, argument: Any) -> None:
+        account.balance -= 10
+
+    account = Account()
+    account.payer = account
+    for argument in ([account], {"from": account}, Account(payer=account), SimpleNamespace(accounts=[account])):
+        relay.add("COMMIT")
+        with pytest.raises(UsageError, match="balance has changed"):
+            await app.call(app.transaction(charge), argument)
+        relay.add("COMMIT")
+        await app.call(app.transaction(lambda tx, _: execute(tx, "SELECT 1")), argument)
+    relay.add("COMMIT")
+    with pytest.raises(UsageError, match="accounts has changed"):
+        await app.call(app.transaction(lambda tx, accounts: resolve(accounts.append(account))), [account])
+
+
+@pytest.mark.parametrize("setting", ["SET ROLE tenant_a", "SELECT set_config('role', 'tenant_a', false)"])
+async def test_function_is_not_repeated_without_the_settings_of_its_django_connection(
+    dsn: str, relay: FaultyRelay, tenants: None, setting: str
+) -> None:
+    def select_tenant(connection: Any, **_: Any) -> None:
+        complete(execute(connection, setting))
+
+    async with open_app("django", dsn, size=1) as app:
+        for wrapped in (app.query(script(NOTES)), app.transaction(script(NOTES), idempotent=True)):
+            await run_plain(app, script(setting))
+            relay.add("string_agg")
+            with pytest.raises(UsageError, match="connection was lost"):
+                await app.call(wrapped)
+        connection_created.connect(select_tenant)
+        try:
+            await app.call(lambda: django.db.connections[app.source].close())
+            assert await run_plain(app, script(NOTES)) == "tenant_a"
+            relay.add("string_agg")
+            assert await app.call(wrapped) == "tenant_a"
+        finally:
+            connection_created.disconnect(select_tenant)
