@@ -38,7 +38,12 @@ WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped
 _CONSTRAINTS: Final = """
 SELECT oid, conname, contype, conrelid, coalesce(conkey, '{}'), confrelid, coalesce(confkey, '{}'), confmatchtype,
        convalidated, ARRAY(SELECT attname::text FROM unnest(confkey) WITH ORDINALITY k (n, i)
-                           JOIN pg_attribute ON (attrelid, attnum) = (confrelid, n) ORDER BY i)
+                           JOIN pg_attribute ON (attrelid, attnum) = (confrelid, n) ORDER BY i),
+       (SELECT bool_and(f.attcollation = p.attcollation AND (f.atttypid = p.atttypid AND p.atttypid < 16384
+                        OR ARRAY[f.atttypid, p.atttypid]::regtype[] <@ '{int2,int4,int8}'
+                        OR ARRAY[f.atttypid, p.atttypid]::regtype[] <@ '{text,varchar}'))
+        FROM unnest(conkey, confkey) k (own, other) JOIN pg_attribute f ON (f.attrelid, f.attnum) = (conrelid, own)
+             JOIN pg_attribute p ON (p.attrelid, p.attnum) = (confrelid, other)) IS TRUE
 FROM pg_constraint WHERE %s::oid IN (conrelid, confrelid) ORDER BY oid
 """
 _INDEXES: Final = """

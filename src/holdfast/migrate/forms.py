@@ -59,6 +59,8 @@ class Constraint(NamedTuple):
     match: str
     is_valid: bool
     referenced_names: list[str]
+    has_plain_equality: bool
+    """True if the built-in ``=`` compares the columns of a foreign key as the key does."""
 
     @property
     def columns(self) -> list[tuple[int, int]]:

@@ -148,9 +148,10 @@ class Migration:
         self._is_direct = direct
         if procedure.is_new and not self._transactions:
             return MigrationResult(self.database, MigrationState.NOTHING_TO_DO, name)
-        self._defaults = procedure.data.get("defaults") or dict(await self.session.fetch(_DEFAULTS))
-        schemas = procedure.data.get("schemas", await self._read_schemas())
-        if procedure.is_new and not again and await self._is_applied(name, sql_checksum, schemas):
+        own = procedure.data if procedure.data.get("name") == name else {}
+        self._defaults = own.get("defaults") or dict(await self.session.fetch(_DEFAULTS))
+        schemas = own.get("schemas", await self._read_schemas())
+        if not own and not again and await self._is_applied(name, sql_checksum, schemas):
             return MigrationResult(self.database, MigrationState.ALREADY_APPLIED, name)
         self._check_identity(name)
         await self._resume(again=again)

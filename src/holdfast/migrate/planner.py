@@ -68,6 +68,7 @@ _UNVALIDATED: Final = """
 SELECT format('ALTER TABLE %s VALIDATE CONSTRAINT %I', conrelid::regclass, conname) FROM pg_constraint
 WHERE contype = 'f' AND NOT convalidated AND conparentid = 0
 """
+_BYPASSES_POLICIES: Final = "SELECT oid FROM pg_roles WHERE rolname = current_user AND (rolsuper OR rolbypassrls)"
 _INCONCLUSIVE_STATES: Final = ("42501", "3D000", "57014", "08", "2F", "HV")
 """Errors that the copy causes: its privileges, its name, its timeout and its lack of connections."""
 _DATA_STATES: Final = ("02", "20", "21", "22", "23", "P0", "55000")
@@ -179,7 +180,7 @@ class _Planner:
         (plan,) = plan_as_written([transaction])
         first = transaction.statements[0]
         if plan.method is Method.BATCHES:
-            await find_batch_key(self.copy, first)
+            await self._check_row_security(first, (await find_batch_key(self.copy, first)).table)
         tables = await read_tables(self.copy)
         effects, locks = await self._run(transaction)
         lockable = [(tables[oid], mode) for oid, mode in locks if oid in tables and tables[oid].kind in "rp"]
@@ -208,6 +209,16 @@ class _Planner:
         elif any(statement.kind == "InsertStmt" for statement in transaction.statements):
             plan.locks = lockable  # an attempt that is rolled back after an INSERT would leave a gap in a sequence
         return plan
+
+    async def _check_row_security(self, statement: Statement, table: Table) -> None:
+        """Refuse batches if policies could hide keys from them. The role of the copy has no attributes."""
+        is_active = await self.copy.read_catalog(f"SELECT row_security_active({table.oid_sql})") == [(True,)]
+        if is_active and not await self._source.read_catalog(_BYPASSES_POLICIES):
+            raise refuse_line(
+                statement.line,
+                f"it cannot run in batches: row-level security on {table} applies to the role. "
+                "Use a role that has BYPASSRLS, or remove `-- holdfast: batch`",
+            )
 
     def _check_size(self, slow: Sequence[Effect], reason: str) -> None:
         for effect in slow:

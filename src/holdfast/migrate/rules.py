@@ -201,7 +201,9 @@ class _Derivation:
         node = with_commands(parse_statement(f"ALTER TABLE {table.sql} DROP x"), [_skip_validation(command)])
         name = name_preparation(title, format_statement(node))
         get_definition(node.cmds[0].alter_table_cmd).constraint.conname = name
-        violations = f"SELECT FROM {table.sql} WHERE {condition} LIMIT 1"
+        constraint = get_definition(command).constraint
+        is_inherited = table.kind == "p" or (constraint.contype == ast.CONSTR_CHECK and not constraint.is_no_inherit)
+        violations = f"SELECT FROM {'' if is_inherited else 'ONLY '}{table.sql} WHERE {condition} LIMIT 1"
         self._plan.prebuilt.append(Prebuilt(table, name, title, format_statement(node), violations))
         return name
 
@@ -267,6 +269,8 @@ class _Derivation:
             raise NoOnlineFormError(f"the action of foreign key {result.name} would change rows before the commit")
         if result.referenced_table in self._shadows or result.referenced_table not in self._tables:
             raise NoOnlineFormError(f"foreign key {result.name} refers to a new or rewritten table")
+        if not result.has_plain_equality:  # as for citext; the validation finds the violations
+            return "false"
         table = self._tables[result.table]
         own = [quote_identifier(table.name, column.string.sval) for column in constraint.fk_attrs]
         referenced = [quote_identifier("holdfast_referenced", name) for name in result.referenced_names]

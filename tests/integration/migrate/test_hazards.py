@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from operator import methodcaller
 from unittest import mock
 
 import psycopg
@@ -49,6 +50,11 @@ REFUSED = {
         "SET ROLE other; ALTER TABLE s.t ALTER id TYPE bigint",
         "other lacks CREATE on the database",
     ),
+    "batch-with-policy": (
+        "ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
+        "-- holdfast: batch\nUPDATE t SET a = b",
+        "row-level security",
+    ),
     "revoke": ("GRANT SELECT ON t TO other", f"BEGIN; REVOKE SELECT ON t FROM other; {WIDEN}; COMMIT", "privilege"),
 }
 
@@ -73,6 +79,19 @@ async def test_only_an_event_trigger_that_would_fire_prevents_a_rewrite(db: Data
         db.query(trigger, "postgres")
     with pytest.raises(MigrationRefusedError, match="event trigger used"):
         await db.run(WIDEN)
+
+
+async def test_rows_that_postgresql_accepts_are_not_taken_for_violations(db: Database) -> None:
+    db.query(
+        """CREATE EXTENSION citext;
+        CREATE TABLE p (id int UNIQUE, email citext UNIQUE, code char(3) UNIQUE, name text COLLATE "C" UNIQUE);
+        CREATE TABLE c (id int, email citext, code text, name text COLLATE "POSIX"); CREATE TABLE old () INHERITS (c);
+        INSERT INTO p VALUES (1, 'Ann', 'a', 'n'); INSERT INTO c VALUES (1, 'ann', 'a  ', 'n');
+        INSERT INTO old VALUES (-1)"""
+    )
+    keys = (f"ADD FOREIGN KEY ({name}) REFERENCES p ({name})" for name in ("id", "email", "code", "name"))
+    await db.run(f"ALTER TABLE c ADD CHECK (id > 0) NO INHERIT, {', '.join(keys)}")
+    assert db.query("SELECT count(*) FROM pg_constraint WHERE conrelid = 'c'::regclass AND convalidated") == [(5,)]
 
 
 async def test_small_partitions_count_together(db: Database) -> None:
@@ -145,4 +164,12 @@ async def test_file_stays_with_the_schema_in_which_it_began(db: Database) -> Non
 async def test_file_is_not_repeated_for_a_new_comment_or_other_line_ends(db: Database) -> None:
     await db.run("INSERT INTO small\nVALUES (1);\n", direct=True)
     await db.run("-- reviewed\r\nINSERT INTO small\r\nVALUES (1);\r\n", direct=True)
+    assert db.query("TABLE small") == [(1,)]
+
+
+async def test_applied_file_is_skipped_while_another_is_unfinished(db: Database) -> None:
+    files = {"1.sql": "INSERT INTO small VALUES (1)", "2.sql": f"TABLE small; {CONTRACT} DROP TABLE t"}
+    for first in (MigrationState.FINISHED, MigrationState.ALREADY_APPLIED):
+        results = [await db.call(methodcaller("run", *file, direct=True)) for file in files.items()]
+        assert [result.state for result in results] == [first, MigrationState.AWAITING_CONTRACT]
     assert db.query("TABLE small") == [(1,)]
