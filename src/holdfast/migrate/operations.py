@@ -409,16 +409,16 @@ def _find_resume_problem(
         if any(pattern.search(transaction.text) for transaction in transactions[position.done :]):
             return (
                 f"unlogged table {name} is empty, perhaps because of a crash or a change of primary. "
-                "If the rest of the file does not need its rows, use --again"
+                "If the rest of the file does not need its rows, use `holdfast migrate run --again`"
             )
     if position.has_changed_settings or position.has_temporary_objects:
         return (
             f"temporary objects, settings or locks from before line {following.line} were lost with the session. "
-            "If the rest of the file does not need them, use --again"
+            "If the rest of the file does not need them, use `holdfast migrate run --again`"
         )
     if is_started and position.batch is None and following.statements[0].kind not in _REPEATABLE_KINDS:
         return (
             f"line {following.line} is not atomic, and may have been partly executed. Examine its effect, "
-            "and then remove it from the file, or repeat it with --again"
+            "and then remove it from the file, or repeat it with `holdfast migrate run --again`"
         )
     return ""

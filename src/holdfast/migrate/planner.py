@@ -115,6 +115,12 @@ def _changes_role(statement: Statement) -> bool:
     return statement.kind == "VariableSetStmt" and statement.node.name in ("role", "session_authorization")
 
 
+def _changes_owner(statement: Statement) -> bool:
+    return statement.kind == "ReassignOwnedStmt" or any(
+        command.HasField("newowner") for command in find_nodes(statement.node, "AlterTableCmd")
+    )
+
+
 def _is_inconclusive(statement: Statement, error: psycopg.Error) -> bool:
     """Return whether a statement that fails on the copy may succeed on the database."""
     state = error.sqlstate or ""
@@ -136,6 +142,7 @@ class _Planner:
         self._names: dict[int, Table] = {}
         self._large_bytes: dict[int, int] = {}
         self._role_changes: list[Statement] = []
+        self._owner_changes: list[Effect] = []
         self._extensions: set[Statement] = set()
 
     async def start(self, done: Sequence[Transaction]) -> None:
@@ -183,6 +190,7 @@ class _Planner:
             await self._check_row_security(first, (await find_batch_key(self.copy, first)).table)
         tables = await read_tables(self.copy)
         effects, locks = await self._run(transaction)
+        self._owner_changes += [effect for effect in effects if _changes_owner(effect.statement)]
         lockable = [(tables[oid], mode) for oid, mode in locks if oid in tables and tables[oid].kind in "rp"]
         is_concurrent = first.kind == "IndexStmt" and first.node.concurrent
         known = set(self._original.values())  # clients also use a new table that has taken an old name
@@ -304,10 +312,13 @@ class _Planner:
         plan = derive_form(transaction, effects, slow, tables)
         await check_event_triggers(self._source)
         queried = [item.table for item in plan.prebuilt if item.violations]
+        shadowed = [shadow.table for shadow in plan.shadows]
+        for change in self._owner_changes:  # the checks below see only the present owner
+            if not change.target or tables.get(change.target) in (*queried, *shadowed):
+                raise NoOnlineFormError(f"line {change.statement.line} changes the owner; put that in an earlier file")
         for oid, table in self._original.items():
             if tables.get(oid) in queried:
                 await check_owner_code(self._source, table, is_replaced=False)
-        shadowed = [shadow.table for shadow in plan.shadows]
         originals = [table for oid, table in self._original.items() if tables.get(oid) in shadowed]
         async with self._source.connection.transaction(force_rollback=True):
             for statement in self._role_changes:

@@ -55,6 +55,7 @@ REFUSED = {
         "-- holdfast: batch\nUPDATE t SET a = b",
         "row-level security",
     ),
+    "owner": ("GRANT CREATE ON SCHEMA public TO other", f"ALTER TABLE t OWNER TO other; {WIDEN}", "changes the owner"),
     "revoke": ("GRANT SELECT ON t TO other", f"BEGIN; REVOKE SELECT ON t FROM other; {WIDEN}; COMMIT", "privilege"),
 }
 
