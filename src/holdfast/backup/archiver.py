@@ -128,8 +128,9 @@ class Archiver:
             instance.installation.major, self._facts.segment_bytes if self._facts else 0,
         )  # fmt: skip
         source = BackupSource(
-            instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password
-        )
+            instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password,
+            instance.installation.major,
+        )  # fmt: skip
         async with self._repository_lock:
             repository = await create_repository(self._settings, identity, source, self._work_dir)
             if self._repository is None or self._repository.record != repository.record:

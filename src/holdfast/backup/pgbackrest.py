@@ -19,7 +19,9 @@ from holdfast.backup.types import BackupKind, BackupRecord, BackupSource
 from holdfast.config.settings import BackupSettings
 from holdfast.model.errors import BackupError, RepositoryDamageError
 from holdfast.model.lsn import Lsn
+from holdfast.model.session_options import build_options
 from holdfast.postgres.programs import ProgramResult, run_executable
+from holdfast.postgres.session import SUPERUSER_SETTINGS
 from holdfast.postgres.wal.shutdown_checkpoint import compute_crc32c
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import write_atomically
@@ -245,6 +247,7 @@ class PgBackRest:
             options |= {"pg1-path": source.data_dir, "pg1-socket-path": source.socket_dir, "pg1-port": source.port}
             options["pg1-user"] = "postgres"
             variables["PGPASSWORD"] = source.password
+            variables["PGOPTIONS"] = build_options(SUPERUSER_SETTINGS, major=source.major)
         variables |= build_variables(options)
         program = find_program(self.name, "pgbackrest") or "pgbackrest"
         result = await run_executable([program, *arguments], None, on_line=on_line, variables=variables)

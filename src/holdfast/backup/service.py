@@ -304,8 +304,9 @@ class BackupService:
         progress("waiting for a checkpoint", None)
         await self._fetch("CHECKPOINT")  # after a promotion, pg_control names the old timeline until one has ended
         source = BackupSource(
-            instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password
-        )
+            instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password,
+            instance.installation.major,
+        )  # fmt: skip
         backup = await engine.backup(source, kind, partial(progress, "copying files"))
         progress("archiving the backup's WAL", None)
         archive = await self._archiver.wait_until_archived(backup.stop_lsn)

@@ -43,6 +43,7 @@ class BackupSource:
     socket_dir: Path
     port: int
     password: str = field(repr=False)
+    major: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ _ISOLATION_SETTINGS = {
     "recovery_min_apply_delay": "0", "synchronous_standby_names": "", "max_logical_replication_workers": "0",
     "autovacuum": "off", "fsync": "off", "full_page_writes": "off", "huge_pages": "off",
     "session_preload_libraries": "", "local_preload_libraries": "", "restart_after_crash": "off",
-    "wal_receiver_status_interval": "1s", "wal_receiver_timeout": "60s",
+    "wal_receiver_status_interval": "1s", "wal_receiver_timeout": "60s", "log_error_verbosity": "default",
 }  # fmt: skip
 """These override the copied configuration files, which describe another server."""
 NO_CONNECTIONS_PATH = "/dev/null/connections-are-disabled"

@@ -126,7 +126,7 @@ async def setup(settings: BackupSettings, open_path: Path, tmp_path: Path) -> As
     server.init()
     server.run("pg_resetwal", "--wal-segsize=4", f"--next-wal-file={TIMELINE:08X}{9:016X}", str(server.data))
     (server.data / "postgresql.auto.conf").write_text("fsync = off\n")
-    source = BackupSource(server.data, server.home, server.port, secrets.token_hex(8))
+    source = BackupSource(server.data, server.home, server.port, secrets.token_hex(8), installation.major)
     try:
         await server.start()
         await server.sql("UPDATE pg_database SET datistemplate = false")

@@ -21,7 +21,7 @@ from holdfast.backup.verification import verify_backup
 from holdfast.model.errors import BackupError, HoldfastError, HostEnvironmentError
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.postgres.config_files import ServerFiles
-from tests.support.backup.source import Source, ignore
+from tests.support.backup.source import Source, describe, ignore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import PARAMETERS, Lab
 
@@ -162,6 +162,26 @@ async def test_prepared_transaction_and_reserved_connections_do_not_prevent_a_te
     await source.query("BEGIN; TRUNCATE t; PREPARE TRANSACTION 'it''s open'")
     await source.back_up()
     assert (await verify(source, "SELECT n = 1 FROM t")).error is None
+
+
+@pytest.mark.extended
+async def test_verbose_log_of_the_source_does_not_prevent_a_restore(lab: Lab) -> None:
+    source = await Source.start(lab)
+    await source.query("ALTER SYSTEM SET log_error_verbosity = verbose")
+    await source.back_up()
+    await add_row(source, 1)
+    assert await source.restore(RestoreTarget()) == [1]
+
+
+@pytest.mark.extended
+async def test_defaults_of_the_database_do_not_prevent_a_backup(lab: Lab) -> None:
+    source = await Source.start(lab)
+    settings = ["role = pg_read_all_data", "statement_timeout = 1", "idle_session_timeout = 1"]
+    if lab.installation.major >= 17:
+        settings.append("transaction_timeout = 1")
+    await source.query("; ".join(f"ALTER DATABASE postgres SET {setting}" for setting in settings))
+    backup = await source.repository.engine.backup(describe(source.server), BackupKind.FULL, ignore)
+    assert await source.repository.engine.list_backups() == [backup]
 
 
 @pytest.mark.extended

@@ -99,7 +99,10 @@ class Source:
 
 def describe(server: Server) -> BackupSource:
     instance = server.instance
-    return BackupSource(instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, PASSWORD)
+    layout = instance.layout
+    return BackupSource(
+        layout.data_dir, layout.socket_dir, instance.settings.port, PASSWORD, instance.installation.major
+    )
 
 
 @asynccontextmanager
