@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import fcntl
 import os
+import secrets
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -28,7 +29,7 @@ from holdfast.backup.configuration import (
     read_configuration,
 )
 from holdfast.backup.planning import RestorePlan, RestoreTarget
-from holdfast.backup.recovery import Recovery, open_recovery
+from holdfast.backup.recovery import CLAIM_PREFIX, Recovery, open_recovery
 from holdfast.backup.repository import Repository
 from holdfast.config.policy import Policy
 from holdfast.config.settings import NodeSettings
@@ -154,14 +155,14 @@ def check_destination(request: RestoreRequest) -> None:
     layout = InstanceLayout(postgres.data_dir.resolve(), postgres.socket_dir, None)
     _read_passwords(request.settings)
     try:
-        unused = _list_own_directories(layout)
+        unused = [claim.parent for claim in _list_claims(layout) if claim.exists()]
         for directory in (layout.data_dir, _get_tablespace_dir(request)):
             if directory not in unused and not is_empty(directory):
                 raise ConfigurationError(
                     f"{directory} is not empty, and a restore overwrites nothing. Stop the agent and move its content "
                     "away, or choose another directory"
                 )
-        if not unused and state_file.exists():
+        if layout.data_dir not in unused and state_file.exists():
             raise ConfigurationError(
                 f"{state_file} belongs to an existing cluster, but a restore creates a new one. Stop the agent and "
                 "move node.state_dir away"
@@ -193,14 +194,15 @@ async def restore_node(
             ) as recovery:
                 await run_in_thread(_discard, layout, state_dir)
                 plan = await recovery.plan(request.target, request.label)
-                write_durably(layout.restore_marker, f"{layout.data_dir}\n{tablespace_dir}\n", instance.user)
+                claims = _claim_directories(instance, (layout.data_dir, tablespace_dir))
                 report, entries = await _recover(recovery, instance, request, plan, progress, started_s)
             assert report.epoch is not None
             await register_first_node(settings.cluster.name, instance, report.epoch, report.cluster_id, entries)
         except BaseException:
             await run_in_thread(_discard, layout, state_dir)
             raise
-        remove_durably(layout.restore_marker)
+        for path in (layout.restore_marker, *claims):
+            remove_durably(path)
     return replace(report, done=True, rto_ms=round((time.time() - started_s) * 1000))
 
 
@@ -385,21 +387,42 @@ def _get_tablespace_dir(request: RestoreRequest) -> Path:
     return (request.tablespace_dir or data_dir.with_name(f"{data_dir.name}.tablespaces")).resolve()
 
 
-def _list_own_directories(layout: InstanceLayout) -> list[Path]:
-    """Return the directories that were empty when an unfinished restore began to fill them."""
+def _claim_directories(instance: Instance, directories: Sequence[Path]) -> list[Path]:
+    """Create a file in each empty directory, and return them. A directory that lacks its file is never emptied.
+
+    The marker alone would not show that the operator has put other data in the place of a killed restore's.
+    """
+    name = CLAIM_PREFIX + secrets.token_hex(8)
+    claims = [directory / name for directory in directories]
+    write_durably(instance.layout.restore_marker, "".join(f"{claim}\n" for claim in claims), instance.user)
+    for claim in claims:
+        if not is_empty(claim.parent):
+            raise ConfigurationError(f"{claim.parent} is not empty: a restore overwrites nothing; choose another one")
+        make_directory(claim.parent, instance.user)
+        write_durably(claim, b"", instance.user)
+    return claims
+
+
+def _list_claims(layout: InstanceLayout) -> list[Path]:
+    """Return the files with which an unfinished restore has claimed its directories. They may be gone."""
     marker = layout.restore_marker
-    return [Path(line) for line in marker.read_text().splitlines()] if marker.exists() else []
+    paths = map(Path, marker.read_text().splitlines() if marker.exists() else ())
+    return [path for path in paths if path.name.startswith(CLAIM_PREFIX)]
 
 
 def _discard(layout: InstanceLayout, state_dir: Path) -> None:
     """Remove what an unfinished restore has written."""
-    directories = _list_own_directories(layout)
-    for entry in (entry for directory in directories for entry in (*list_entries(directory), directory / WORK_DIR)):
-        if entry.name != LOST_AND_FOUND:
-            remove_entry(entry)
-    state_files = [state_dir / name for name in (STATE_FILE, REQUEST_FILE, COPY_FILE)]
-    for path in (*state_files, layout.restore_marker) if directories else ():
-        remove_durably(path)
+    claims = _list_claims(layout)
+    for claim in filter(Path.exists, claims):
+        if claim.parent == layout.data_dir:
+            for name in (STATE_FILE, REQUEST_FILE, COPY_FILE):
+                remove_durably(state_dir / name)
+        for entry in (*list_entries(claim.parent), claim.parent / WORK_DIR):
+            if entry.name not in (LOST_AND_FOUND, claim.name):
+                remove_entry(entry)
+        remove_durably(claim)
+    if claims:
+        remove_durably(layout.restore_marker)
 
 
 @contextmanager

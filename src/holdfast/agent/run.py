@@ -387,8 +387,12 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
 
 def _require_adopted(data_dir: Path, state_dir: Path) -> None:
     """Refuse to start next to a restore, or a server that Holdfast has never managed: the HA loop would stop it."""
-    if os.path.exists(InstanceLayout(data_dir.resolve(), data_dir, None).restore_marker):
-        raise ConfigurationError(f"the restore into {data_dir} has not finished: wait for it, or run it again")
+    marker = InstanceLayout(data_dir.resolve(), data_dir, None).restore_marker
+    if os.path.exists(marker):
+        raise ConfigurationError(
+            f"the restore into {data_dir} has not finished: wait for it, or run it again. If you have put the former "
+            f"data directory back instead, remove {marker}"
+        )
     known = (data_dir / CONF_FILE, state_dir / STATE_FILE, state_dir / RELEASED_FILE)
     if not any(map(os.path.exists, known)) and find_server_processes(data_dir):
         raise ConfigurationError(

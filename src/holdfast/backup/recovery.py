@@ -47,7 +47,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
-from holdfast.postgres.volumes import is_empty, merge_missing, read_tablespace_links
+from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, merge_missing, read_tablespace_links
 from holdfast.postgres.wal.timelines import (
     find_timeline_at,
     format_history_name,
@@ -60,6 +60,8 @@ from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
 
+CLAIM_PREFIX = "holdfast-restore-"
+"""Start of the name of a file with which the caller may have marked an empty destination as its own."""
 _SOCKET_PREFIX = "holdfast-restore-"
 _PREFETCH_SEGMENTS = 8
 _RESERVE_BYTES = DEFAULT_DISK_LOW_BYTES
@@ -117,7 +119,7 @@ class Recovery:
         server, backup = self.server, plan.backup
         tablespace_dir = self._tablespace_dir = tablespace_dir or self._tablespace_dir
         for directory in (server.data_dir, tablespace_dir):
-            if not is_empty(directory):
+            if any(not entry.name.startswith((LOST_AND_FOUND, CLAIM_PREFIX)) for entry in list_entries(directory)):
                 raise ConfigurationError(f"{directory} is not empty: a restore overwrites nothing; choose another one")
             make_directory(directory, server.user)
         if backup.size_bytes > (

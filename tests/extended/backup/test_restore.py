@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import AsyncIterator
@@ -9,6 +10,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+import psutil
 import pytest
 
 from holdfast.backup.configuration import ConfigurationVersion, StoredConfiguration, write_configuration
@@ -22,7 +24,9 @@ from holdfast.model.cluster_state import NO_QUORUM
 from holdfast.model.lsn import WalPosition
 from holdfast.postgres.config_files import ServerFiles
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
+from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.process import find_server_processes
+from holdfast.postgres.volumes import remove_entry
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.layout import ClusterLayout, remove_cluster
 from holdfast.system.account import resolve_os_user
@@ -94,6 +98,39 @@ async def test_killed_restore_is_rerun_and_becomes_a_cluster_that_is_detached_fr
         assert await fetch(dsn, "SELECT epoch FROM holdfast.epochs ORDER BY epoch") == [(1,), (2,)]
     finally:
         await cluster.stop()
+        await cluster.close()
+        remove_cluster(cluster.layout)
+
+
+async def test_data_that_replaced_the_remains_of_a_killed_restore_is_not_removed(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(ENVIRONMENT_VARIABLE, str(lab.installation.bin_dir))
+    source = await Source.start(lab)
+    await source.back_up()
+    cluster = LocalCluster.create(lab.root / "new", nodes=3, temporary=True)
+    data_dir = cluster.layout.data_dir("n1")
+    arguments = "--from", lab.root / "repository", "--config", cluster.layout.node_config("n1")
+
+    async def is_copying() -> bool:
+        return (data_dir / WORK_DIR).exists()
+
+    try:
+        async with start_restore(lab, *arguments) as process:
+            await wait_for(is_copying, "the restore's files")
+            children = psutil.Process(process.pid).children(recursive=True)
+            process.kill()
+        await asyncio.to_thread(psutil.wait_procs, children)
+        for directory in (data_dir.with_name("data.tablespaces"), data_dir):
+            for entry in directory.glob("*"):  # the directory itself remains, as a mount point would
+                remove_entry(entry)
+            (directory / "PG_VERSION").write_text("the operator's")
+            assert await run_restore(lab, *arguments) == (2, None)
+            assert (directory / "PG_VERSION").read_text() == "the operator's"
+            (directory / "PG_VERSION").unlink()
+        assert (await run_restore(lab, *arguments))[0] == 0
+        assert not list(data_dir.parent.glob("data*/holdfast-restore-*"))
+    finally:
         await cluster.close()
         remove_cluster(cluster.layout)
 
