@@ -144,12 +144,19 @@ class PgBackRest:
         return {match[1] for match in map(_LABEL.match, names) if match}
 
     async def restore(
-        self, label: str, data_dir: Path, tablespace_dir: Path, progress: ProgressCallback, *, is_delta: bool = False
+        self,
+        label: str,
+        data_dir: Path,
+        tablespace_dir: Path,
+        progress: ProgressCallback,
+        *,
+        is_delta: bool = False,
+        working_dir: Path | None = None,
     ) -> int:
         """Write a backup's files, without recovery settings, and return the number that were already correct.
 
         ``data_dir`` exists, and is empty unless ``is_delta``. Tablespaces go below ``tablespace_dir``. Both paths are
-        absolute.
+        absolute. The program outlives a caller that is killed; `kill_programs_in` finds it by ``working_dir``.
         """
         reused_files = 0
 
@@ -163,7 +170,7 @@ class PgBackRest:
         options.append(f"--tablespace-map-all={tablespace_dir}")
         if is_delta:
             options.append("--delta")
-        await self._run(f"restore backup {label}", ["restore", *options], on_line=read_line)
+        await self._run(f"restore backup {label}", ["restore", *options], on_line=read_line, working_dir=working_dir)
         await run_on_disk_thread(partial(_remove_recovery_settings, data_dir))
         return reused_files
 
@@ -237,6 +244,7 @@ class PgBackRest:
         source: BackupSource | None = None,
         on_line: Callable[[str], None] | None = None,
         may_fail: bool = False,
+        working_dir: Path | None = None,
     ) -> ProgramResult:
         await self.store.check_presence()  # pgBackRest would write below the mount point of a missing volume
         options = self._build_options()
@@ -250,7 +258,9 @@ class PgBackRest:
             variables["PGOPTIONS"] = build_options(SUPERUSER_SETTINGS, major=source.major)
         variables |= build_variables(options)
         program = find_program(self.name, "pgbackrest") or "pgbackrest"
-        result = await run_executable([program, *arguments], None, on_line=on_line, variables=variables)
+        result = await run_executable(
+            [program, *arguments], None, on_line=on_line, working_dir=working_dir, variables=variables
+        )
         if result.status != 0:
             await self.store.check_presence()  # a volume that has just disappeared looks like damage
             if not may_fail:

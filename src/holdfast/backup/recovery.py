@@ -47,6 +47,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
+from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, merge_missing, read_tablespace_links
 from holdfast.postgres.wal.timelines import (
     find_timeline_at,
@@ -137,7 +138,11 @@ class Recovery:
         make_directory(staging_dir, server.user)
         try:
             await self.repository.engine.restore(
-                backup.label, staging_dir, tablespace_dir, lambda fraction: self._progress(stage, fraction)
+                backup.label,
+                staging_dir,
+                tablespace_dir,
+                lambda fraction: self._progress(stage, fraction),
+                working_dir=server.work_dir,
             )
         except BackupError as error:
             if backup not in await self.repository.list_backups():
@@ -432,6 +437,7 @@ async def remove_leftovers(installation: Installation, work_dir: Path) -> None:
 
 async def _clean_up(server: IsolatedServer) -> None:
     await server.kill()
+    await run_in_thread(kill_programs_in, server.work_dir)
     socket_dir = (server.work_dir / "socket").resolve()
     for directory in (*([socket_dir] if socket_dir.name.startswith(_SOCKET_PREFIX) else []), server.work_dir):
         await run_in_thread(shutil.rmtree, directory, ignore_errors=True)

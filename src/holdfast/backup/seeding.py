@@ -81,7 +81,12 @@ class Seeder:
             raise BackupError(f"{data_dir} has too little free space for backup {backup.label}")
         is_delta = await self._copy_old_files(data_dir, backup, progress)
         reused_files = await repository.engine.restore(
-            backup.label, data_dir, data_dir / "tablespaces", lambda f: progress(stage, f), is_delta=is_delta
+            backup.label,
+            data_dir,
+            data_dir / "tablespaces",
+            lambda f: progress(stage, f),
+            is_delta=is_delta,
+            working_dir=instance.layout.agent_dir,
         )
         if not is_empty(data_dir / "pg_tblspc"):
             raise BackupError(f"backup {backup.label} has tablespaces")

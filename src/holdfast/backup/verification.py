@@ -173,6 +173,7 @@ class _Test:
                 directory / "data",
                 directory / "tablespaces",
                 lambda fraction: self._progress(f"Reading backup {label}", fraction),
+                working_dir=recovery.server.work_dir,
             )
         finally:
             await run_in_thread(shutil.rmtree, directory)

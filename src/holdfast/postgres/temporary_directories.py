@@ -9,9 +9,11 @@ import psutil
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.volumes import discard_staging, list_work_directories
 
+_PROGRAMS = ("initdb", "pg_", "postgres", "pgbackrest")
+
 
 def remove_stale_staging(layout: InstanceLayout) -> None:
-    """Kill any initdb or pg_basebackup that is still writing, and remove the directories."""
+    """Kill any initdb, pg_basebackup or pgBackRest that is still writing, and remove the directories."""
     kill_programs_in(layout.agent_dir)
     discard_staging(layout)
 
@@ -22,11 +24,11 @@ def remove_stale_staging_if_present(layout: InstanceLayout) -> None:
 
 
 def kill_programs_in(directory: Path) -> None:
-    """Kill PostgreSQL's programs whose working directory is ``directory``."""
+    """Kill the programs of PostgreSQL and pgBackRest whose working directory is ``directory``."""
     killed = []
     for process in psutil.process_iter():
         try:
-            if process.cwd() == str(directory) and process.name().startswith(("initdb", "pg_", "postgres")):
+            if process.cwd() == str(directory) and process.name().startswith(_PROGRAMS):
                 process.kill()
                 killed.append(process)
         except (psutil.NoSuchProcess, psutil.AccessDenied):

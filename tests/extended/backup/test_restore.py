@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from collections.abc import AsyncIterator
@@ -102,7 +101,11 @@ async def test_killed_restore_is_rerun_and_becomes_a_cluster_that_is_detached_fr
         remove_cluster(cluster.layout)
 
 
-async def test_data_that_replaced_the_remains_of_a_killed_restore_is_not_removed(
+def is_running(process: psutil.Process) -> bool:
+    return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+
+
+async def test_repeated_restore_ends_the_former_pgbackrest_and_keeps_data_that_the_operator_put_back(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(ENVIRONMENT_VARIABLE, str(lab.installation.bin_dir))
@@ -113,14 +116,17 @@ async def test_data_that_replaced_the_remains_of_a_killed_restore_is_not_removed
     arguments = "--from", lab.root / "repository", "--config", cluster.layout.node_config("n1")
 
     async def is_copying() -> bool:
-        return (data_dir / WORK_DIR).exists()
+        return (data_dir / WORK_DIR / "base").exists()
+
+    copiers: list[psutil.Process] = []
 
     try:
         async with start_restore(lab, *arguments) as process:
             await wait_for(is_copying, "the restore's files")
-            children = psutil.Process(process.pid).children(recursive=True)
+            copiers = psutil.Process(process.pid).children(recursive=True)
+            for copier in copiers:
+                copier.suspend()  # as if the repository were slow
             process.kill()
-        await asyncio.to_thread(psutil.wait_procs, children)
         for directory in (data_dir.with_name("data.tablespaces"), data_dir):
             for entry in directory.glob("*"):  # the directory itself remains, as a mount point would
                 remove_entry(entry)
@@ -130,7 +136,11 @@ async def test_data_that_replaced_the_remains_of_a_killed_restore_is_not_removed
             (directory / "PG_VERSION").unlink()
         assert (await run_restore(lab, *arguments))[0] == 0
         assert not list(data_dir.parent.glob("data*/holdfast-restore-*"))
+        assert copiers
+        assert not list(filter(is_running, copiers))
     finally:
+        for copier in filter(is_running, copiers):
+            copier.kill()
         await cluster.close()
         remove_cluster(cluster.layout)
 
