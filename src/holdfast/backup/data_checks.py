@@ -14,6 +14,7 @@ from holdfast.backup.archived_wal import StageCallback
 from holdfast.model.errors import BackupError, RepositoryDamageError
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.programs import run_program
+from holdfast.postgres.schema import OWNERSHIP_CHECKS
 
 _MAX_REPORTED_CHARACTERS: Final = 500
 _QUERY_ROLE: Final = "holdfast_verification"
@@ -51,6 +52,7 @@ async def check_data(server: IsolatedServer, queries: Sequence[tuple[str, str]],
         session = await server.connect()
         databases = [name for (name,) in await (await session.execute(_DATABASES_QUERY)).fetchall()]
         has_amcheck = (await session.execute(_HAS_AMCHECK_QUERY)).rowcount > 0
+        await session.execute(OWNERSHIP_CHECKS["heartbeat"].encode())
         if not (await session.execute("SELECT FROM holdfast.heartbeat")).rowcount:
             raise RepositoryDamageError("the restored table holdfast.heartbeat is empty. Take a new backup")
         if queries:

@@ -47,6 +47,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, get_free_bytes
 from holdfast.postgres.recovery_parameters import read_required_parameters
+from holdfast.postgres.schema import OWNERSHIP_CHECKS
 from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, merge_missing, read_tablespace_links
 from holdfast.postgres.wal.timelines import (
@@ -207,6 +208,7 @@ class Recovery:
         """Return the time of the newest restored heartbeat, or None if there is none."""
         with suppress(psycopg.Error):
             session = await self.server.connect()
+            await session.execute(OWNERSHIP_CHECKS["heartbeat"].encode())
             row = await (await session.execute("SELECT max(at) FROM holdfast.heartbeat")).fetchone()
             return row[0].astimezone(UTC) if row and row[0] else None
         return None

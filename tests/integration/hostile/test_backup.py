@@ -5,12 +5,15 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from holdfast.backup.data_checks import check_data
 from holdfast.backup.logical import dump_databases
+from holdfast.backup.planning import RestoreTarget
 from holdfast.backup.rescue.extraction import open_extraction
 from holdfast.backup.rescue.load import load_table, resolve_subject
 from holdfast.backup.rescue.standby import Workspace
 from holdfast.backup.rescue.types import LoadRequest, RescueRequest
 from holdfast.backup.verification import verify_backup
+from holdfast.model.errors import BackupError
 from holdfast.postgres.inventory import read_inventory
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from tests.support.backup.source import Source, ignore
@@ -20,6 +23,15 @@ from tests.support.postgres.lab import PASSWORD, Lab
 pytestmark = [pytest.mark.live, pytest.mark.extended, pytest.mark.timeout(600)]
 
 NAME = "te'n\"ant %s"
+FOREIGN_HEARTBEAT = """
+DROP SCHEMA holdfast CASCADE;
+CREATE ROLE tenant;
+GRANT CREATE ON DATABASE postgres TO tenant;
+SET ROLE tenant;
+CREATE SCHEMA holdfast;
+CREATE FUNCTION holdfast.elevate() RETURNS timestamptz LANGUAGE sql AS 'ALTER ROLE tenant SUPERUSER; SELECT now()';
+CREATE VIEW holdfast.heartbeat AS SELECT holdfast.elevate() AS at
+"""
 
 
 async def test_dump_verification_and_rescue_elevate_no_code(lab: Lab) -> None:
@@ -51,3 +63,20 @@ async def test_dump_verification_and_rescue_elevate_no_code(lab: Lab) -> None:
             copy = await found.export(past, lambda rows: load_table(primary, load, rows))
         assert copy.rows == 3
     database.assert_contained(lab.server_log("a"))
+
+
+async def test_restore_and_verification_do_not_read_a_foreign_heartbeat(lab: Lab) -> None:
+    """Without an agent, as in a repository of plain pgBackRest, any role with CREATE can take the schema's name."""
+    source = await Source.start(lab)
+    await source.query(FOREIGN_HEARTBEAT)
+    await source.back_up()
+    async with source.open() as recovery:
+        plan = await recovery.plan(RestoreTarget())
+        await recovery.restore_files(plan)
+        await recovery.replay(plan)
+        assert await recovery.read_heartbeat() is None
+        with pytest.raises(BackupError, match="not owned by a superuser"):
+            await check_data(recovery.server, (), ignore)
+        session = await recovery.server.connect()
+        cursor = await session.execute("SELECT rolsuper FROM pg_roles WHERE rolname = 'tenant'")
+        assert await cursor.fetchall() == [(False,)]
