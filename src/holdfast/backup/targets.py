@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 from holdfast.backup.archived_wal import ArchivedWal, StageCallback, WalRecord
 from holdfast.backup.planning import (
+    Archive,
     RecoverableWindow,
     RestorePlan,
     RestoreTarget,
@@ -18,7 +19,7 @@ from holdfast.backup.planning import (
     find_recoverable_windows,
 )
 from holdfast.backup.types import BackupRecord
-from holdfast.model.errors import BackupError
+from holdfast.model.errors import BackupError, RepositoryDamageError
 from holdfast.model.lsn import Lsn
 from holdfast.postgres.wal.timelines import find_timeline_at
 
@@ -33,11 +34,29 @@ async def plan_restore(
 ) -> RestorePlan:
     """Return the plan for ``target``, from the newest suitable backup or from backup ``label``.
 
+    Replay reads one record beyond its target, and a search reads backward from the end. A segment that a test has found
+    damaged is therefore avoided if possible. It is still used otherwise, because it may have been repaired.
+
     Raises `BackupError`, which names the recoverable windows, if the target cannot be reached.
     """
-    archive = wal.archive
+    whole = wal.archive
+    intact = whole.without(whole.damaged & whole.segments)
+    if intact == whole or target == RestoreTarget():
+        return await _plan_in(whole, wal, target, progress, label)
+    if target.name is not None:  # the name's most recent use could be in a repaired segment
+        with suppress(RepositoryDamageError):
+            return await _plan_in(whole, wal, target, progress, label)
+        return await _plan_in(intact, wal, target, progress, label)
+    with suppress(BackupError):
+        return await _plan_in(intact, wal, target, progress, label)
+    return await _plan_in(whole, wal, target, progress, label)
+
+
+async def _plan_in(
+    archive: Archive, wal: ArchivedWal, target: RestoreTarget, progress: StageCallback, label: str | None
+) -> RestorePlan:
     if target.xid is not None or target.name is not None:
-        record = await _find_target_record(wal, target, progress)
+        record = await _find_target_record(archive, wal, target, progress)
         backup, window = choose_backup(archive, RestoreTarget(lsn=record.lsn), label)
         return RestorePlan(archive, backup, StopPoint(record.lsn, target.inclusive), window.end_lsn)
     backup, window = choose_backup(archive, target, label)
@@ -71,9 +90,12 @@ async def _find_last_transaction_time(
     return (datetime.fromisoformat(match["time"]) if match else datetime.min).replace(tzinfo=UTC)
 
 
-async def _find_target_record(wal: ArchivedWal, target: RestoreTarget, progress: StageCallback) -> WalRecord:
+async def _find_target_record(
+    archive: Archive, wal: ArchivedWal, target: RestoreTarget, progress: StageCallback
+) -> WalRecord:
     """Return the commit record of a transaction, or the most recent restore point of a name."""
-    windows, point = find_recoverable_windows(wal.archive), f"RESTORE_POINT {target.name}".rstrip()
+    windows = find_recoverable_windows(archive)
+    point = f"RESTORE_POINT {target.name}".rstrip()
     other_names: set[str] = set()
 
     def is_point(record: WalRecord) -> bool:
@@ -82,7 +104,7 @@ async def _find_target_record(wal: ArchivedWal, target: RestoreTarget, progress:
         return record.description == point
 
     if not windows:
-        choose_backup(wal.archive, target)  # raises the error with the reason
+        choose_backup(archive, target)  # raises the error with the reason
     for window in reversed(windows):
         if target.xid is not None:
             record = await _find_commit(wal, window, target.xid, progress)
@@ -90,17 +112,17 @@ async def _find_target_record(wal: ArchivedWal, target: RestoreTarget, progress:
             record = await wal.find_last(window.start_lsn, window.end_lsn, "XLOG", is_point, progress)
         if record is None:
             continue
-        epoch = find_timeline_at(Lsn(record.lsn + 1), wal.archive.history.timeline, wal.archive.switches)
+        epoch = find_timeline_at(Lsn(record.lsn + 1), archive.history.timeline, archive.switches)
         if target.epoch not in (None, epoch):
             reason = (
                 f"that ID committed in epoch {epoch}; a failover has discarded any use of it in epoch {target.epoch}"
             )
-            raise build_unreachable_error(wal.archive, target, reason)
+            raise build_unreachable_error(archive, target, reason)
         return record
     reason = f"no {'commit with that ID' if target.name is None else 'such point'} is in a recoverable window"
     reason += f" (found: {', '.join(sorted(other_names))})" if other_names else ""
     gaps = "".join(f", and {describe_end(window)}" for window in windows if window.missing_segment is not None)
-    raise build_unreachable_error(wal.archive, target, reason + gaps)
+    raise build_unreachable_error(archive, target, reason + gaps)
 
 
 async def _find_commit(

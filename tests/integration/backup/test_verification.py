@@ -122,6 +122,33 @@ async def test_damage_before_the_newest_backup_is_found_and_avoided_by_a_restore
 
 
 @pytest.mark.extended
+async def test_each_kind_of_target_before_a_damaged_segment_is_restored(lab: Lab) -> None:
+    source = await Source.start(lab)
+    backup = await source.back_up()
+    await source.query(f"SELECT pg_sleep_until(to_timestamp({backup.finished_ms / 1000}))")  # it is rounded up
+    xid = await source.insert(1)
+    await source.query("SELECT pg_create_restore_point('before')")
+    moment = await source.query("SELECT clock_timestamp()")
+    await add_row(source, 2)
+    end_lsn = Lsn(source.archived_lsn)
+    await source.insert(3)
+    await source.query("SELECT pg_create_restore_point('after')")
+    damaged_lsn = await add_row(source, 4)
+    await add_row(source, 5)
+    with damage(await find_segment(source, damaged_lsn), "truncate"):
+        assert (await verify(source)).damaged
+        assert [window.end_lsn for window in (await catalog.read_listing(source.repository)).windows] == [end_lsn]
+        assert await source.restore(RestoreTarget(lsn=end_lsn)) == [1, 2]
+        for target in (RestoreTarget(xid=xid), RestoreTarget(name="before"), RestoreTarget(time=moment)):
+            assert await source.restore(target) == [1]
+        with pytest.raises(BackupError):
+            await source.restore(RestoreTarget())
+    # The repaired segment is used without another test.
+    assert await source.restore(RestoreTarget(name="after")) == [1, 2, 3]
+    assert await source.restore(RestoreTarget(lsn=damaged_lsn)) == [1, 2, 3, 4]
+
+
+@pytest.mark.extended
 async def test_fault_of_the_host_or_the_test_is_not_damage(lab: Lab) -> None:
     source = await Source.start(lab)
     await source.back_up()
