@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -31,6 +32,8 @@ class StoredConfiguration(JsonRecord):
 
     files: ServerFiles
     entries: dict[str, str] = field(default_factory=dict)
+    salt: str = field(default_factory=secrets.token_hex, compare=False)
+    """Keeps the checksum in the name of an encrypted object from confirming a guess, such as an LDAP password."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

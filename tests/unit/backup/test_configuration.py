@@ -119,3 +119,12 @@ def test_restore_suggests_the_second_repository_and_explains_an_incomplete_url(t
     assert "use --repo 2" in read_error(file)
     assert f"could not list {tmp_path}/other" in read_error(file, "--repo", 2)
     assert "requires s3_endpoint" in read_error("s3://bucket")
+
+
+def test_name_of_a_version_cannot_be_derived_from_the_settings() -> None:
+    files = ServerFiles(parameters={"work_mem": "7MB"})
+    stored = StoredConfiguration(files)
+    guess = StoredConfiguration(files)
+    position = WalPosition(1, Lsn(1))
+    assert guess == stored
+    assert ConfigurationVersion.build(guess, position, 0) != ConfigurationVersion.build(stored, position, 0)
