@@ -18,6 +18,8 @@ from holdfast.system import daemon
 from holdfast.system.clock import BootTimeLoop
 
 if TYPE_CHECKING:
+    import socket
+
     from pydantic import BaseModel
 
     from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings
@@ -111,32 +113,34 @@ def _run_voter(settings: NodeSettings | WitnessSettings, name: str, run: Callabl
 
 @click.command()
 @_config_option
-@click.option("--take-over", is_flag=True, help="Replace the proxy running at this address, if there is one.")
-def proxy(config: Path, take_over: bool) -> None:
+def proxy(config: Path) -> None:
     """Run the proxy that clients connect to.
 
-    With --take-over, the new process replaces a running proxy without refusing any connection. It receives the
-    listening sockets, and then each session between two transactions. The old process exits after its last session.
+    On SIGTERM, it closes each client between two transactions, and exits after at most proxy.shutdown_timeout_s.
+    On SIGINT, it exits at once.
     """
     daemon.defer_sighup()
+    from holdfast.system.systemd import take_stored_sockets
+
+    inherited = take_stored_sockets()
     from holdfast.config.settings import ProxySettings
     from holdfast.proxy.net.loop import new_event_loop
 
     settings = _load_settings(config, ProxySettings)
     _configure_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
     with contextlib.suppress(TerminatedError):
-        run_async(
-            _run_proxy(settings, lambda: _load_settings(config, ProxySettings), takes_over=take_over), new_event_loop
-        )
+        run_async(_run_proxy(settings, lambda: _load_settings(config, ProxySettings), inherited), new_event_loop)
 
 
-async def _run_proxy(settings: ProxySettings, read_settings: Callable[[], ProxySettings], *, takes_over: bool) -> None:
+async def _run_proxy(
+    settings: ProxySettings, read_settings: Callable[[], ProxySettings], inherited: list[socket.socket]
+) -> None:
     from holdfast.proxy.cluster_move import connect_dcs
     from holdfast.proxy.process import run_proxy
 
     dcs = connect_dcs(settings)
     try:
-        await run_proxy(settings, dcs, read_settings, take_over=takes_over)
+        await run_proxy(settings, dcs, read_settings, inherited)
     finally:
         await dcs.close()
 

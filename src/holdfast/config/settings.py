@@ -622,8 +622,8 @@ class ListenerSettings(ListeningSection):
     """Idle time after which a pooled server connection is closed."""
     server_lifetime_s: float = Field(3600, gt=0)
     """Age at which a pooled server connection is closed."""
-    online_restart_timeout_s: float = Field(3600, gt=0)
-    """Time for which the old process serves sessions that cannot be transferred by `--take-over`."""
+    shutdown_timeout_s: float = Field(20, ge=0, le=600)
+    """Time that open transactions have to finish after SIGTERM."""
     upgrade_config_file: Path | None = None
     """Proxy configuration file of the target cluster of a major upgrade, to which this proxy moves its clients at the
     cutover. The setting and the file are read when an upgrade needs them, without a reload."""

@@ -551,6 +551,7 @@ class ProxyTimeouts(BaseModel):
     release_window_ms: int = Field(250, ge=0, le=10_000)
     """Period over which those connections are closed, because hundreds of exits at once would stall the server."""
     release_interval_ms: int = Field(10, ge=1, le=1000)
+    drain_poll_interval_ms: int = Field(10, ge=1, le=1000)
     pause_poll_interval_ms: int = Field(50, ge=1, le=1000)
     """Interval at which PAUSE checks for running transactions."""
     retry_hint_ms: int = Field(1000, ge=100, le=600_000)

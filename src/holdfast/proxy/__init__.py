@@ -1,5 +1,4 @@
 """The connection proxy: a stable PostgreSQL endpoint whose client connections survive a change of primary.
 
-The top-level modules run the process, accept and authenticate clients, and implement online restart. See
-docs/internals/proxy.md.
+The top-level modules run the process, and accept and authenticate clients. See docs/internals/proxy.md.
 """

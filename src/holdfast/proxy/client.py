@@ -52,8 +52,8 @@ from holdfast.proxy.protocol.proxy_commands import get_startup_route
 from holdfast.proxy.protocol.request_timer import RequestTimer, is_service_error
 from holdfast.proxy.replication.session import ReplicationSession, ReplicationSessions
 from holdfast.proxy.session.listen import list_fatal_pins
-from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
+from holdfast.proxy.session.state_copy import copy_session_state
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import PendingConnections
 
@@ -62,6 +62,7 @@ log = structlog.get_logger(__name__)
 _Result = TypeVar("_Result")
 _ENABLE_HINT = "Run ENABLE in the admin console (database pgbouncer) to accept clients again."
 _CHANNEL_BINDING_HINT = "An intermediary terminates TLS. If that is intended, connect with channel_binding=disable."
+_SHUTTING_DOWN = m.fatal("57P01", "the proxy is shutting down", hint="Connect again.")
 _APPLICATION_NAME = "application_name"
 """Left out of the parameter cache key, because it differs between otherwise identical clients."""
 
@@ -130,10 +131,9 @@ class _ClientDisconnectedError(Exception):
 
 
 class ProxyClient(asyncio.Protocol):
-    """A client's connection. With ``snapshot``, it resumes a session from another process instead of logging in."""
+    """A client's connection."""
 
-    def __init__(self, context: ProxyContext, endpoint: Endpoint, snapshot: SessionSnapshot | None = None) -> None:
-        self._snapshot = snapshot
+    def __init__(self, context: ProxyContext, endpoint: Endpoint) -> None:
         self._context = context
         self._endpoint = endpoint
         self._transport: asyncio.Transport | None = None
@@ -144,11 +144,11 @@ class ProxyClient(asyncio.Protocol):
         self._is_lost = False
         self._is_paused = False
         self._can_restart_login = self._must_restart_login = False
-        self._address = "" if snapshot is None else snapshot.address
+        self._address = ""
         self._preamble: PreambleReader | None = None
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
         self.session: ClientHandler | None = None
-        self.connected_at_s = time.time() if snapshot is None else snapshot.connected_at_s
+        self.connected_at_s = time.time()
         self.output: ByteSink = self
         self.timer: RequestTimer | None = None
         """The session's timer, which sees the output of `write`, but not what the fast path sends to `output`."""
@@ -160,10 +160,7 @@ class ProxyClient(asyncio.Protocol):
         sock: socket.socket = transport.get_extra_info("socket")
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._address = self._address or _format_peer_address(sock)
-        if self._snapshot is not None:
-            snapshot, self._snapshot = self._snapshot, None
-            self._restore_session(snapshot)
-        elif self._task is None:
+        if self._task is None:
             expects_header = is_in_networks(self._address, self._endpoint.settings.proxy.proxy_protocol_networks)
             if isinstance(transport, SocketTransport) and (expects_header or self._context.tls is not None):
                 self._preamble = PreambleReader(self._endpoint.reactor, transport, expects_header=expects_header)
@@ -257,7 +254,20 @@ class ProxyClient(asyncio.Protocol):
 
     def evict(self) -> None:
         """Close this unauthenticated connection in favor of a newer one."""
-        self._reject(m.fatal("53300", "too many connections are waiting for authentication", hint="Connect again."))
+        self._end_login(m.fatal("53300", "too many connections are waiting for authentication", hint="Connect again."))
+
+    def close_for_shutdown(self, *, is_overdue: bool) -> None:
+        """Close the connection, unless a transaction is in progress and the shutdown has time left."""
+        session = self.session
+        if session is None:
+            self._end_login(replace(_SHUTTING_DOWN, sqlstate="57P03"))  # libpq then tries its next host
+        elif is_overdue or not isinstance(session, Session):
+            session.terminate(_SHUTTING_DOWN)
+        elif session.take_held_input() is not None:
+            self.close(_SHUTTING_DOWN)
+
+    def _end_login(self, report: m.ErrorReport) -> None:
+        self._reject(report)
         if self._task is not None:
             self._task.cancel()  # during a TLS handshake the task owns the socket
         self._context.remove_client(self)
@@ -280,11 +290,9 @@ class ProxyClient(asyncio.Protocol):
         self._context, self._endpoint = context, context.endpoints[self._endpoint.kind]
         self.restart_login()
         if isinstance(old, Session) and data is not None:
-            snapshot = SessionSnapshot.from_session(old, self.connected_at_s)
             session = create_session(self, self._endpoint, old.login, old.process_id, old.cancel_key)
-            snapshot.restore(session)
-            session.state.pins, session.state.channels = old.state.pins, old.state.channels
-            self._activate_session(session, None, snapshot.reported_parameters)
+            copy_session_state(old, session)
+            self._activate_session(session, None, dict(old.reported_parameters))
             session.apply_route_setting()
             if data:
                 self.pause_reading(False)
@@ -608,23 +616,6 @@ class ProxyClient(asyncio.Protocol):
         self._send_login_response(dict(server.parameters), process_id, secret, server.login_notices)
         sessions.start(session)
         self._attach_handler(session)
-
-    def _restore_session(self, snapshot: SessionSnapshot) -> None:
-        """Resume a session that was received in an online restart."""
-        login = snapshot.login
-        if refusal := self._context.find_refusal(is_replication=False):
-            self.close(refusal)
-            return
-        self._user = self._context.users.find_valid_user(login.user)
-        if self._user is None and not self._endpoint.auth_query.is_enabled:
-            self.close(m.fatal("57P01", "terminating connection because the restarted proxy does not accept this user"))
-            return
-        session = create_session(
-            self, self._endpoint, login, snapshot.process_id, snapshot.cancel_key.encode("latin-1")
-        )
-        snapshot.restore(session)
-        self._activate_session(session, None, snapshot.reported_parameters)
-        session.apply_route_setting()
 
     def _activate_session(self, session: Session, server: ServerConnection | None, parameters: dict[str, str]) -> None:
         self._context.register_session(session)

@@ -2,7 +2,7 @@
 
 The *home* proxy serves the cluster in the configuration file and owns the ports. While the DCS has a `ClusterMove`, a
 *guest* proxy in the same process serves the target cluster, with its own routing, read lease, pools and caches. Clients
-keep their sockets; each session is recreated in the other proxy from its snapshot, between two transactions.
+keep their sockets; each session is recreated in the other proxy with its state, between two transactions.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class ClusterMover:
             case KeyDeleted() if change.key == key:
                 self._apply_record(None)
             case KeyDeleted() if change.key == self._keys.move_reports + self._name:
-                self._report.rewrite()  # the other process of an online restart has withdrawn it
+                self._report.rewrite()  # the previous process has withdrawn it
             case WatchResync(snapshot):
                 self._apply_record(next((entry.value for entry in snapshot.entries if entry.key == key), None))
 

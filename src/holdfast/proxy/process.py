@@ -4,41 +4,58 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from holdfast.config.settings import ProxySettings
 from holdfast.dcs.interface import Dcs
 from holdfast.proxy.garbage_collection import collect_garbage_when_idle
-from holdfast.proxy.online_restart import find_predecessor
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.system import daemon, systemd
+from holdfast.system.tasks import cancel_and_wait
 
 
 async def run_proxy(
-    settings: ProxySettings, dcs: Dcs, read_settings: Callable[[], ProxySettings], *, take_over: bool = False
+    settings: ProxySettings, dcs: Dcs, read_settings: Callable[[], ProxySettings], inherited: Sequence[socket.socket]
 ) -> None:
-    """Serve until SIGTERM or SIGINT, or until a successor has taken over. SIGHUP reloads the configuration.
+    """Serve until SIGTERM, which lets open transactions finish, or SIGINT, which does not. SIGHUP reloads the settings.
 
-    With ``take_over``, replace the proxy that is running at the same address. Raises `ConfigurationError` or
+    ``inherited`` are the listening sockets of the previous process. Raises `ConfigurationError` or
     `HostEnvironmentError` if the proxy cannot start.
     """
     proxy = Proxy(settings, dcs, UserRegistry.from_settings(settings.proxy), read_settings)
     stopping = asyncio.Event()
+    interrupted = asyncio.Event()
+
+    def interrupt() -> None:
+        stopping.set()
+        interrupted.set()
+
     loop = asyncio.get_running_loop()
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, stopping.set)
+    loop.add_signal_handler(signal.SIGTERM, stopping.set)
+    loop.add_signal_handler(signal.SIGINT, interrupt)
     daemon.handle_sighup(proxy.reload)
-    await proxy.start(await find_predecessor(settings.proxy) if take_over else None)
+    await proxy.start(inherited)
     gc_task = asyncio.create_task(proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet)))
-    replaced = asyncio.create_task(proxy.takeover_server.completed.wait())
-    replaced.add_done_callback(lambda task: stopping.set())
     systemd.notify_ready()
     try:
         await proxy.run_until(stopping)
-    finally:
+        systemd.store_sockets(proxy.ports.client_sockets)
         systemd.notify_stopping()
-        replaced.cancel()
+        await _drain(proxy, interrupted)
+    finally:
         gc_task.cancel()
         await proxy.stop()
+
+
+async def _drain(proxy: Proxy, interrupted: asyncio.Event) -> None:
+    draining = asyncio.create_task(proxy.drain())
+    draining.add_done_callback(lambda _: interrupted.set())
+    try:
+        await proxy.run_until(interrupted)
+        if draining.done():
+            draining.result()
+    finally:
+        await cancel_and_wait(draining)

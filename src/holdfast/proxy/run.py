@@ -10,7 +10,7 @@ import socket
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -65,7 +65,6 @@ from holdfast.proxy.net.limits import (
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketTransport
 from holdfast.proxy.net.tls import ServerTls, check_frontend_certificates, watch_frontend_context
-from holdfast.proxy.online_restart import TakeoverClient, TakeoverServer
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
@@ -81,7 +80,6 @@ from holdfast.proxy.routing.read_lease import ReadLease
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.canary import CanaryController
 from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
-from holdfast.proxy.session.serialization import SessionSnapshot
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver
 from holdfast.proxy.throttle.admission import Admission
@@ -154,8 +152,7 @@ class Proxy:
         self._cancel_tasks: set[asyncio.Task[None]] = set()
         self.process_ids: Iterator[int] = itertools.count(1)
         self.login_log_limit = LogRateLimiter()
-        self.predecessor: TakeoverClient | None = None
-        """The proxy that this one is replacing, during an online restart."""
+        self._is_draining = False
         self._watch_task: asyncio.Task[None] | None = None
         self._health_report_task: asyncio.Task[None] | None = None
         self._read_lease_task: asyncio.Task[None] | None = None
@@ -180,7 +177,6 @@ class Proxy:
             self.replication: ReplicationSessions = ReplicationSessions(self.endpoints[EndpointKind.WRITE])
             self.mover: ClusterMover = ClusterMover(self, name, self._read_settings)
             self.ports: ListenPorts = ListenPorts(self._reactor, self._accept_client, self.mover, self.pending_logins)
-            self.takeover_server = TakeoverServer(self)
             self._reload_findings: list[HealthFinding] = []
             self._failed_tasks: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
         else:
@@ -255,24 +251,20 @@ class Proxy:
             reload_findings=home._reload_findings,
         )
 
-    async def start(self, predecessor: TakeoverClient | None = None) -> None:
+    async def start(self, inherited: Sequence[socket.socket] = ()) -> None:
         """Bind the ports and start watching the DCS. Raises `HostEnvironmentError`, naming the setting.
 
-        The takeover from a ``predecessor`` begins once the DCS has been read.
+        ``inherited`` are the listening sockets of the previous process. Those that are not configured are closed.
         """
         proxy = self.settings.proxy
         raise_file_limit(count_connections(proxy))
         self._reactor.open()
         try:
-            await self.ports.open(proxy, predecessor.ports if predecessor is not None else {})
+            await self.ports.open(proxy, inherited)
         except HostEnvironmentError:
             await self.stop()
             raise
-        if predecessor is None:
-            await self.ports.start_accepting()
-        else:
-            predecessor.start(self)
-        self._start_tasks(self.takeover_server.run, *self.mover.services)
+        self._start_tasks(*self.mover.services)
         log.info("proxy.listening", host=proxy.host, write_port=proxy.write_port, read_port=proxy.read_port)
 
     def start_guest(self, settings: ProxySettings, dcs: Dcs) -> Proxy:
@@ -294,7 +286,7 @@ class Proxy:
             self._sessions.values(), self.routing, lambda: self.settings.timeouts, self._record_event
         )
         services: list[Service] = [
-            self._publish_address,
+            self._address_record.run,
             self._event_log.run,
             self._impact.run,
             self._budget.run,
@@ -317,20 +309,30 @@ class Proxy:
             ]
         self._service_tasks = [asyncio.create_task(self.services.run(service)) for service in services]
 
+    async def drain(self) -> None:
+        """Stop accepting, and close each client between two transactions, for at most `proxy.shutdown_timeout_s`."""
+        self._is_draining = True
+        self.ports.close_client_ports()
+        log.info("proxy.draining", clients=len(self.clients), timeout_s=self.settings.proxy.shutdown_timeout_s)
+        deadline_s = time.monotonic() + self.settings.proxy.shutdown_timeout_s
+        for proxy in filter(None, (self, cast("Proxy | None", self.mover.guest))):
+            proxy.databases.is_paused = True  # otherwise a busy client would never be seen between transactions
+            proxy._refresh_routing()
+        while self.clients and time.monotonic() < deadline_s:
+            for client in list(self.clients):
+                client.close_for_shutdown(is_overdue=False)
+            await asyncio.sleep(ProxyTimeouts().drain_poll_interval_ms / 1000)
+        if self.clients:
+            log.warning("proxy.drain_timed_out", clients=len(self.clients), fix="raise proxy.shutdown_timeout_s")
+
     async def stop(self) -> None:
         """Close the ports, terminate all sessions and stop the background tasks. Idempotent."""
         if self._home is not self:
             await self._stop_tasks()
             return
-        if self.predecessor is not None:
-            await self.predecessor.stop()
         await self.ports.close()
         for client in list(self.clients):
-            shutdown_error = m.fatal("57P01", "the proxy is shutting down", hint="Connect again.")
-            if client.session is not None:
-                client.session.terminate(shutdown_error)
-            else:
-                client.close(shutdown_error)
+            client.close_for_shutdown(is_overdue=True)
         await self.replication.close()
         await self._stop_tasks()
         await self.mover.close()
@@ -366,12 +368,9 @@ class Proxy:
         self._service_tasks.clear()
         await self.observer.close()
 
-    def _accept_client(
-        self, endpoint_kind: EndpointKind, sock: socket.socket, snapshot: SessionSnapshot | None = None
-    ) -> None:
-        client = ProxyClient(self.active, self.active.endpoints[endpoint_kind], snapshot)
-        if snapshot is None:
-            self.pending_logins.add(client)
+    def _accept_client(self, endpoint_kind: EndpointKind, sock: socket.socket) -> None:
+        client = ProxyClient(self.active, self.active.endpoints[endpoint_kind])
+        self.pending_logins.add(client)
         self.clients.add(client)
         SocketTransport(self._reactor, sock, client, WRITE_BUFFER_BYTES)
 
@@ -386,10 +385,6 @@ class Proxy:
 
     def _pending_grace_s(self) -> float:
         return self._pending_capacity() / EVICTIONS_PER_S
-
-    def adopt_client(self, sock: socket.socket, snapshot: SessionSnapshot) -> None:
-        """Resume a session that was detached for an online restart."""
-        self._accept_client(EndpointKind(snapshot.endpoint_kind), sock, snapshot)
 
     def is_quiet(self) -> bool:
         """Return whether no statement has been running or held for `QUIET_PERIOD_S`."""
@@ -411,17 +406,13 @@ class Proxy:
             stop.cancel()
             failure.cancel()
 
-    async def _publish_address(self) -> None:
-        await self.ports.accepting.wait()  # until then, the record belongs to the predecessor
-        await self._address_record.run()
-
     async def _watch_dcs(self) -> None:
         async for change in self.dcs.watch(DcsKeys(self.settings.cluster.name).prefix):
             if isinstance(change, WatchResync):
                 self.dcs_synced.set()
                 systemd.set_status("accepting connections")
-            elif isinstance(change, KeyDeleted) and change.key == self._address_key and self.ports.accepting.is_set():
-                self._address_record.rewrite()  # a successor that failed has withdrawn it
+            elif isinstance(change, KeyDeleted) and change.key == self._address_key:
+                self._address_record.rewrite()  # the previous process has withdrawn it
             if self._home is self:
                 self.mover.apply_dcs_change(change)
             self._apply_dcs_change(change)
@@ -590,12 +581,9 @@ class Proxy:
 
     async def _cancel(self, process_id: int, secret: bytes) -> None:
         session = self._find_session(process_id, secret)
-        predecessor = self._home.predecessor
         self.admin_console.cancel(process_id, secret)
         if session is None:
             await self.replication.cancel(process_id, secret)
-        if session is None and predecessor is not None:
-            await predecessor.cancel(process_id, secret)
         if session is not None and (server := session.cancel()) is not None:
             await Cancellation(session, server, self._backend_waits).deliver()
 
@@ -671,9 +659,10 @@ class Proxy:
 
         The delay keeps a load balancer from removing all proxies at once during a failover or switchover. In a
         standby region a reachable standby is enough, so that reads continue while the other region is down.
+        A proxy that is shutting down is not healthy.
         """
         self._update_health()
-        return time.monotonic() < self._healthy_until_s
+        return time.monotonic() < self._healthy_until_s and not self._home._is_draining
 
     def _update_health(self) -> None:
         kind = EndpointKind.READ if self.routing.is_standby_region else EndpointKind.WRITE

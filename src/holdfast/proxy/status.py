@@ -12,7 +12,7 @@ from holdfast.monitoring.exposition import HEADERS
 from holdfast.system.http_server import HttpServer, cache_under_load
 
 _OPERATIONS = {
-    "GET /health": Operation("Return 200 if the proxy has a primary or had one recently, else 503."),
+    "GET /health": Operation("Return 200 if the proxy has or recently had a primary and is not stopping, else 503."),
     "GET /status": Operation("Return the state of the proxy's routing, pools and admission control."),
     "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
 }

@@ -110,8 +110,7 @@ def build_witness_spec(layout: ClusterLayout, name: str, timeouts: LocalTimeouts
 def build_proxy_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeouts: LocalTimeouts) -> ProcessSpec:
     return ProcessSpec(
         name,
-        # replaces a manually started proxy
-        _build_command("proxy", "--config", str(layout.proxy_config(name)), "--take-over"),
+        _build_command("proxy", "--config", str(layout.proxy_config(name))),
         log_file=str(layout.proxy_log),
         stage=PROXY_STAGE,
         stop_ms=timeouts.local_stop_timeout_ms,

@@ -30,10 +30,12 @@ async def listen(
 ) -> list[socket.socket]:
     """Return listening sockets for all addresses of the hosts, where ``*`` means all; raise OSError.
 
-    A socket in ``inherited`` is returned instead of a new one for the same address and port.
+    A socket in ``inherited`` is returned instead of a new one for the same address and port. The others are closed.
     """
     wanted = await _resolve_all([hosts] if isinstance(hosts, str) else hosts, port)
     existing = {sock.getsockname()[:2]: sock for sock in inherited}
+    for key in existing.keys() - wanted.keys():
+        existing.pop(key).close()  # it could overlap with a wanted address
     sockets: list[socket.socket] = []
     try:
         for key, (family, address) in wanted.items():
@@ -51,7 +53,7 @@ async def listen(
         for sock in sockets:
             sock.close()
         raise
-    return sockets + [sock for key, sock in existing.items() if key in wanted]
+    return sockets + list(existing.values())
 
 
 async def _resolve_all(hosts: Sequence[str], port: int) -> dict[tuple[str, int], tuple[int, Any]]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
+from array import array
+from collections.abc import Sequence
 
 import structlog
 
@@ -13,6 +15,10 @@ PROTOCOL_VARIABLES = frozenset(
     {"NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"}
 )
 """Variables for the main process only (systemd.exec(5)). With them, PostgreSQL would report its own state."""
+
+_STORE_NAME = "listening"
+_FIRST_PASSED_DESCRIPTOR = 3
+"""SD_LISTEN_FDS_START (sd_listen_fds(3))."""
 
 _last_status = ""
 
@@ -33,13 +39,39 @@ def set_status(text: str) -> None:
         _last_status = text
 
 
-def _send(message: str) -> bool:
+def store_sockets(sockets: Sequence[socket.socket]) -> None:
+    """Have the manager keep listening sockets open for the next process, if the service is being restarted.
+
+    The unit needs ``FileDescriptorStoreMax`` (systemd.service(5)).
+    """
+    _send(f"FDSTORE=1\nFDNAME={_STORE_NAME}", [sock.fileno() for sock in sockets])
+
+
+def take_stored_sockets() -> list[socket.socket]:
+    """Return the sockets that the previous process has stored, in non-blocking mode.
+
+    The manager closes its copies, so that connections are refused, instead of queued, if this process fails.
+    """
+    if os.environ.get("LISTEN_PID") != str(os.getpid()):
+        return []
+    names = enumerate(os.environ.get("LISTEN_FDNAMES", "").split(":"), _FIRST_PASSED_DESCRIPTOR)
+    sockets = [socket.socket(fileno=descriptor) for descriptor, name in names if name == _STORE_NAME]
+    for sock in sockets:
+        sock.set_inheritable(False)
+        sock.setblocking(False)
+    _send(f"FDSTOREREMOVE=1\nFDNAME={_STORE_NAME}")
+    return sockets
+
+
+def _send(message: str, descriptors: Sequence[int] = ()) -> bool:
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return False
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            sock.sendto(message.encode(), socket.MSG_DONTWAIT, "\0" + address[1:] if address[0] == "@" else address)
+            sock.connect("\0" + address[1:] if address[0] == "@" else address)
+            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", descriptors))] if descriptors else []
+            sock.sendmsg([message.encode()], rights, socket.MSG_DONTWAIT)
     except OSError as error:
         log.debug("systemd.notify_failed", error=str(error))
         return False

@@ -70,3 +70,33 @@ def test_daemon_survives_early_sighup_and_reports_why_it_waits_for_etcd(tmp_path
         assert daemon.returncode == 0, log
         while manager.recv(4096) != b"STOPPING=1":
             pass
+
+
+def test_proxy_stores_its_client_ports_on_sigterm(tmp_path: Path) -> None:
+    users = tmp_path / "users"
+    users.touch(0o600)
+    users.write_text("app secret\n")
+    ports = [free_port(), free_port()]
+    config = tmp_path / "proxy.toml"
+    dcs = f'[dcs]\nendpoints = ["http://127.0.0.1:{free_port()}"]\n'
+    config.write_text(SECTIONS["proxy"].format(users=users, ports=ports) + dcs)
+    name = uuid.uuid4().hex
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"\0{name}")
+        manager.settimeout(120)
+        argv = [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(config)]
+        with subprocess.Popen(argv, env={**os.environ, "NOTIFY_SOCKET": f"@{name}"}) as daemon:
+            try:
+                while manager.recv(4096) != b"READY=1":
+                    pass
+                daemon.terminate()
+                descriptors: list[int] = []
+                while not descriptors:
+                    message, descriptors, _, _ = socket.recv_fds(manager, 4096, 64)
+                assert daemon.wait(timeout=120) == 0
+            finally:
+                daemon.kill()
+    assert message.startswith(b"FDSTORE=1\n")
+    for port, descriptor in zip(ports, descriptors, strict=True):
+        with socket.socket(fileno=descriptor), socket.create_connection(("127.0.0.1", port)):
+            pass

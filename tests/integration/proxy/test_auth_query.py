@@ -21,9 +21,7 @@ from holdfast.pgwire.scram import derive_keys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.limits import KEYS_PER_CACHED_USER_MAX
 from holdfast.proxy.pool.users import KeysMissingError, UserRegistry
-from holdfast.proxy.run import Proxy
 from tests.integration.proxy.test_login import RawClient, login_error
-from tests.integration.proxy.test_online_restart import connect_to_predecessor
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 
@@ -311,23 +309,6 @@ async def test_auth_query_on_stalled_primary_is_retried_on_new_primary(pair: Pai
         assert await fetch(client, "select current_user") == "other"
 
 
-@pytest.mark.live
-async def test_online_restart_transfers_scram_keys(cluster: Cluster, shared_primary: Server) -> None:
-    await cluster.serve(shared_primary, 1)
-    old = await cluster.start(auth_user=AUTH_USER, pool_mode="transaction")
-    client = await cluster.connect(**OTHER)
-    assert await fetch(client, "select 1") == 1
-    new = Proxy(old.settings, cluster.dcs, UserRegistry.load(old.settings.proxy.users_file))
-    await new.start(await connect_to_predecessor(old))
-    try:
-        await old.takeover_server.completed.wait()
-        assert len(new.clients) == 1
-        assert await fetch(client, "select current_user") == "other"
-        await client.close()
-    finally:
-        await new.stop()
-
-
 SECRET = derive_keys("first", b"0123456789abcdef", 2)
 
 
@@ -350,7 +331,7 @@ def test_number_of_cached_keys_per_user_is_bounded() -> None:
     for keys in made:
         users.update_queried_user("app", keys.to_secret().to_stored())
         users.add_keys("app", keys)
-    assert dict(users.iter_learned_keys()) == {"app": made[1:]}
+    assert [users.get_keys("app", keys.salt, 1) for keys in made[1:]] == made[1:]
     with pytest.raises(KeysMissingError, match="has changed"):
         users.get_keys("app", made[0].salt, 1)
 

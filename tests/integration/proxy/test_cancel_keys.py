@@ -10,7 +10,6 @@ import pytest
 from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.run import Proxy
-from tests.integration.proxy.test_online_restart import OnlineRestart
 from tests.support.proxy.cluster import Cluster, fetch
 from tests.support.proxy.servers import Server
 
@@ -25,7 +24,7 @@ async def test_login_reports_the_backend_that_the_session_keeps(running_cluster:
                 assert await fetch(connection, "select pg_backend_pid()") == connection.info.backend_pid
 
 
-async def test_sessions_with_equal_process_ids_stay_distinct_in_an_online_restart(
+async def test_sessions_with_equal_process_ids_stay_distinct(
     running_cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     issue = Proxy.issue_cancel_key
@@ -34,18 +33,12 @@ async def test_sessions_with_equal_process_ids_stay_distinct_in_an_online_restar
         return 4711, issue(proxy, login, backend)[1]
 
     monkeypatch.setattr(Proxy, "issue_cancel_key", collide)
-    restart = OnlineRestart(running_cluster, "session")
     sleepers = "select count(*) = {} from pg_stat_activity where wait_event = 'PgSleep' and query ~ 'pg_sleep.601'"
     async with await running_cluster.connect() as first, await running_cluster.connect() as second:
-        new = await restart.take_over()
-        try:
-            await restart.old.takeover_server.completed.wait()
-            running = [asyncio.create_task(client.execute("select pg_sleep(601)")) for client in (first, second)]
-            for client in (first, second):
-                await asyncio.to_thread(shared_primary.wait_for, sleepers.format(len(running)))
-                await client.cancel_safe()
-                with pytest.raises(psycopg.errors.QueryCanceled):
-                    await running.pop(0)
-                await client.close()
-        finally:
-            await new.stop()
+        running = [asyncio.create_task(client.execute("select pg_sleep(601)")) for client in (first, second)]
+        for client in (first, second):
+            await asyncio.to_thread(shared_primary.wait_for, sleepers.format(len(running)))
+            await client.cancel_safe()
+            with pytest.raises(psycopg.errors.QueryCanceled):
+                await running.pop(0)
+            await client.close()

@@ -34,17 +34,16 @@ from holdfast.model.errors import HoldfastError
 from holdfast.procedure.hold import hold_clients
 from holdfast.proxy import cluster_move
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.online_restart import TakeoverClient
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from tests.integration.proxy.test_encryption import write_certificate
-from tests.integration.proxy.test_online_restart import both_pool_modes, connect_to_predecessor
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until, wait_until_active
 from tests.support.proxy.fixtures import new_home
 from tests.support.proxy.servers import USER, Server
 
 pytestmark = pytest.mark.live
+both_pool_modes = pytest.mark.parametrize("pooling", ["session", "transaction"])
 
 PORT = "select inet_server_port()"
 NEXT_KEYS = DcsKeys("next")
@@ -77,15 +76,15 @@ class Move:
         self.path.write_text(to_toml(self.next_settings, "Proxy of the target cluster"))
         self.proxies: list[Proxy] = []
 
-    async def start(self, predecessor: TakeoverClient | None = None, **listener: Any) -> Proxy:
+    async def start(self, **listener: Any) -> Proxy:
         settings = self.cluster.settings(**{"upgrade_config_file": self.path, **listener})
-        return await self.start_with(settings, self.cluster.dcs, predecessor)
+        return await self.start_with(settings, self.cluster.dcs)
 
-    async def start_with(self, settings: ProxySettings, dcs: Dcs, predecessor: TakeoverClient | None = None) -> Proxy:
+    async def start_with(self, settings: ProxySettings, dcs: Dcs) -> Proxy:
         proxy = Proxy(settings, dcs, UserRegistry.load(settings.proxy.users_file))
         proxy.mover.connect_dcs = lambda settings: self.target.dcs()
         self.proxies.append(proxy)
-        await proxy.start(predecessor)
+        await proxy.start()
         await until(lambda: self._is_registered(settings.cluster.name, dcs))
         return proxy
 
@@ -332,7 +331,7 @@ async def test_proxy_without_the_setting_is_reported(move: Move, monkeypatch: py
     assert "set proxy.upgrade_config_file" in problem
 
 
-async def test_moved_proxy_reloads_restarts_online_and_takes_the_settings_of_the_target(move: Move) -> None:
+async def test_moved_proxy_reloads_restarts_and_takes_the_settings_of_the_target(move: Move) -> None:
     first = await move.start()
     await move.prepare()
     async with await move.cluster.connect() as connection:
@@ -341,17 +340,22 @@ async def test_moved_proxy_reloads_restarts_online_and_takes_the_settings_of_the
         first.configure(move.cluster.settings(upgrade_config_file=move.path, default_pool_size=3))
         assert (first.active.settings.cluster.name, first.active.settings.proxy.default_pool_size) == ("next", 3)
 
-        second = await move.start(await connect_to_predecessor(first))
-        await first.takeover_server.completed.wait()
-        await first.stop()
-        assert await fetch(connection, PORT) == move.new.port
-
-        await end_move(move.source, move.target)
-        settings = move.cluster.settings().model_copy(update={"cluster": move.next_settings.cluster})
-        await move.start_with(settings, move.target.dcs(), await connect_to_predecessor(second))
-        await second.takeover_server.completed.wait()
-        assert await fetch(connection, PORT) == move.new.port
         assert await fetch(connection, "show statement_timeout") == "77s"
+        await first.drain()
+        assert not first.clients
+    await first.stop()
+
+    second = await move.start()
+    await until(lambda: second.active.settings.cluster.name == "next")
+    async with await move.cluster.connect() as connection:
+        assert await fetch(connection, PORT) == move.new.port
+    await end_move(move.source, move.target)
+    await second.stop()
+
+    settings = move.cluster.settings().model_copy(update={"cluster": move.next_settings.cluster})
+    await move.start_with(settings, move.target.dcs())
+    async with await move.cluster.connect() as connection:
+        assert await fetch(connection, PORT) == move.new.port
 
 
 async def test_token_from_a_later_epoch_of_the_other_cluster_is_served_by_the_primary(move: Move) -> None:

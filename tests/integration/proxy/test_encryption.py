@@ -13,12 +13,10 @@ import pytest
 import trustme
 
 from holdfast.model.errors import ConfigurationError
-from holdfast.proxy.online_restart import POLL_INTERVAL_S
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.sandbox.prerequisites import find_server_user
-from tests.integration.proxy.test_online_restart import connect_to_predecessor
-from tests.support.proxy.cluster import Cluster, fetch, until
+from tests.support.proxy.cluster import Cluster, fetch
 from tests.support.proxy.servers import Server
 
 HOST = "127.0.0.1"
@@ -215,26 +213,3 @@ async def test_incomplete_tls_settings_name_missing_item(
 ) -> None:
     with pytest.raises(ConfigurationError, match=named):
         Proxy(cluster.settings(**settings), cluster.dcs, UserRegistry.parse(""))
-
-
-@pytest.mark.live
-async def test_tls_client_stays_on_old_proxy_after_online_restart(
-    cluster: Cluster, shared_primary: Server, tls_settings: dict[str, Any]
-) -> None:
-    """The old proxy keeps its pooled connections; otherwise each statement would need a new one."""
-    await cluster.serve(shared_primary, 1)
-    old = await cluster.start(pool_mode="transaction", **tls_settings)
-    connection = await cluster.connect(sslmode="require")
-    pid = await fetch(connection, "select pg_backend_pid()")
-    new = Proxy(old.settings, cluster.dcs, old.users)
-    await new.start(await connect_to_predecessor(old))
-    try:
-        await until(lambda: not old.ports.listeners)
-        deadline_s = asyncio.get_running_loop().time() + 4 * POLL_INTERVAL_S
-        while asyncio.get_running_loop().time() < deadline_s:
-            assert await fetch(connection, "select pg_backend_pid()") == pid
-        assert (len(old.clients), len(new.clients)) == (1, 0)
-        await connection.close()
-        await old.takeover_server.completed.wait()
-    finally:
-        await new.stop()

@@ -50,7 +50,7 @@ async def test_metrics_show_standby_reads_and_ramp(pair: Pair) -> None:
         assert parsed(pair.proxy.metrics().decode())["proxy_reads_on_standbys_total",] == 1
         await until(lambda: parsed(pair.proxy.metrics().decode())["proxy_standby_readable", "n2"] == 1)
     control = admission(pair.cluster)
-    control.import_baseline({**control.export_baseline(), "peaks": [200] * 60})
+    control._baseline.peaks.extend([200] * 60)
     control.on_primary_serving(2)
     control.apply_ramp_request(RampAction.HOLD)
     now = parsed(render_metrics(PROXY_METRICS, pair.proxy.status()).decode())

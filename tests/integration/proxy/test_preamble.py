@@ -20,11 +20,8 @@ from holdfast.pgwire import messages as m
 from holdfast.pgwire.proxy_protocol import V2_SIGNATURE, parse_proxy_header
 from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.limits import PENDING_LOGINS_MIN
-from holdfast.proxy.pool.users import UserRegistry
-from holdfast.proxy.run import Proxy
 from holdfast.security.pki import CertificateAuthority
 from tests.integration.proxy.test_encryption import write_certificate
-from tests.integration.proxy.test_online_restart import connect_to_predecessor
 from tests.support.flood import exchange, flood
 from tests.support.proxy.cluster import Cluster, fetch, until
 from tests.support.proxy.servers import USER, Server
@@ -157,20 +154,6 @@ async def test_console_shows_the_forwarded_address(
     ):
         rows = await (await console.execute("SHOW CLIENTS")).fetchall()
     assert [row[4:6] for row in rows] == [(host, 4711)]
-
-
-async def test_forwarded_address_survives_an_online_restart(cluster: Cluster, shared_primary: Server) -> None:
-    await cluster.serve(shared_primary, 1)
-    old = await cluster.start(**TRUSTED)
-    async with load_balancer(cluster.write_port, V1) as port, await cluster.connect(port=port) as client:
-        cluster.proxy = new = Proxy(old.settings, cluster.dcs, UserRegistry.load(old.settings.proxy.users_file))
-        try:
-            await new.start(await connect_to_predecessor(old))
-            await old.takeover_server.completed.wait()
-        finally:
-            await old.stop()
-        assert await fetch(client, "select 1") == 1
-        assert [c.build_identity(c.session.login).address for c in new.clients if c.session] == ["192.0.2.7:4711"]
 
 
 async def test_header_is_required_from_trusted_networks_and_refused_from_others(cluster: Cluster) -> None:

@@ -23,7 +23,6 @@ from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import listen
 from tests.integration.proxy.test_login import login_error
-from tests.integration.proxy.test_online_restart import OnlineRestart
 from tests.support.debezium.consumer import Debezium, debezium
 from tests.support.ports import free_port
 from tests.support.postgres.fixtures import installation, lab, template
@@ -367,14 +366,11 @@ async def test_frozen_direct_client_does_not_block_the_shutdown_of_a_switchover(
 
 
 @pytest.mark.extended
-async def test_online_restart_ends_replication_connections(publisher: Publisher) -> None:
-    consumer, restart = await publisher.stream(), OnlineRestart(publisher.cluster, "session")
-    successor = await restart.take_over()
-    try:
-        assert "the proxy was replaced" in await consumer.finish()
-        await restart.old.takeover_server.completed.wait()
-    finally:
-        await successor.stop()
+async def test_drain_ends_replication_connections(publisher: Publisher) -> None:
+    consumer = await publisher.stream()
+    await publisher.proxy.drain()
+    assert not publisher.proxy.clients
+    assert "the proxy is shutting down" in await consumer.finish()
 
 
 @pytest.mark.extended

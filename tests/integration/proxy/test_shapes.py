@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict
-
 import pytest
 
 from holdfast.pgwire import messages as m
-from holdfast.proxy.session.serialization import SessionSnapshot
+from holdfast.proxy.session.state_copy import copy_session_state
 from tests.support.proxy.cluster import until
 from tests.support.proxy.differential import (
     SYNC,
@@ -134,13 +131,13 @@ async def test_standby_does_not_return_another_shape(trio: ThreeNodeCluster) -> 
     await was_tried_on_standby()
 
 
-async def test_shapes_survive_serialization_for_online_restart(trio: ThreeNodeCluster) -> None:
+async def test_shapes_are_copied_to_the_session_in_another_cluster(trio: ThreeNodeCluster) -> None:
     trio.run(TABLE)
     before, after = await trio.connect(), await trio.connect()
     await before.send(parse("s", SELECT) + SYNC)
     await trio.replace_connections()
     source, destination = trio.proxy._sessions.values()
-    SessionSnapshot(**json.loads(json.dumps(asdict(SessionSnapshot.from_session(source, 0))))).restore(destination)
+    copy_session_state(source, destination)
     trio.run("alter table t drop note")
     assert sqlstates(await after.send(RUN)) == ["0A000"]
 

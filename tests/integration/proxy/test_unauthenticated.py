@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import struct
-from contextlib import ExitStack
 from dataclasses import replace
 
 import psycopg
@@ -26,7 +24,6 @@ from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.impact import ImpactMonitor
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX, PENDING_LOGINS_MIN
-from holdfast.proxy.online_restart import TakeoverChannel, _build_takeover_address, find_predecessor
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
@@ -163,30 +160,6 @@ async def test_unknown_users_neither_delay_known_ones_nor_churn_backends(
     await until(lambda: pool.open_count == len(pool.idle))
     assert backends <= {server.process_id for server in pool.idle}
     assert "password authentication failed" in await login_error(cluster, user="invented", dbname="pgbouncer")
-
-
-async def test_online_restart_connects_through_a_full_listen_queue(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    proxy = await cluster.start()
-    address = _build_takeover_address(proxy.settings.proxy)
-    # The other user's sockets are recognized by their automatically bound names.
-    monkeypatch.setattr(TakeoverChannel, "is_trusted", property(lambda channel: len(channel._sock.getpeername()) != 6))
-    with ExitStack() as stack:
-
-        def connect() -> bool:
-            sock = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
-            sock.bind("")
-            return sock.connect_ex(address) == 0
-
-        await until(connect)
-        while connect():
-            pass
-        predecessor = await find_predecessor(proxy.settings.proxy)
-    assert predecessor is not None
-    predecessor._channel.close()
-    for (sock,) in predecessor.ports.values():
-        sock.close()
 
 
 async def test_http_port_serves_only_the_listed_pages(cluster: Cluster) -> None:

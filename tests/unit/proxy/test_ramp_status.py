@@ -10,7 +10,8 @@ from holdfast.proxy.throttle.admission import Admission
 
 async def test_new_ramp_does_not_show_the_load_of_the_former_primary() -> None:
     admission = Admission()
-    admission.import_baseline({"epoch": 1, "peaks": [50] * 10, "medians_ms": [1.0] * 10})
+    admission.on_primary_serving(1)
+    admission._baseline.peaks.extend([50] * 10)
     admission.on_primary_serving(2)
     load = ServerLoad(sync_wait_ms=3, io_wait_percent=4, cache_miss_percent=5)
     admission.update_server_load(load, 2)

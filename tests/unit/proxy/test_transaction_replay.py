@@ -137,14 +137,14 @@ async def test_recording_stays_on_the_fast_path() -> None:
         assert await harness.run("commit") == COMMITTED
 
 
-async def test_interrupted_session_is_not_transferred_in_an_online_restart() -> None:
+async def test_interrupted_session_does_not_count_as_idle() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT)
         await harness.crash()
-        assert not harness.session.is_transferable()
+        assert harness.session.take_held_input() is None
         await harness.promote()
         assert await harness.run("commit") == COMMITTED
-        assert harness.session.is_transferable()
+        assert harness.session.take_held_input() == b""
 
 
 async def test_client_that_disconnects_while_held_leaves_no_replay() -> None:

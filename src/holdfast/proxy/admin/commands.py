@@ -30,7 +30,7 @@ _DATABASE_OPTIONAL: Final = frozenset(("pause", "resume", "reconnect", "wait_clo
 _DATABASE_REQUIRED: Final = frozenset(("disable", "enable", "kill"))
 
 _UNSUPPORTED_HINTS: Final = {
-    "suspend": "Use PAUSE to hold new statements, or `holdfast proxy --take-over` to replace the running proxy.",
+    "suspend": "Use PAUSE to hold new statements, or SIGTERM to stop the proxy between transactions.",
     "shutdown": "Stop `holdfast proxy` with SIGTERM or through its service manager.",
 }
 

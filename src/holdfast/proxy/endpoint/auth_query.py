@@ -158,7 +158,7 @@ class AuthQueryRunner:
 
     def _is_cached(self, name: str) -> bool:
         if self._endpoint.routing.auth_token is not None and self._endpoint.users.get_access(name) is None:
-            return False  # keys from an online restart are not enough to apply HBA rules
+            return False  # a secret alone is not enough to apply HBA rules
         return self._endpoint.users.get_cache_age_s(name) <= self._endpoint.settings.proxy.auth_cache_ttl_s
 
     def _mark_sent(self, name: str, query: _PendingAuthQuery) -> None:

@@ -31,9 +31,6 @@ PENDING_BYTES_MAX: Final = 16 * 1024
 CONCURRENT_AUTH_QUERIES_MAX: Final = 4
 """Concurrent authentication queries of one port for users seen before, and again for all other names."""
 
-FORWARDED_CANCELS_MAX: Final = 1024
-"""Cancel requests that may wait for the previous process during an online restart."""
-
 PARAMETER_CACHE_MAX: Final = 1024
 """Distinct logins whose ParameterStatus values are cached for clients that connect while there is no primary."""
 

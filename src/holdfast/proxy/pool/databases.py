@@ -83,24 +83,14 @@ class DatabaseRegistry:
         fields = "transactions", "transaction_ms", "wait_ms"
         return {database.name: {name: getattr(database.stats, name) for name in fields} for database in self}
 
-    def export_admin_state(self) -> dict[str, list[str]]:
-        """Return the paused and disabled databases for an online restart. An empty name stands for all databases."""
-        paused = [""] * self.is_paused + [db.name for db in self._by_name.values() if db.is_paused]
-        return {"paused": paused, "disabled": [db.name for db in self._by_name.values() if db.is_disabled]}
-
-    def import_admin_state(self, admin_state: Mapping[str, list[str]]) -> None:
-        self.is_paused = "" in admin_state["paused"]
-        for database in self._by_name.values():
-            database.is_paused = database.is_disabled = False
-        for name in filter(None, admin_state["paused"]):
-            self.get(name).is_paused = True
-        for name in admin_state["disabled"]:
-            self.get(name).is_disabled = True
-
     def inherit(self, other: DatabaseRegistry) -> None:
         """Copy the admin state and the catalogs of the proxy whose clients are moving here from another cluster."""
-        self.import_admin_state(other.export_admin_state())
+        self.is_paused = other.is_paused
+        for database in self._by_name.values():
+            database.is_paused = database.is_disabled = False
         for database in other:
+            self.get(database.name).is_paused = database.is_paused
+            self.get(database.name).is_disabled = database.is_disabled
             for source, catalog in database.catalogs.items():
                 self.get_catalog(database.name, source).inherit(catalog)
 

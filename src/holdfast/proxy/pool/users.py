@@ -158,12 +158,6 @@ class UserRegistry:
         if name not in self._users and len(user.keys) > KEYS_PER_CACHED_USER_MAX:
             del user.keys[next(iter(user.keys))]
 
-    def iter_learned_keys(self) -> Iterator[tuple[str, list[ScramKeys]]]:
-        """Yield the users whose keys cannot be derived from the users file, with those keys."""
-        for name, user in {**self._queried_users, **self._users}.items():
-            if user.keys and (user.password is None or name not in self._users):
-                yield name, list(user.keys.values())
-
     def update_queried_user(
         self, name: str, text: str | None, valid_until_s: float = math.inf, access: RoleAccess | None = None
     ) -> None:
@@ -182,15 +176,6 @@ class UserRegistry:
             user.password, user.secret = fetched.password, fetched.secret
         user.valid_until_s, user.fetched_s, user.access = valid_until_s, time.monotonic(), access
         self._cache_user(name, user)
-
-    def import_keys(self, name: str, keys: ScramKeys) -> None:
-        """Store keys received from the previous process in an online restart."""
-        if name not in self._users:
-            user = self._queried_users.get(name) or UserCredentials()
-            user.secret, user.fetched_s = keys.to_secret(), time.monotonic()
-            self._queried_users[name] = user
-            self._cache_user(name, user)
-        self.add_keys(name, keys)
 
     def _cache_user(self, name: str, user: UserCredentials) -> None:
         self._cached_users.pop(name, None)

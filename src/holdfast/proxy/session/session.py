@@ -247,14 +247,6 @@ class Session(FastPath):
         is_idle = queue.is_between_statements and self._wait_task is None
         return SessionWait(start_times, 0) if is_idle and queue.status != m.IDLE else None
 
-    def is_transferable(self) -> bool:
-        """Return whether the session is idle and all of its state can be restored on another server."""
-        replies = self.replies
-        is_active = self.fast_batch.data or self.is_client_backlogged or not self.is_unblocked()
-        is_between = replies.is_between_messages and self.client_parser.is_empty
-        is_idle = replies.queue.is_settled and replies.queue.status == m.IDLE
-        return is_idle and is_between and not (is_active or self.state.pins)
-
     def get_throttling(self) -> SessionThrottling:
         control = self._admission_control
         control.throttling = control.throttling or SessionThrottling(self)
@@ -321,7 +313,7 @@ class Session(FastPath):
     def take_held_input(self) -> bytes | None:
         """Return the input that no server has received, and end the session; return None if it is not idle.
 
-        Unlike `is_transferable`, this accepts a session whose next statement is waiting, and ignores pins.
+        A session whose next statement is waiting counts as idle, and so does a pinned one.
         """
         self.fall_back()
         is_recovering = self._interruption or self.replay or self.attempt.earlier_loss or self._unreported_loss

@@ -7,7 +7,7 @@ import math
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -212,16 +212,6 @@ class Admission(AdmissionBase):
             )
             self._has_work.set()
             self.ramp_active.set()
-
-    def export_baseline(self) -> dict[str, Any]:
-        """Return the baseline for an online restart. An active ramp starts again in the new process."""
-        epoch = self.epoch if self.ramp is None else self.epoch - 1
-        return {"epoch": epoch, "peaks": list(self._baseline.peaks), "medians_ms": list(self._baseline.medians_ms)}
-
-    def import_baseline(self, baseline: Mapping[str, Any]) -> None:
-        self.epoch = baseline["epoch"]
-        self._baseline.peaks.extend(baseline["peaks"])
-        self._baseline.medians_ms.extend(baseline["medians_ms"])
 
     def update_server_load(self, load: ServerLoad, epoch: int) -> None:
         if epoch == self.epoch:

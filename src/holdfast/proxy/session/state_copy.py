@@ -1,0 +1,19 @@
+"""The state that a session keeps when its client moves to the proxy of another cluster."""
+
+from __future__ import annotations
+
+from holdfast.proxy.session.session import Session
+from holdfast.sql.commit_settings import scan_settings
+
+
+def copy_session_state(source: Session, target: Session) -> None:
+    """Copy the settings and prepared statements of a session that is between transactions into a new one."""
+    state = target.state
+    state.settings.update(source.state.settings)
+    for sql in state.settings.values():
+        target.requests.commit_flags |= scan_settings(sql.encode("latin-1"))
+    state.proxy_settings.update(source.state.proxy_settings)
+    target.replace_prepared(dict(source.state.prepared), dict(source.state.shapes))
+    state.mark_outdated(source.state.outdated)
+    state.pins = source.state.pins
+    state.channels = source.state.channels
