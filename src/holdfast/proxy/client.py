@@ -263,7 +263,26 @@ class ProxyClient(asyncio.Protocol):
             self._end_login(replace(_SHUTTING_DOWN, sqlstate="57P03"))  # libpq then tries its next host
         elif is_overdue or not isinstance(session, Session):
             session.terminate(_SHUTTING_DOWN)
-        elif session.take_held_input() is not None:
+        elif session.is_closed or self._end_between_transactions(session):
+            self._close_if_delivered()
+
+    def _end_between_transactions(self, session: Session) -> bool:
+        """End the session and discard all further input, unless a transaction is in progress."""
+        if session.take_held_input() is None:
+            return False
+        if isinstance(self._transport, SocketTransport):
+            self._transport.socket.data_handler = None
+            self._transport.socket.data_callback = lambda data: None
+        self.pause_reading(False)
+        return True
+
+    def _close_if_delivered(self) -> None:
+        """Close once the client's host has all output.
+
+        Input for a closed socket resets the connection, which would discard the rest of a committed response.
+        """
+        transport = self._transport
+        if isinstance(transport, SocketTransport) and not transport.is_closing() and transport.is_delivered():
             self.close(_SHUTTING_DOWN)
 
     def _end_login(self, report: m.ErrorReport) -> None:

@@ -152,7 +152,6 @@ class Proxy:
         self._cancel_tasks: set[asyncio.Task[None]] = set()
         self.process_ids: Iterator[int] = itertools.count(1)
         self.login_log_limit = LogRateLimiter()
-        self._is_draining = False
         self._watch_task: asyncio.Task[None] | None = None
         self._health_report_task: asyncio.Task[None] | None = None
         self._read_lease_task: asyncio.Task[None] | None = None
@@ -311,13 +310,13 @@ class Proxy:
 
     async def drain(self) -> None:
         """Stop accepting, and close each client between two transactions, for at most `proxy.shutdown_timeout_s`."""
-        self._is_draining = True
         self.ports.close_client_ports()
         log.info("proxy.draining", clients=len(self.clients), timeout_s=self.settings.proxy.shutdown_timeout_s)
         deadline_s = time.monotonic() + self.settings.proxy.shutdown_timeout_s
         for proxy in filter(None, (self, cast("Proxy | None", self.mover.guest))):
-            proxy.databases.is_paused = True  # otherwise a busy client would never be seen between transactions
-            proxy._refresh_routing()
+            proxy.databases.holds.is_draining = True  # otherwise a busy client might never be between transactions
+            for session in list(proxy._sessions.values()):
+                session.apply_holds()
         while self.clients and time.monotonic() < deadline_s:
             for client in list(self.clients):
                 client.close_for_shutdown(is_overdue=False)
@@ -662,7 +661,7 @@ class Proxy:
         A proxy that is shutting down is not healthy.
         """
         self._update_health()
-        return time.monotonic() < self._healthy_until_s and not self._home._is_draining
+        return time.monotonic() < self._healthy_until_s and not self.databases.holds.is_draining
 
     def _update_health(self) -> None:
         kind = EndpointKind.READ if self.routing.is_standby_region else EndpointKind.WRITE

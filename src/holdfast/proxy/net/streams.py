@@ -7,8 +7,11 @@ tasks and DCS traffic still use the event loop.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import socket
 import ssl
+import termios
+from array import array
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -71,6 +74,12 @@ class SocketTransport(asyncio.Transport):
 
     def get_write_buffer_size(self) -> int:
         return self.socket.unsent_bytes
+
+    def is_delivered(self) -> bool:
+        """Return whether the peer has acknowledged all output (SIOCOUTQ in tcp(7)). The socket must be open."""
+        unacknowledged = array("i", [0])
+        fcntl.ioctl(self.socket.raw_socket, termios.TIOCOUTQ, unacknowledged)
+        return not (self.socket.unsent_bytes or unacknowledged[0])
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the high-water mark. ``low`` is ignored; see `Socket.high_water_bytes`."""

@@ -19,6 +19,8 @@ class ActiveHolds:
         self.requests: dict[str, HoldRequest] = {}
         self.result_changes: dict[str, HoldRequest] = {}
         """Requests with ``reprepare``, until the standbys have replayed the change."""
+        self.is_draining = False
+        """True if the proxy is shutting down, which holds the new transactions of all sessions on both ports."""
         self._released = asyncio.Event()
 
     def is_held(self, login: StartupMessage) -> bool:
@@ -34,7 +36,7 @@ class ActiveHolds:
 
     async def wait_released(self, login: StartupMessage) -> None:
         """Wait until no request applies to a session. Sessions resume in order of arrival."""
-        while self.is_held(login):
+        while self.is_draining or self.is_held(login):
             await self._released.wait()
 
 

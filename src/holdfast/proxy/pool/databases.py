@@ -86,6 +86,7 @@ class DatabaseRegistry:
     def inherit(self, other: DatabaseRegistry) -> None:
         """Copy the admin state and the catalogs of the proxy whose clients are moving here from another cluster."""
         self.is_paused = other.is_paused
+        self.holds.is_draining = other.holds.is_draining
         for database in self._by_name.values():
             database.is_paused = database.is_disabled = False
         for database in other:

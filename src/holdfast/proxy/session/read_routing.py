@@ -178,6 +178,7 @@ class ReadRouter:
             and not session.catalog.hazards.is_named_in(text)
             and session.replies.reported_parameters.get("standard_conforming_strings") == "on"
             and not session.endpoint.databases.is_database_paused(session.login.database)
+            and not session.endpoint.databases.holds.is_draining
             and not self._eligibility_cache.has_failed(text)
             and not self._eligibility_cache.have_settings_failed(self._key, session.state.settings_key)
             and not (quarantine.is_enabled and quarantine.is_quarantined(text))

@@ -205,8 +205,10 @@ class Session(FastPath):
 
     @property
     def is_held(self) -> bool:
-        """True if a command has asked the proxies to hold the session's new transactions."""
+        """True if a command or a shutdown holds the session's new transactions."""
         holds = self.endpoint.databases.holds
+        if holds.is_draining:
+            return self.attempt.earlier_loss is None  # a batch that is being retried is not new
         return bool(holds.requests) and self.endpoint.kind is EndpointKind.WRITE and holds.is_held(self.login)
 
     @property
