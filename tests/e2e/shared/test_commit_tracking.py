@@ -21,7 +21,8 @@ pytestmark = [
     pytest.mark.live,
     pytest.mark.parametrize("installation", NEWEST, indirect=True, ids=version_id, scope="module"),
 ]
-CRASHES = 2
+MIN_CRASHES = 2
+MAX_CRASHES = 8
 
 
 async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
@@ -33,7 +34,7 @@ async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster:
     await send_request(policy_cluster, "/policy", {"capture_timeout_s": 0})
     checker = CommitOutcomeChecker(policy_cluster.write_dsn, 16)
     await checker.start()
-    for _ in range(CRASHES):
+    for crashes in range(1, MAX_CRASHES + 1):
         before, rows = await read_cluster_state(policy_cluster), len(checker.outcomes)
         async with asyncio.timeout(60):
             while len(checker.outcomes) < rows + 80:  # noqa: ASYNC110  # polling
@@ -41,6 +42,10 @@ async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster:
         await policy_cluster.kill_postgres(await current_leader(policy_cluster))
         await wait_for_state(policy_cluster, lambda r, e=before.epoch: r.phase is EpochPhase.SERVING and r.epoch > e)  # type: ignore[misc]
         await wait_until_healthy(policy_cluster)
+        status = await read_tracking_status(policy_cluster)
+        # A crash can come at a moment when no COMMIT is in flight.
+        if crashes >= MIN_CRASHES and status["resolved_committed"] + status["resolved_aborted"]:
+            break
     await checker.stop()
     result = await checker.check()
     status = await read_tracking_status(policy_cluster)
