@@ -9,15 +9,14 @@ from http import HTTPStatus
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.api.inventory import (
-    check_new_nodes,
-)
+from holdfast.api.inventory import check_new_nodes
 from holdfast.api.requests import build_requester_headers
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.ha.state_table import GoalState
-from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
+from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation, NodeRecord
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.model.node_report import NodeReport
 from holdfast.ops.dcs_members import change_members, describe_member_changes
@@ -102,14 +101,14 @@ async def _check_new_host(cluster: ClusterClient, node: str) -> None:
     state = await cluster.read_cluster_state()
     if state is None or node in state.voters:
         return
-    await cluster.discover()
-    address = cluster.topology.addresses.get(node)
-    if address is None:
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).node(node))  # only members are in the topology
+    if entry is None:
         raise HoldfastError(f"cannot add {node}: {NO_AGENT_MESSAGE.format(node=node)}")
-    if not address.postgres_port:  # a witness
+    record = NodeRecord.from_json(entry.value)
+    if not record.postgres_port:  # a witness
         return
     source = cluster.agent_client(state.upstream_node or state.committed.leader.node)
-    if reasons := await check_new_nodes(source, {node: cluster.agent_client(node)}):
+    if reasons := await check_new_nodes(source, {node: cluster.client_for(record.api_url, cluster.auth_headers)}):
         raise HoldfastError(f"cannot add {node}: {'; '.join(reasons)}")
 
 

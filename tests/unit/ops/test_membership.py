@@ -8,10 +8,13 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from holdfast.api.client import ClusterClient
-from holdfast.model.cluster_state import ClusterState, NodeChange, NodeOperation
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.cluster_state import ClusterState, Member, NodeChange, NodeOperation, NodeRecord, NodeState
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.model.event import Event
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.ops import membership
 from holdfast.ops.membership import _check_name, _NodeWatcher, change_node, plan_node_change
 from tests.support.ha.builders import N2, make_state, report
 
@@ -51,3 +54,17 @@ async def test_reinit_fails_only_for_an_alarm_of_its_own() -> None:
     await watcher.follow_node(is_reinit_pending=True)
     with pytest.raises(HoldfastError, match="cannot repair"):
         await watcher.follow_node(is_reinit_pending=True)
+
+
+async def test_new_host_is_checked_although_it_has_no_permanent_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    dcs = MemoryDcs("main")
+    record = NodeRecord(Member("n4", "00000000"), NodeState.STOPPED, 0, "127.0.0.4", 5432, "http://127.0.0.4:8008")
+    await dcs.put(DcsKeys("main").node("n4"), record.to_json())
+    cluster = MagicMock(read_cluster_state=AsyncMock(return_value=make_state()), dcs=lambda: dcs)
+    cluster.name = "main"
+    monkeypatch.setattr(membership, "check_new_nodes", AsyncMock(return_value=["n4 lacks an extension"]))
+    with pytest.raises(HoldfastError, match="n4 lacks an extension"):
+        await membership._check_new_host(cluster, "n4")
+    cluster.client_for.assert_called_once_with(record.api_url, cluster.auth_headers)
+    with pytest.raises(HoldfastError, match="no agent or witness named n5"):
+        await membership._check_new_host(cluster, "n5")
