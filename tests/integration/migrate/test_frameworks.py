@@ -73,13 +73,18 @@ _CATCH = f"try:\n    with {{}}: {_ALTER}\nexcept Exception: pass"
 
 @pytest.mark.extended
 @with_frameworks
-@pytest.mark.parametrize("handler", ["block", "function", "python"])
+@pytest.mark.parametrize("handler", ["block", "function", "ddl", "python"])
 async def test_code_that_catches_errors_does_not_skip_its_work_for_a_lock(
     server: Server, dsn: str, tmp_path: Path, framework: str, handler: str
 ) -> None:
     savepoint = "transaction.atomic()" if framework == "Django" else "op.get_bind().begin_nested()"
-    code = {"block": f"execute('DO {_HANDLER}')", "function": "execute('SELECT f()')", "python": _CATCH}[handler]
-    if handler == "function":
+    code = {
+        "block": f"execute('DO {_HANDLER}')",
+        "function": "execute('SELECT f()')",
+        "ddl": "execute('CREATE TEMP TABLE result AS SELECT f()::text')",
+        "python": _CATCH,
+    }[handler]
+    if handler in ("function", "ddl"):
         server.query(f"CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS {_HANDLER}")
     command = write_project(framework, tmp_path, dsn, code.format(savepoint))
     is_waiting = "SELECT pid FROM pg_locks WHERE waitstart < clock_timestamp() - interval '0.2 s'"

@@ -25,9 +25,8 @@ _TRANSACTION_END: Final = re.compile(
     r"(?:^|;|\*/)\s*(?:COMMIT|END|ABORT|PREPARE\s+TRANSACTION|ROLLBACK(?!\s+TO\b))\b", re.IGNORECASE
 )
 _ROLLBACK: Final = re.compile(r"\s*ROLLBACK\b", re.IGNORECASE)
-_RUNS_CODE: Final = re.compile(
-    r"(?:^|;|\*/)[\s(]*(?:DO|CALL|SELECT|WITH|INSERT|UPDATE|DELETE|MERGE|EXECUTE)\b", re.IGNORECASE
-)
+_RUNS_NO_CODE: Final = re.compile(r"(?:\s*(?:LOCK|SAVEPOINT|SET(?!\s+CONSTRAINTS))\b[^;]*;?)?\s*", re.IGNORECASE)
+"""Any other statement may call a function: DDL does so through defaults, expressions and event triggers."""
 _HANDLER: Final = r"\s(when|or)\s+(others|lock_not_available|object_not_in_prerequisite_state|sqlstate\s*.55)"
 """The conditions of PL/pgSQL that match a lock timeout, as a regular expression of Python and of PostgreSQL."""
 _HAS_HANDLER: Final = f"SELECT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE prosrc ~* $${_HANDLER}$$)"
@@ -83,7 +82,7 @@ class LockTimeout:
         self.raise_caught_error()
         if re.search(_HANDLER, sql, re.IGNORECASE):
             self._has_handler = True
-        runs_code = _RUNS_CODE.search(_QUOTED.sub(" ", sql)) is not None
+        runs_code = _RUNS_NO_CODE.fullmatch(_QUOTED.sub(" ", sql)) is None
         if runs_code and self._has_handler is None:
             self._has_handler = self._run(_HAS_HANDLER)
         self._set(_DEFAULT if runs_code and self._has_handler else self._timeout)
