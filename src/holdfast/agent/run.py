@@ -18,6 +18,7 @@ from holdfast.agent.backend_waits_route import build_backend_waits_route
 from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent.crash_reporter import CrashReporter
+from holdfast.agent.dcs_leader_service import DcsLeaderService
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.durability_monitor import DurabilityMonitor
 from holdfast.agent.ha_loop import Agent
@@ -130,6 +131,7 @@ async def run_node(
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
+        DcsLeaderService(agent),
         _create_subscription_service(agent, server),
         FenceService(agent, instance),
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),

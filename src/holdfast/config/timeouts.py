@@ -201,7 +201,8 @@ class Timeouts(Section):
     A candidate waits for its own value, so it must be equal on all nodes.
     """
     proxy_lease_s: int = Field(2, ge=1, le=60)
-    """TTL of a proxy's etcd lease. A new primary waits this long for an unresponsive proxy."""
+    """TTL of a proxy's etcd lease. A new primary waits this long for an unresponsive proxy. The proxy on the
+    primary's host uses 1 s while etcd responds quickly."""
     leader_lease_ms: int = Field(3000, ge=500, le=MAX_LEASE_MS)
     """Duration of the primary's lease under asynchronous replication. A failover waits until it expires."""
     quorum_reload_wait_ms: int = Field(100, ge=10, le=10_000)
@@ -270,6 +271,11 @@ class Timeouts(Section):
     """Time for the first attempt of the proxy to log in to a server; doubled after each timeout, up to 16 times. A
     primary that has begun to respond gets longer."""
 
+    short_proxy_lease_s: ClassVar[int] = 1
+    """Replaces `proxy_lease_s` on the primary's host. etcd deletes a key up to 0.5 s late, so the lease of a lost proxy
+    ends within `unreachable_timeout_ms`."""
+    slow_renewal_period_s: ClassVar[int] = 5
+    """Time after a slow renewal for which that proxy uses `proxy_lease_s`."""
     replication_stall_timeout_ms: ClassVar[int] = 3000
     """Time that a heartbeat commit may wait for synchronous standbys before replication is reported as stalled."""
     switchover_quiet_period_ms: ClassVar[int] = 20
@@ -364,6 +370,8 @@ class Timeouts(Section):
     """Interval at which a starting process logs why it is still waiting for etcd."""
     dcs_member_refresh_interval_ms: ClassVar[int] = 3000
     """Interval at which a process with ``dcs.managed`` reads etcd's member list."""
+    dcs_leader_check_interval_ms: ClassVar[int] = 2000
+    """Interval at which the primary's agent checks whether etcd's leader is on its host."""
     dcs_member_poll_interval_ms: ClassVar[int] = 500
     """Interval between checks while etcd's members are being changed."""
     manual_failover_grace_ms: ClassVar[int] = 10_000

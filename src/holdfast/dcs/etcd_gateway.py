@@ -8,6 +8,7 @@ requests and end its watches, instead of staying silent in a minority partition.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import json
 import ssl
@@ -53,6 +54,7 @@ _LIVENESS_REQUEST: JsonObject = {"key": b64encode(b"/holdfast/").decode(), "coun
 """A linearizable read, which a partitioned member cannot answer."""
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old")
+_ELECTION = ("no leader", "leader changed")
 _LEARNER = "not supported for learner"
 _AUTH_DISABLED = "authentication is not enabled"
 _AUTH_REQUIRED = "user name is empty"
@@ -120,6 +122,8 @@ class EtcdGateway:
         self._timeouts = timeouts
         self._endpoints = settings.endpoints
         self._preferred = 0
+        self._local_endpoint = settings.endpoints[0] if settings.managed else ""
+        """``holdfast init`` lists a host's own member first."""
         files = settings.ca_file, settings.cert_file, settings.key_file
         contexts = FileCache(files, lambda: build_tls_context(settings))
         first = contexts.get()
@@ -166,12 +170,16 @@ class EtcdGateway:
         raise self._summarize_errors(failures)
 
     async def _call_hedged(self, path: str, body: JsonObject) -> EtcdResponse:
-        """Try the next endpoint without cancelling a slow one, and return the first response."""
+        """Try the next endpoint without cancelling a slow one, and return the first response.
+
+        Members that are electing a leader are asked again for as long as another endpoint is awaited. That one is
+        probably the lost leader, whose timeout would otherwise delay the caller beyond the end of the election.
+        """
         untried = list(self._order_endpoints())
         in_flight: dict[asyncio.Task[EtcdResponse], str] = {}
-        failures: list[_EndpointError] = []
+        failures: dict[str, _EndpointError] = {}
         try:
-            while untried or in_flight:
+            while untried or set(in_flight.values()).difference(failures):
                 if untried:
                     endpoint = untried.pop(0)
                     in_flight[asyncio.create_task(self._call_endpoint(endpoint, path, body))] = endpoint
@@ -182,11 +190,17 @@ class EtcdGateway:
                     try:
                         return task.result()
                     except _EndpointError as failure:
-                        failures.append(failure)
+                        failures[endpoint] = failure
+                        if any(text in str(failure) for text in _ELECTION):
+                            in_flight[asyncio.create_task(self._call_again(endpoint, path, body))] = endpoint
                         self.rotate_endpoint(endpoint)
         finally:
             await cancel_and_wait(*in_flight)
-        raise self._summarize_errors(failures)
+        raise self._summarize_errors(list(failures.values()))
+
+    async def _call_again(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:
+        await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
+        return await self._call_endpoint(endpoint, path, body)
 
     async def _call_endpoint(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:
         started_s = asyncio.get_running_loop().time()
@@ -217,7 +231,7 @@ class EtcdGateway:
         )
 
     def follow_members(self) -> None:
-        """With ``dcs.managed``, keep the endpoints equal to etcd's members until `close`."""
+        """With ``dcs.managed``, keep the endpoints equal to etcd's members, and prefer the local one, until `close`."""
         if self._settings.managed and self._member_task is None:
             self._member_task = asyncio.create_task(self._refresh_endpoints())
 
@@ -237,6 +251,18 @@ class EtcdGateway:
                 self._endpoints = (*kept, *sorted(urls.difference(kept)))
                 self._preferred = 0
                 _log.info("dcs.endpoints_changed", endpoints=self._endpoints)
+            await self._return_to_local_member()
+
+    async def _return_to_local_member(self) -> None:
+        """Prefer this host's member again once it responds, because any other one can fail with the primary."""
+        if self._local_endpoint in self._order_endpoints()[1:]:
+            with contextlib.suppress(_EndpointError, EtcdRejectedError, HoldfastError):
+                await self._call_endpoint(self._local_endpoint, "/v3/kv/range", _LIVENESS_REQUEST)
+
+    def should_leave(self, endpoint: str) -> bool:
+        """Return whether a stream should move from ``endpoint``, because this host's member is responding again."""
+        preferred = self._endpoints[self._preferred]
+        return preferred == self._local_endpoint and preferred != endpoint and not self._is_idle(preferred)
 
     def _order_endpoints(self) -> tuple[str, ...]:
         return self._endpoints[self._preferred :] + self._endpoints[: self._preferred]

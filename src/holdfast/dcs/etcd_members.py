@@ -9,7 +9,7 @@ from holdfast.config.timeouts import Timeouts
 from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
 from holdfast.dcs.etcd_watch import encode
 from holdfast.model.errors import DcsUnavailableError, HoldfastError
-from holdfast.model.etcd_facts import EtcdMember
+from holdfast.model.etcd_facts import EtcdMember, EtcdRaftStatus
 
 
 class EtcdMembers:
@@ -19,6 +19,23 @@ class EtcdMembers:
         """``endpoints`` replace those in ``settings``."""
         settings = settings.model_copy(update={"endpoints": endpoints or settings.endpoints})
         self._gateway = EtcdGateway(settings, Timeouts())
+
+    async def read_status(self) -> EtcdRaftStatus:
+        """Return the status of the endpoint that responds first."""
+        try:
+            body = (await self._gateway.call("/v3/maintenance/status", {})).body
+        except EtcdRejectedError as error:
+            raise DcsUnavailableError(f"could not read the status of etcd: {error.message}") from error
+        return EtcdRaftStatus(
+            member_id=str(body.get("header", {}).get("member_id")),
+            leader_id=str(body.get("leader")),
+            committed_index=int(body.get("raftIndex", 0)),
+            applied_index=int(body.get("raftAppliedIndex", 0)),
+        )
+
+    async def transfer_leadership(self, member: EtcdMember) -> None:
+        """Make ``member`` the leader. The client's only endpoint must be the current leader."""
+        await self._change("maintenance/transfer-leadership", {"targetID": member.id})
 
     async def list(self) -> tuple[EtcdMember, ...]:
         """Return the members according to an endpoint that has a quorum."""
@@ -31,20 +48,20 @@ class EtcdMembers:
 
     async def add_learner(self, peer_url: str) -> None:
         """Add a member that does not count for the quorum, so that its failure to start does no harm."""
-        await self._change("add", {"peerURLs": [peer_url], "isLearner": True})
+        await self._change("cluster/member/add", {"peerURLs": [peer_url], "isLearner": True})
 
     async def promote(self, member: EtcdMember) -> None:
-        await self._change("promote", {"ID": member.id})
+        await self._change("cluster/member/promote", {"ID": member.id})
 
     async def remove(self, member: EtcdMember) -> None:
-        await self._change("remove", {"ID": member.id})
+        await self._change("cluster/member/remove", {"ID": member.id})
 
     async def aclose(self) -> None:
         await self._gateway.close()
 
     async def _change(self, operation: str, body: JsonObject) -> None:
         try:
-            await self._gateway.call(f"/v3/cluster/member/{operation}", body, idempotent=False)
+            await self._gateway.call(f"/v3/{operation}", body, idempotent=False)
         except EtcdRejectedError as error:
             raise DcsUnavailableError(error.message) from error
 

@@ -97,6 +97,8 @@ class EtcdWatch:
                     while (changes := await self._receive(stream)) is not None:
                         for change in changes:
                             yield change
+                        if self._state is _WatchState.LIVE and self._gateway.should_leave(stream.endpoint):
+                            break
             except (DcsUnavailableError, StreamBrokenError, EtcdRejectedError) as error:
                 if self._gateway.closed:
                     return

@@ -27,3 +27,10 @@ def select_new_members(
         zones.append(policy.get_zone(name))
         selected.append(name)
     return selected
+
+
+def rank_leaders(primary: str, members: Collection[str], policy: Policy) -> list[str]:
+    """Return the other ``members``, beginning with those that are least likely to fail together with a primary."""
+    zone = policy.get_zone(primary)
+    others = [name for name in members if name != primary]
+    return sorted(others, key=lambda name: (policy.get_zone(name) == zone, name))

@@ -33,3 +33,13 @@ class EtcdFacts:
     """True if a client without a password, and with no certificate but that of ``[tls]``, can read the keys."""
     skips_permission_checks: bool = False
     """True if a limited user was seen to exceed its permissions."""
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdRaftStatus:
+    """A member's view of the leader and of the Raft log (``StatusResponse`` in etcd's API reference)."""
+
+    member_id: str
+    leader_id: str
+    committed_index: int
+    applied_index: int
