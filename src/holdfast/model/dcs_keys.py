@@ -130,7 +130,7 @@ class DcsKeys:
         return f"{self.event_bases}{source}"
 
     def proxy_epoch(self, proxy: str) -> str:
-        """Return the key of the newest epoch that a proxy has applied."""
+        """Return the key below which a proxy records the newest epoch that it has applied, once for each lease."""
         return f"{self.proxy_epochs}{proxy}"
 
     def participants(self, epoch: int) -> str:

@@ -89,7 +89,8 @@ async def _request_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: Dc
     await dcs.put(f"{keys.holds}{lease.id:x}", request.to_json(), lease)
     write_s = time.monotonic() - started_at_s  # an acknowledgement takes longer if the DCS is slow
     timeout_s = (request.drain_timeout_ms + _TIMEOUTS.acknowledgement_timeout_ms) / 1000 + 3 * write_s
-    expected = {entry.key.removeprefix(keys.proxy_epochs) for entry in (await dcs.list(keys.proxy_epochs)).entries}
+    records = (await dcs.list(keys.proxy_epochs)).entries
+    expected = {entry.key.removeprefix(keys.proxy_epochs).partition("/")[0] for entry in records}
     while True:
         is_last = time.monotonic() - started_at_s > timeout_s
         entries = (await dcs.list(prefix)).entries

@@ -133,6 +133,7 @@ class Proxy:
             settings.timeouts,
             self._apply_dcs_change,
             self._refresh_routing,
+            host=settings.proxy.host,
         )
         self._event_log = EventLog(dcs, PROXY_SOURCE_PREFIX + name, settings.timeouts)
         self.services = OptionalServices(settings.timeouts)

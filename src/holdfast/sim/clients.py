@@ -43,6 +43,7 @@ class SimulatedProxy:
             self._apply_change,
             self.routing.notify_changed,
             world.loop.time,
+            host=name,
         )
         self._read_lease.world = world
 

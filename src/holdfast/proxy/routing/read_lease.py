@@ -5,6 +5,9 @@ with the epoch that it has applied, and a new primary waits until every record s
 the DCS is unavailable, the lease is extended only for as long as the primary's agent can guarantee that no other
 primary is serving. The other region's candidate does not see these records, so in a standby region only the agent
 extends the lease.
+
+The proxy on the primary's host is lost together with the primary. It uses a lease that expires while that failure is
+being detected, unless its renewals are too slow for one.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import aiohttp
 import structlog
@@ -36,6 +40,17 @@ _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the other region, relative to ``read_lease_ms``."""
 
 
+@dataclass(slots=True)
+class _EpochRecord:
+    """A DCS lease and its key. A key is never reused, because a delayed write could attach it to a former lease."""
+
+    key: str
+    lease: DcsLease
+    requested_ttl_s: int
+    """The DCS may have granted more."""
+    epoch: int = -1
+
+
 class ReadLease:
     """Holder of the proxy's epoch record and of the resulting deadline."""
 
@@ -49,19 +64,27 @@ class ReadLease:
         apply_change: Callable[[KeyPut], None],
         on_valid: Callable[[], None],
         clock: Callable[[], float] | None = None,
+        *,
+        host: str,
     ) -> None:
-        """Create the lease. ``name`` is unique to the process; ``apply_change`` must take effect before it returns."""
+        """Create the lease. ``name`` is unique to the process; ``apply_change`` must take effect before it returns.
+
+        ``host`` is the proxy's address, in the form in which a node on the same host publishes its own.
+        """
         self.deadline = LeaseDeadline(-math.inf, clock)
         """Time until which no newer primary can be serving."""
         self._keys = DcsKeys(cluster)
-        self._key = self._keys.proxy_epoch(name)
+        self._name = name
+        self._host = host
         self._dcs = dcs
         self._routing = routing
         self._timeouts = timeouts
         self._apply_change = apply_change
         self._on_valid = on_valid
-        self._lease: DcsLease | None = None
-        self._published_epoch = -1
+        self._record: _EpochRecord | None = None
+        self._replaced: _EpochRecord | None = None
+        """The previous record, on which the deadline may rest until the current one has been renewed."""
+        self._slow_until_s = -math.inf
         self._http_session: aiohttp.ClientSession | None = None
         self._agent_timeout = RetryTimeout(timeouts.read_lease_ms / 1000)
         """A late response extends nothing, but abandoning the request would cost a slow agent another TLS handshake."""
@@ -75,31 +98,53 @@ class ReadLease:
 
     async def _run_renewals(self) -> None:
         """Renew periodically, and immediately when a new epoch starts."""
-        interval_s = self._timeouts.proxy_lease_s / 4
-        timeout = RetryTimeout(2 * interval_s, max_factor=4)
+        timeout = RetryTimeout(self._timeouts.proxy_lease_s / 2, max_factor=4)
+        due_s = self.deadline.now_s()
         while True:
             started_s = self.deadline.now_s()
             try:
                 async with asyncio.timeout(timeout.current_s):
-                    await self._renew()
+                    record = await self._renew()
+                    await self._rely_on(record, started_s)
             except (DcsUnavailableError, TimeoutError) as error:
                 if isinstance(error, TimeoutError):
                     timeout.record_timeout(timeout.current_s)
                 log.debug("read_lease.dcs_unavailable", error=str(error))
                 await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
                 continue
-            duration_s = self.deadline.now_s() - started_s
-            timeout.record_response(duration_s)
-            if not self._routing.is_standby_region:
-                self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * self._timeouts.proxy_lease_s)
-            if duration_s > interval_s:
+            now_s = self.deadline.now_s()
+            timeout.record_response(now_s - started_s)
+            if now_s - due_s > self._timeouts.short_proxy_lease_s / 3:
+                self._slow_until_s = now_s + self._timeouts.slow_renewal_period_s
+            interval_s = record.lease.ttl_s / 4
+            due_s = now_s
+            if now_s - started_s > interval_s:
                 continue  # after a pause, an equally slow renewal could end too late
+            due_s += interval_s
             try:
                 async with asyncio.timeout(interval_s):
-                    while self._routing.local_epoch <= self._published_epoch:
+                    while self._routing.local_epoch <= record.epoch:
                         await self._routing.wait_changed()
             except TimeoutError:
                 pass
+
+    def _choose_ttl_s(self) -> int:
+        if self._record is not None and (self._replaced is not None or self._routing.get_primary() is None):
+            return self._record.requested_ttl_s  # one change at a time, and none that would delay a failover
+        if self._routing.is_lost_with_primary(self._host) and self.deadline.now_s() >= self._slow_until_s:
+            return self._timeouts.short_proxy_lease_s
+        return self._timeouts.proxy_lease_s
+
+    async def _rely_on(self, record: _EpochRecord, started_s: float) -> None:
+        """Extend the deadline after a renewal that began at ``started_s``, and give up the previous record."""
+        expires_s = started_s + CLOCK_DRIFT_FACTOR * record.lease.ttl_s
+        if not self._routing.is_standby_region:
+            self._extend_deadline(expires_s)
+        if self._replaced is not None:
+            lease = self._replaced.lease
+            self._replaced = None
+            self.deadline.expires_s = min(self.deadline.expires_s, expires_s)
+            await self._dcs.revoke_lease(lease)
 
     async def _run_primary_fallback(self) -> None:
         lease_s = self._timeouts.read_lease_ms / 1000
@@ -108,7 +153,8 @@ class ReadLease:
             if self._routing.is_standby_region:  # a response takes long, and every lapse would hold clients
                 pause_s = min(pause_s, max(lease_s * _MIN_PAUSE_FRACTION, self._remaining_s - lease_s / 2))
             await asyncio.sleep(pause_s)
-            if self._routing.is_standby_region or self._remaining_s < self._timeouts.proxy_lease_s / 2:
+            ttl_s = self._timeouts.proxy_lease_s if self._record is None else self._record.lease.ttl_s
+            if self._routing.is_standby_region or self._remaining_s < ttl_s / 2:
                 await self._renew_from_primary()
 
     @property
@@ -125,29 +171,37 @@ class ReadLease:
         """Revoke the lease, so that a new primary does not wait for a stopped proxy."""
         if self._http_session is not None:
             await self._http_session.close()
-        if self._lease is not None:
+        for record in filter(None, (self._record, self._replaced)):
             try:
                 async with asyncio.timeout(self._timeouts.dcs_request_timeout_ms / 1000):
-                    await self._dcs.revoke_lease(self._lease)
+                    await self._dcs.revoke_lease(record.lease)
             except (DcsUnavailableError, TimeoutError) as error:
                 log.debug("read_lease.revoke_failed", error=str(error))
 
-    async def _renew(self) -> None:
+    async def _renew(self) -> _EpochRecord:
         """Renew the record before reading the cluster state, so that the leader of any later epoch waits for it."""
-        if self._lease is not None and not await self._dcs.keep_alive(self._lease):
-            self._lease = None
-        if self._lease is None:
-            self._published_epoch = -1
-            self._lease = await self._dcs.grant_lease(self._timeouts.proxy_lease_s)
-        if self._published_epoch < 0:  # also after an attempt that timed out between the two requests
-            await self._dcs.put(self._key, b"0", self._lease)
-            self._published_epoch = 0
+        ttl_s = self._choose_ttl_s()
+        if self._record is not None and self._record.requested_ttl_s != ttl_s:
+            self._replaced = self._record
+            self._record = None
+        if self._record is not None and not await self._dcs.keep_alive(self._record.lease):
+            self._record = None
+            self._slow_until_s = self.deadline.now_s() + self._timeouts.slow_renewal_period_s
+            ttl_s = self._timeouts.proxy_lease_s
+        if self._record is None:
+            lease = await self._dcs.grant_lease(ttl_s)
+            self._record = _EpochRecord(f"{self._keys.proxy_epoch(self._name)}/{lease.id:x}", lease, ttl_s)
+        record = self._record
+        if record.epoch < 0:  # also after an attempt that timed out between the two requests
+            await self._dcs.put(record.key, b"0", record.lease)
+            record.epoch = 0
         entry = await self._dcs.get(self._keys.cluster_state)
         if entry is not None:
             self._apply_change(KeyPut(entry))
-        if (epoch := self._routing.local_epoch) > self._published_epoch:
-            await self._dcs.put(self._key, str(epoch).encode(), self._lease)
-            self._published_epoch = epoch
+        if (epoch := self._routing.local_epoch) > record.epoch:
+            await self._dcs.put(record.key, str(epoch).encode(), record.lease)
+            record.epoch = epoch
+        return record
 
     async def _renew_from_primary(self) -> None:
         """Extend the deadline by the time for which the primary's quorum or lease rules out another primary."""

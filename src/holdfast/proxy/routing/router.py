@@ -247,6 +247,13 @@ class Routing(Versioned):
         state = self.primary_state
         return self._build_primary_target(state, state.leader) if state is not None else None
 
+    def is_lost_with_primary(self, host: str) -> bool:
+        """Return whether the primary runs on ``host``, and a node on another host could replace it."""
+        primary = self.get_primary()
+        if primary is None or primary.host != host:
+            return False
+        return any(record.postgres_host != host for record in self._records.values())
+
     def get_candidate(self) -> ServerTarget | None:
         """Return the standby that is being promoted to replace an earlier primary, if any.
 

@@ -1,0 +1,122 @@
+"""The duration of a proxy's read lease, and its safety while that duration changes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.interface import DcsEntry, KeyPut
+from holdfast.dcs.memory import DcsFault, MemoryBackend, MemoryDcs
+from holdfast.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, NodeRecord, NodeState
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.proxy.routing.read_lease import ReadLease
+from holdfast.proxy.routing.router import Routing
+from holdfast.sim.loop import SimulatedLoop, SimulatedProcess
+from tests.support.ha.builders import N1, N2, make_state
+
+KEYS = DcsKeys("main")
+STEP_S = 0.02
+
+
+class SlowDcs(MemoryDcs):
+    delay_s = 0.0
+
+    async def _simulate_response(self) -> None:
+        await asyncio.sleep(self.delay_s)
+        await super()._simulate_response()
+
+
+class LeaseWithoutAgent(ReadLease):
+    async def _renew_from_primary(self) -> None:
+        return
+
+
+class Setup:
+    """The lease of a proxy on n1, in simulated time."""
+
+    def __init__(self) -> None:
+        self.loop = SimulatedLoop()  # type: ignore[abstract]
+        self.backend = MemoryBackend(self.loop.time)
+        self.dcs = SlowDcs("main", self.backend)
+        self.routing = Routing("main")
+        self.epoch = 0
+        for member in (N1, N2):
+            record = NodeRecord(member, NodeState.STANDBY, 1, member.node, 5432, "")
+            self.apply(KeyPut(DcsEntry(KEYS.nodes + member.node, record.to_json(), 1)))
+        self.lease = LeaseWithoutAgent(
+            "p", "main", self.dcs, self.routing, Timeouts(), self.apply, lambda: None, self.loop.time, host="n1"
+        )
+        self.process = SimulatedProcess("p")
+        self.loop.spawn(self.process, self.lease.run())
+
+    def apply(self, change: KeyPut) -> None:
+        self.routing.apply(change)
+
+    def promote(self, member: Member) -> None:
+        self.epoch += 1
+        state = replace(make_state(), epoch=self.epoch, committed=LeaderConfiguration(member, self.epoch, NO_QUORUM))
+        self.backend._write(KEYS.cluster_state, state.to_json(), None)
+
+    def list_epochs(self) -> list[int]:
+        return [int(entry.value) for entry in self.backend._list_prefix(KEYS.proxy_epochs).entries]
+
+    def run(self, duration_s: float) -> bool:
+        """Check that a candidate would wait whenever the lease is valid, and return whether it always was."""
+        was_valid = True
+        for _ in range(round(duration_s / STEP_S)):
+            self.loop.run_until(self.loop.time() + STEP_S)
+            was_valid &= self.lease.deadline.is_valid()
+            if self.lease.deadline.is_valid():
+                assert any(epoch <= self.routing.epoch for epoch in self.list_epochs())
+        return was_valid
+
+
+@pytest.fixture
+def setup() -> Iterator[Setup]:
+    setup = Setup()
+    yield setup
+    setup.loop.shut_down()
+
+
+@pytest.mark.parametrize(("primary", "remaining"), [(N1, []), (N2, [1])])
+def test_only_the_lease_on_the_primarys_host_ends_within_a_second(
+    setup: Setup, primary: Member, remaining: list[int]
+) -> None:
+    setup.promote(primary)
+    assert setup.run(0.6)
+    assert setup.list_epochs() == [1]
+    setup.loop.freeze(setup.process)
+    setup.run(1)
+    assert setup.list_epochs() == remaining
+
+
+def test_lease_is_longer_while_renewals_are_slow(setup: Setup) -> None:
+    setup.promote(N1)
+    setup.run(2)
+    setup.dcs.delay_s = 0.4
+    setup.run(8)
+    assert setup.run(20)
+    setup.dcs.delay_s = 0
+    assert setup.run(8)
+    setup.loop.freeze(setup.process)
+    setup.run(1)
+    assert setup.list_epochs() == []
+
+
+def test_valid_lease_always_has_a_record_whatever_interrupts_a_change(setup: Setup) -> None:
+    rng = random.Random(1)
+    for _ in range(100):
+        setup.promote(rng.choice((N1, N2)))
+        setup.dcs.delay_s = rng.choice((0, 0.02, 0.05, 0.3))
+        setup.run(rng.uniform(0.3, 1.5))
+        setup.dcs.set_fault(rng.choice(list(DcsFault)))
+        setup.run(rng.uniform(0, 3))
+        setup.dcs.set_fault(DcsFault.NONE)
+        setup.dcs.delay_s = 0
+        setup.run(9)
+        assert setup.list_epochs() == [setup.epoch]
