@@ -53,6 +53,8 @@ class UpkeepService:
 
     async def _restore_objects(self) -> None:
         await self.repairs.restore_slots()
+        if self.agent.serves_reads():
+            await self.repairs.open_primary_sessions()
         if self.agent.serves_writes() and (restored := await self.repairs.restore_objects()):
             self.agent.event_log.record("objects.restored", self.agent.epoch, None, objects="; ".join(restored))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import aiohttp
 from aiohttp import web
@@ -28,6 +28,16 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.replication import read_flush_lsn, read_timeline_history
 from holdfast.security.http_client import create_session
 from holdfast.security.tokens import Tokens
+
+
+@dataclass(slots=True, eq=False)
+class _TokenRequest:
+    lookups: Sequence[commit_token.TokenQuery]
+    results: tuple[commit_token.TokenResult, ...] | None = None
+
+    def awaits(self, epochs: set[int]) -> bool:
+        """Return whether the request is unanswered, and concerns only ``epochs``."""
+        return self.results is None and all(lookup.epoch in epochs for lookup in self.lookups)
 
 
 class OutcomeService:
@@ -54,6 +64,7 @@ class OutcomeService:
         self._token = token
         self._tls = agent.settings.tls
         self._lock = asyncio.Lock()
+        self._token_requests: list[_TokenRequest] = []
         self._confirm_task: asyncio.Task[None] | None = None
 
     async def resolve_xid(self, xid: int, epoch: int | None) -> outcome.OutcomeResult:
@@ -100,21 +111,35 @@ class OutcomeService:
         return application_token_rules.decide_absent(lookup, matches, base_evidence, end_lsn)
 
     async def resolve_tokens(self, lookups: Sequence[commit_token.TokenQuery]) -> tuple[commit_token.TokenResult, ...]:
+        """Return a result for each lookup. After a failover all proxies ask at once, so requests share one scan."""
+        request = _TokenRequest(lookups)
+        self._token_requests.append(request)
         try:
             async with asyncio.timeout(self._timeouts.commit_lookup_timeout_ms / 1000), self._lock:
-                return await self._resolve_tokens(lookups)
+                if request.results is None:
+                    await self._resolve_tokens(request)
         except TimeoutError:
             raise HoldfastError("timed out reading WAL. Retry the lookup") from None
+        finally:
+            self._token_requests.remove(request)
+        assert request.results is not None
+        return request.results
 
-    async def _resolve_tokens(self, lookups: Sequence[commit_token.TokenQuery]) -> tuple[commit_token.TokenResult, ...]:
-        """Check backends, then confirm, then scan, so that any commit of an exited backend is confirmed and seen."""
+    async def _resolve_tokens(self, first: _TokenRequest) -> None:
+        """Check backends, then confirm, then scan, so that any commit of an exited backend is confirmed and seen.
+
+        The WAL of an earlier epoch no longer changes, so the same evidence serves later requests about it.
+        """
         current_epoch = await self._read_leader_epoch()
-        pids = {lookup.pid for lookup in lookups if lookup.epoch == current_epoch}
+        pids = {lookup.pid for lookup in first.lookups if lookup.epoch == current_epoch}
         running = await find_running_sessions(self._instance, pids) if pids else frozenset()
         is_confirmed = await self._is_confirmed(current_epoch)
         history = await read_timeline_history(self._instance, current_epoch)
         starts = {start.epoch: start.divergence_lsn for start in await read_epoch_starts(self._instance)}
         end_lsn = await read_flush_lsn(self._instance)
+        ended_epochs = {lookup.epoch for lookup in first.lookups if lookup.epoch < current_epoch}
+        requests = [request for request in self._token_requests if request is first or request.awaits(ended_epochs)]
+        lookups = [lookup for request in requests for lookup in request.lookups]
         matches = {}
         for epoch, wal_range in plan_token_scan(lookups, current_epoch, history, end_lsn, starts).items():
             tokens = [lookup.token for lookup in lookups if lookup.epoch == epoch]
@@ -122,7 +147,8 @@ class OutcomeService:
         if await self._read_leader_epoch() != current_epoch:
             raise HoldfastError("the primary changed during the lookup. Retry it")
         evidence = TokenEvidence(current_epoch, history, is_confirmed, running, matches)
-        return tuple(decide_token(lookup, evidence, starts) for lookup in lookups)
+        for request in requests:
+            request.results = tuple(decide_token(lookup, evidence, starts) for lookup in request.lookups)
 
     async def close(self) -> None:
         if self._confirm_task is not None:

@@ -72,7 +72,8 @@ async def find_application_token(instance: Instance, wal_range: WalRange, token:
 @contextlib.asynccontextmanager
 async def _open_wal_range(instance: Instance, wal_range: WalRange) -> AsyncIterator[tuple[Path, Lsn, int]]:
     """Yield a directory of the range's available segments, the first readable LSN, and the segment size."""
-    ((segment_bytes,),) = await instance.get_session("outcome").fetch(_SEGMENT_SIZE_QUERY)
+    # That session is already open after a promotion, when clients are waiting for the scan.
+    ((segment_bytes,),) = await instance.get_session("work").fetch(_SEGMENT_SIZE_QUERY)
     directory = await asyncio.to_thread(_link_segments, instance, wal_range, segment_bytes)
     try:
         start_lsn = await asyncio.to_thread(_find_contiguous_start, directory, wal_range, segment_bytes)

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from holdfast.model.findings import HealthFinding, Severity
-from holdfast.postgres import operator_files, replication, schema
+from holdfast.postgres import operator_files, quorum_lsn, replication, schema
 from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.epochs import restore_epoch_records
 from holdfast.postgres.instance import Instance
@@ -42,6 +42,7 @@ class ServerRepairs:
         """The nodes for which replication slots were last requested."""
         self._hba_state = HbaState.UNCHANGED
         self._stopping_pid: int | None = None
+        self._prepared_postmaster: object = None
         self._failed_count = 0
         self._postponed: dict[str, int] = {}
         """Files that the archiver failed on, with its count of archived files at that time."""
@@ -55,6 +56,25 @@ class ServerRepairs:
             or await restore_epoch_records(self._instance)
             or await schema.migrate_oids(session)
         )
+
+    async def open_primary_sessions(self) -> None:
+        """Log in the sessions that a new primary needs for its first commits, once for each postmaster.
+
+        They survive a promotion, after which clients would wait for these logins.
+        """
+        instance = self._instance
+        if not instance.running or instance.require_postmaster() is self._prepared_postmaster:
+            return
+        self._prepared_postmaster = instance.require_postmaster()
+        sessions = (
+            instance.get_session("work"),
+            instance.get_session("heartbeat", settings=schema.NO_LOCK_WAIT),
+            instance.get_session("confirm", synchronous_commit="on", settings=schema.NO_LOCK_WAIT),
+            instance.get_session("objects", settings=schema.NO_LOCK_WAIT),
+            instance.get_session(quorum_lsn.SESSION),
+        )
+        for session in sessions:
+            await session.fetch("SELECT")
 
     async def restore_slots(self) -> None:
         """Recreate dropped replication slots on a primary at the barrier. Standbys need them to reconnect."""

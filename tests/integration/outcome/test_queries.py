@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
 import pytest
 
-from holdfast.model.cluster_state import NO_QUORUM
+from holdfast.config.timeouts import Timeouts
+from holdfast.dcs.memory import MemoryDcs
+from holdfast.model.client_identity import ClientIdentity
+from holdfast.model.cluster_state import NO_QUORUM, LeaderConfiguration
+from holdfast.model.commit_token import TokenMessage, TokenQuery
+from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.lost_transactions import LostTransactionReport
 from holdfast.model.outcome import EpochStart, XactStatus
 from holdfast.model.server_view import ServerStatus
+from holdfast.outcome import service
+from holdfast.outcome.commit_token_rules import TokenScan
 from holdfast.outcome.queries import read_transaction_status
+from holdfast.outcome.token_queries import find_tokens
 from holdfast.postgres.epochs import read_epoch_starts
+from holdfast.security.tokens import Tokens
+from tests.support.ha.builders import N1, make_state
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress
 
 pytestmark = pytest.mark.live
@@ -89,3 +102,47 @@ async def test_epoch_starts_at_first_xid_assigned_by_new_primary(lab: Lab) -> No
     report = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
     assert isinstance(report, LostTransactionReport)
     assert ([t.xid for t in report.client_transactions], report.next_xid) == ([lost], aborted + 1)
+
+
+async def test_requests_about_an_ended_epoch_share_a_scan(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    old = await lab.primary("a")
+    new, _ = await lab.standby("b")
+    await new.repairs.open_primary_sessions()
+    start_lsn = await old.read_flush_lsn()
+    session = await lab.connect("a")
+    for token, end in (("ab-1-7", b"ROLLBACK"), ("cd-1-8", b"COMMIT")):
+        content = TokenMessage(token, ClientIdentity("", "", "", "")).to_text()
+        await session.execute("BEGIN")
+        await session.execute("SELECT pg_logical_emit_message(true, 'holdfast', %s::text)", (content,))
+        await session.execute(end)
+    await lab.until_equal(old, new)
+    await new.stop_streaming()
+    await new.promote(2)
+    await lab.until(new, lambda v: v.status is ServerStatus.PRIMARY)
+    await new.set_quorum(NO_QUORUM)
+    await new.write_epoch_record(2)
+    dcs = MemoryDcs("main")
+    state = replace(make_state(), epoch=2, committed=LeaderConfiguration(N1, 2, NO_QUORUM))
+    await dcs.put(DcsKeys("main").cluster_state, state.to_json())
+    names = {"node": SimpleNamespace(name="n1"), "cluster": SimpleNamespace(name="main")}
+    timeouts = Timeouts(agent_statement_timeout_ms=60_000)
+    agent: Any = SimpleNamespace(dcs=dcs, settings=SimpleNamespace(**names, timeouts=timeouts, tls=None))
+    outcomes = service.OutcomeService(agent, new.instance, list, Tokens())
+    scanned_epochs = []
+
+    async def scan(*arguments: Any) -> TokenScan:
+        scanned_epochs.append(arguments[1].timeline)
+        return await find_tokens(*arguments)
+
+    monkeypatch.setattr(service, "find_tokens", scan)
+    running = await lab.connect("b")
+    pid = running.info.backend_pid
+    expected = {
+        TokenQuery("ab-1-7", 1, start_lsn, 7): "token.rolled-back",
+        TokenQuery(f"ab-2-{pid}", 2, start_lsn, pid): "token.running",
+        TokenQuery("cd-1-8", 1, start_lsn, 8): "token.committed",
+        TokenQuery("ef-1-9", 1, start_lsn, 9): "token.absent",
+    }
+    results = await asyncio.gather(*(outcomes.resolve_tokens([query]) for query in expected))
+    assert [result.rule for (result,) in results] == list(expected.values())
+    assert scanned_epochs == [1, 2]
