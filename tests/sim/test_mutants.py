@@ -15,7 +15,7 @@ from holdfast.sim.run import run_simulation
 
 SEED_BY_RULE = {
     "intersect": 7539,
-    "revoke-first": 44,
+    "revoke-first": 93,
     "best-log": 211,
     "closed-until-serving": 11,
     "promise": 261,

@@ -275,6 +275,7 @@ class Agent:
             await self._report_repairs(o)  # `node reinit` takes an alarm beside this goal for its own failure
         self._record_decision(decision, o)
         self._health_recorder.record(o.health_status)
+        self._peers.on_assessment(o.health_status)
         self._capture.observe(o)
         self._isolation.observe(o)
         self._fencing.observe(o)
@@ -531,6 +532,7 @@ class Agent:
         running = o is not None and o.server.status not in (ServerStatus.STOPPED, ServerStatus.ABSENT)
         if running and (self._exit_watch is None or self._exit_watch.done()):
             self._exit_watch = asyncio.create_task(self._wake_at_exit())
+        tick_ms = self._observer.limit_interval_ms(tick_ms, monotonic_ms())
         timer = asyncio.get_running_loop().call_later(tick_ms / 1000, self._wake.set)
         try:
             if self._wake.is_set():

@@ -11,7 +11,12 @@ from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.config.thresholds import Thresholds
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.election import find_best_candidate, is_leader_suspected
-from holdfast.ha.failure_detection import any_standby_has_free_space, assess_local, assess_peer
+from holdfast.ha.failure_detection import (
+    any_standby_has_free_space,
+    assess_local,
+    assess_peer,
+    find_unreachable_time_ms,
+)
 from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState, max_report_age_ms
 from holdfast.ha.manual_failover import check_forced_epoch
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
@@ -80,6 +85,7 @@ class Observer:
     barrier_lsn: Lsn | None = None
     wal_verifier: WalVerifier = field(default_factory=WalVerifier)
     _slowdown: int = 1
+    _unreachable_at_ms: int | None = None
     _is_rewound: bool = False
     """True from a rewind until the standby streams."""
     _first_start_after_rewind_ms: int | None = None
@@ -395,7 +401,14 @@ class Observer:
             status = poll.server.status if member == leader else ServerStatus.ABSENT
             switching_over = poll.cluster_state.switchover_target is not None
             return assess_local(leader, epoch, status, self._seen_alive, evidence, in_switchover=switching_over)
+        self._unreachable_at_ms = find_unreachable_time_ms(evidence)
         return assess_peer(leader, epoch, evidence)
+
+    def limit_interval_ms(self, interval_ms: int, now_ms: int) -> int:
+        """Return ``interval_ms``, or the shorter time after which a silent primary will count as unreachable."""
+        if self._unreachable_at_ms is None or self._unreachable_at_ms <= (self._last_poll_ms or 0):
+            return interval_ms
+        return max(1, min(interval_ms, self._unreachable_at_ms - now_ms + 1))
 
     def _standby_has_free_space(self, poll: PollResult, leader: Member) -> bool:
         """Return whether a streaming standby has free space on a disk that it does not share with ``leader``."""

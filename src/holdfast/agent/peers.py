@@ -14,6 +14,7 @@ from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import PeerState
 from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.errors import StoredStateError
+from holdfast.model.node_report import HealthStatus
 from holdfast.model.server_view import ServerStatus
 from holdfast.system.clock import monotonic_ms
 
@@ -35,9 +36,19 @@ class PeerMonitor:
         self._records = records
         self._on_update = on_update
         self._poll_tasks: dict[str, asyncio.Task[None]] = {}
+        self._has_voted = False
         self.states: dict[str, PeerState] = {}
         self.fast_polling = False
         """True to poll at the loop interval: the primary is unhealthy, and any delay prolongs the outage."""
+
+    def on_assessment(self, health_status: HealthStatus | None) -> None:
+        """Fetch the other votes as soon as this voter casts its own, which may complete the majority."""
+        had_voted = self._has_voted
+        self._has_voted = health_status is not None and health_status.requires_failover
+        if health_status is None or health_status.rule == "health.process-gone":
+            return  # the primary's own agent starts that failover without a vote
+        if self._has_voted and not had_voted:
+            self.poll_all()
 
     def poll_all(self) -> None:
         """Start a poll of each peer that has none in progress. The results appear in ``states``."""

@@ -120,6 +120,7 @@ class Witness:
         self._probe.slowdown = o.slowdown
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         self._health_recorder.record(o.health_status)
+        self._peers.on_assessment(o.health_status)
         self._publisher.publish(self._record, is_member=not o.is_outside_cluster)
         self.findings.replace("membership", find_missing_membership(o))
         self._coordinator.begin_iteration()
@@ -169,6 +170,7 @@ class Witness:
         cluster_state = self._dcs_cache.cluster_state
         busy = cluster_state is not None and cluster_state.phase is EpochPhase.ELECTING
         tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
+        tick_ms = self._observer.limit_interval_ms(tick_ms, monotonic_ms())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(tick_ms / 1000):
                 await self._wake.wait()

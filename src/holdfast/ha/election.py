@@ -236,7 +236,7 @@ def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     If all tried at once, the candidate would usually lose the compare-and-swap and need two more DCS round trips.
     """
     choice = find_best_candidate(o, state)
-    if choice is None:
+    if choice is None or _is_superseded(o, state):
         return ()
     recent_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms
     leader, failed = state.committed.leader, state.failed_candidates
@@ -254,6 +254,18 @@ def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     if waited_ms < grace_ms:
         return ()
     return (ChooseCandidate(choice.candidate, choice.reason),)
+
+
+def _is_superseded(o: Observation, state: ClusterState) -> bool:
+    """Return whether a peer has seen a later state of this epoch.
+
+    Either this voter's copy is late, or the DCS has gone back to an election that already has a result.
+    """
+    seen = (p.report.membership for p in o.peers.values() if p.report and p.report.cluster_id == state.cluster_id)
+    return any(
+        membership.forced_epoch == state.forced_epoch and state.version < membership.version < (state.epoch + 1, 0)
+        for membership in filter(None, seen)
+    )
 
 
 def _no_action(o: Observation, state: ClusterState) -> tuple[Action, ...]:

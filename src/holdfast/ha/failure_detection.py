@@ -29,6 +29,7 @@ __all__ = [
     "any_standby_has_free_space",
     "assess_local",
     "assess_peer",
+    "find_unreachable_time_ms",
     "list_detection_rules",
 ]
 
@@ -183,8 +184,8 @@ def _check_refused(case: DetectionInput) -> str | None:
     return None
 
 
-def _check_unreachable(case: DetectionInput) -> str | None:
-    s = case.evidence
+def find_unreachable_time_ms(s: HealthEvidence) -> int | None:
+    """Return the time at which a silent primary counts as unreachable, or None if its agent has responded."""
     if s.agent.last_poll_succeeded:
         return None  # if that poll is old, the observer itself was stalled
     received_ms = s.now_ms - s.replication_age_ms if s.replication_age_ms is not None else 0
@@ -196,10 +197,14 @@ def _check_unreachable(case: DetectionInput) -> str | None:
         s.since_ms,
         s.resumed_ms,
     )
-    unreachable_ms = s.now_ms - max(ms or 0 for ms in contact_times_ms)
-    if unreachable_ms < case.timeouts.unreachable_timeout_ms:
+    return max(ms or 0 for ms in contact_times_ms) + s.timeouts.unreachable_timeout_ms
+
+
+def _check_unreachable(case: DetectionInput) -> str | None:
+    at_ms = find_unreachable_time_ms(case.evidence)
+    if at_ms is None or case.evidence.now_ms < at_ms:
         return None
-    return f"no answer on any path for {unreachable_ms} ms"
+    return f"no answer on any path for {case.evidence.now_ms - at_ms + case.timeouts.unreachable_timeout_ms} ms"
 
 
 def _check_not_primary(case: DetectionInput) -> str | None:

@@ -226,3 +226,20 @@ def test_end_of_a_pause_is_recorded_once() -> None:
     paused = replace(running, policy=running.policy.model_copy(update={"paused": True}))
     polls = [replace(each, now_ms=NOW_MS + i) for i, each in enumerate((running, paused, running, running))]
     assert [observer.observe(each).pause_ended_ms for each in polls] == [None, None, NOW_MS + 2, NOW_MS + 2]
+
+
+def test_next_iteration_is_due_when_a_silent_primary_becomes_unreachable() -> None:
+    observer = Observer("n2", TIMEOUTS)
+
+    def assess(now_ms: int) -> HealthState:
+        health_status = observer.observe(poll(standby(1, 100), now_ms, {"n1": peer(N1)})).health_status
+        assert health_status is not None
+        return health_status.state
+
+    assess(NOW_MS)
+    assert observer.limit_interval_ms(250, NOW_MS) == 250
+    now_ms = NOW_MS + TIMEOUTS.unreachable_timeout_ms - 30
+    assert assess(now_ms) is not HealthState.UNREACHABLE
+    assert observer.limit_interval_ms(250, now_ms) == 31
+    assert assess(now_ms + 31) is HealthState.UNREACHABLE
+    assert observer.limit_interval_ms(250, now_ms + 31) == 250
