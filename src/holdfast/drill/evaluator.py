@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import psycopg
 import structlog
 
-from holdfast.drill.checks.history_checker import HistoryCheckResult, check_history
+from holdfast.drill.checks.history_checker import STALL_MS, HistoryCheckResult, check_history, find_slowest_client_ms
 from holdfast.drill.checks.lost_transactions import LossVerifier
 from holdfast.drill.cluster import ClusterUnderTest
 from holdfast.drill.hosts.cluster import HostCluster
@@ -297,6 +297,20 @@ class Evaluator:
         )
         return PhaseDurations(**durations)
 
+    def _find_slowest_client_ms(self) -> float:
+        load = self._drill.load
+        writers = load.writers
+        if load.long_transaction_ms < STALL_MS:  # a longer transaction would look like a stall
+            writers += load.long_writers
+        slowest_ms = find_slowest_client_ms(
+            self._workload.history,
+            writers,
+            fault_at_ms=self.fault_at_ms,
+            stopped_at_ms=self._workload.stopped_at_ms or self._now_ms(),
+            injection_ms=self._injection_ms,
+        )
+        return round(slowest_ms, 1)
+
     def _build_result(
         self, events: Sequence[Event], effective_check: HistoryCheckResult, rows_checked: bool, failovers: int
     ) -> DrillResult:
@@ -334,6 +348,7 @@ class Evaluator:
             rejoin_ms=round(rejoin_at_ms - self.fault_at_ms, 1) if healthy and rejoin_at_ms is not None else None,
             report=None,
             reported_outage_ms=self._reported_outage_ms,
+            slowest_client_ms=self._find_slowest_client_ms(),
             problems=tuple(self._problems),
             variants=self._options.variants,
             reads=DrillReadStats(answered=len(history.read_end_ms), errors=len(history.read_error_ms)),

@@ -16,7 +16,7 @@ from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.evaluator import Evaluator
 from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.load.workload import Workload, make_monotonic_clock
-from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage
+from holdfast.drill.observer import DrillObserver, DrillPlan, DrillStage, NullObserver
 from holdfast.drill.options import DrillOptions
 from holdfast.drill.overload.compare import COMPARISON_KEY
 from holdfast.drill.results.result import DrillResult
@@ -293,7 +293,8 @@ class DrillRunner:
     async def _sample(self) -> None:
         while True:
             self._observer.on_sample(self._workload.counters())
-            if self._evaluator.fault_at_ms:
+            # Parsing the event log delays the clients, which run in this process.
+            if self._evaluator.fault_at_ms and type(self._observer) is not NullObserver:
                 await self._read_event_log()
                 self._report_first_write()
             await asyncio.sleep(self._timeouts.sample_interval_ms / 1000)

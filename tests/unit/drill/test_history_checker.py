@@ -10,6 +10,7 @@ from holdfast.drill.checks.history_checker import (
     HistoryCheckResult,
     check_history,
     compute_availability,
+    find_slowest_client_ms,
     find_split_brain_writes,
     find_stale_reads,
     longest_gap_ms,
@@ -261,3 +262,16 @@ def test_late_response_of_replaced_primary_does_not_divide_the_stall(sent_ms: fl
         WriteAttempt(1, 1, WriteOutcome.ACKNOWLEDGED, 995, 2900, server=ServerIdentity("n2", 2)),
     ]
     assert check(attempts, []).rto_ms == stall_ms
+
+
+@pytest.mark.parametrize(("writers", "expected_ms"), [(1, 1100), (2, 1800), (3, STOPPED_MS - FAULT_MS)])
+def test_slowest_client_is_the_last_to_write_again_or_one_that_never_does(writers: int, expected_ms: float) -> None:
+    history = ClientHistory(
+        [
+            WriteAttempt(2, 1, WriteOutcome.ACKNOWLEDGED, 890, 900),
+            WriteAttempt(1, 1, WriteOutcome.UNKNOWN, 990, 2000),
+            WriteAttempt(0, 1, WriteOutcome.ACKNOWLEDGED, 1010, 2100),
+            WriteAttempt(1, 2, WriteOutcome.ACKNOWLEDGED, 2790, 2800),
+        ]
+    )
+    assert find_slowest_client_ms(history, writers, fault_at_ms=FAULT_MS, stopped_at_ms=STOPPED_MS) == expected_ms

@@ -143,6 +143,24 @@ def _list_progress_ms(attempts: Iterable[WriteAttempt], injected_ms: float) -> l
     )
 
 
+def find_slowest_client_ms(
+    history: ClientHistory, writers: int, *, fault_at_ms: float, stopped_at_ms: float, injection_ms: float = 0.0
+) -> float:
+    """Return the longest time after the fault for which one of the first ``writers`` had no write acknowledged.
+
+    It includes the time that a client needs to notice the loss of its proxy, and to reconnect.
+    """
+    attempts: defaultdict[int, list[WriteAttempt]] = defaultdict(list)
+    for attempt in history:
+        attempts[attempt.writer].append(attempt)
+    slowest_ms = 0.0
+    for writer in range(writers):
+        acknowledged_at_ms = _list_progress_ms(attempts[writer], fault_at_ms + injection_ms)
+        gap_ms, _ = longest_gap_ms(acknowledged_at_ms, fault_at_ms, stopped_at_ms)
+        slowest_ms = max(slowest_ms, gap_ms)
+    return slowest_ms
+
+
 def find_stale_reads(history: ClientHistory, lost_ids: frozenset[WriteId] = frozenset()) -> tuple[PrimaryRead, ...]:
     """Return the reads on the read-write port that missed a write acknowledged or read before they started.
 

@@ -193,6 +193,8 @@ class DrillResult(_ResultModel):
     """Paths of the incident reports, one per failover."""
     reported_outage_ms: int | None = None
     """The longest outage in those reports: the cluster's own measurement of `rto_ms`."""
+    slowest_client_ms: NonNegativeFloat | None = None
+    """The longest stall of a single writer, whereas `rto_ms` ends with the first write of any."""
 
     problems: tuple[str, ...] = ()
     """Reasons why the run failed; empty if it passed."""

@@ -112,6 +112,7 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
     consistent = [node for node, same in result.standbys_consistent.items() if same]
     rows = [
         ("longest write stall", format_duration(result.rto_ms)),
+        ("  slowest client", format_duration(result.slowest_client_ms or result.rto_ms)),
         ("failover phases", phases if any(ms for _, ms in result.phases_ms.in_order()) else "none"),
         ("writes acknowledged", format_count(writes.acknowledged)),
         ("  lost / duplicated", f"{known(writes.lost)} / {known(writes.duplicated)}"),
