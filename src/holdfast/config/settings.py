@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import tomllib
-from ipaddress import ip_network
+from ipaddress import IPv4Address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
@@ -574,6 +574,10 @@ class CertificateSettings(Section):
     """Private key of the certificate."""
 
 
+def _require_ipv4(text: str) -> str:
+    return str(IPv4Address(text))
+
+
 class ListenerSettings(ListeningSection):
     """``[proxy]``: ports, authentication, connection pooling and TLS."""
 
@@ -583,6 +587,8 @@ class ListenerSettings(ListeningSection):
     """Read-only port, routed to a standby or, if none is available, to the primary."""
     api_port: Port | None = Field(None, ge=1, le=65535)
     """HTTP port for /health, /metrics and /v1/status. `holdfast status` needs it to check the proxy."""
+    virtual_address: Annotated[str, AfterValidator(_require_ipv4)] | None = None
+    """IPv4 address that moves between the proxies' hosts. The proxy also listens on it, whichever host holds it."""
     agent_token_file: Path | None = None
     """File with the agents' `api.read_token_file` token; needed for replication connections, commit verification and
     `commit_tracking`."""
@@ -709,6 +715,18 @@ class ProxySettings(ProcessSettings):
     dcs: DcsSettings
     tls: TlsSettings | None = None
     timeouts: Timeouts = Timeouts()
+
+
+class VipSettings(Section):
+    """Configuration of ``holdfast vip``. The file that ``holdfast init`` writes explains it."""
+
+    address: IPv4Address = Field(strict=False)
+    rank: int = Field(ge=0)
+    ca_file: Path
+    proxy_ports: tuple[Port, ...]
+    proxy_url: str
+    agent_url: str | None = None
+    peer_urls: tuple[str, ...]
 
 
 class ClientApiSettings(SecuredSection):

@@ -653,3 +653,40 @@ class CutoverTimeouts:
     """Time for which `start` waits for the standbys to copy the slots, which may need their restart."""
     stalled_ms: int = 300_000
     """Time without progress after which a subscription counts as stopped. One large transaction makes none."""
+
+
+@dataclass(frozen=True, slots=True)
+class ApplicationTimeouts:
+    """Timeouts in the connection strings that ``init`` and ``status`` print."""
+
+    connect_s: int = 35
+    """Longer than the default `hold_timeout_ms`, for which a proxy may hold a login."""
+    connect_next_s: int = 5
+    """Time after which a client tries the next address."""
+    keepalive_s: int = 1
+    keepalive_count: int = 30
+    unacknowledged_s: int = 10
+    """`tcp_user_timeout`. It also limits the number of lost keepalives, and the time for which a send may block."""
+
+
+@dataclass(frozen=True, slots=True)
+class VipTimeouts:
+    """Timeouts of the virtual address. The first three must be the same on all hosts."""
+
+    advertisement_interval_ms: int = 100
+    takeover_ms: int = 800
+    """Time without advertisements. With the delay for the priority, it ends before a client repeats its SYN (1 s)."""
+    fence_ms: int = 700
+    """Time for which another host's advertisement suppresses this host's; it must end before a takeover."""
+    isolation_ms: int = 3000
+    """Time without any incoming packet after which a host stops advertising."""
+    poll_interval_s: float = 1.0
+    confirmation_s: float = 0.9
+    """Time after which a second poll confirms the first."""
+    filter_check_polls: int = 30
+    """Polls between checks that the packet filter exists. The holder checks at every poll."""
+    service_interval_s: float = 5.0
+    unhealthy_s: float = 30.0
+    """Timeout of the proxy's health check, and the time for which it must then keep failing."""
+    resign_interval_s: float = 60.0
+    """Minimum time between attempts to move an unused address off the primary."""

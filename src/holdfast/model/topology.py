@@ -37,6 +37,8 @@ class ProxyRecord(JsonRecord):
     """The name of the proxy's host, if the proxy listens on a loopback address and so is reachable only from there."""
     home_cluster: str | None = None
     """The cluster in the proxy's configuration file, if it is another one: the source of a major upgrade."""
+    virtual_write_address: str | None = None
+    """The read-write port on the virtual address, whichever host holds it."""
 
     @classmethod
     def from_json(cls, raw: bytes) -> Self:
@@ -45,7 +47,9 @@ class ProxyRecord(JsonRecord):
         libpq would also accept a list of hosts, or a Unix socket, on which it verifies no certificate.
         """
         record = super(ProxyRecord, cls).from_json(raw)
-        for address in (record.write_address, record.read_address):
+        for address in (record.write_address, record.read_address, record.virtual_write_address):
+            if address is None:
+                continue
             match = _TCP_ADDRESS.fullmatch(address)
             if match is None or int(match[2]) > 65535:
                 raise StoredStateError(f"the proxy record cannot be read: {address!r} is not a host and a port")

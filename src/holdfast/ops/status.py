@@ -12,6 +12,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import ProxyResponse, query_proxies
 from holdfast.backup.operations import read_backup_status
 from holdfast.backup.summary import BackupStatus
+from holdfast.config.connection_strings import ConnectionStrings, build_connection_strings
 from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.ha.durability import is_async
 from holdfast.ha.failover_blockers import has_alarm
@@ -153,6 +154,8 @@ class ClusterStatus:
     """None in a cluster without another region."""
     relay: str | None = None
     """In a standby region, the node that streams from the other region."""
+    connection_strings: ConnectionStrings | None = None
+    """For the read-write port; None if no proxy is known."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -212,6 +215,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     responses = await query_proxies(cluster) if running else []
     proxy_findings = check_proxies(responses, serving=leader is not None)
     proxy_alarm = any(finding.severity is Severity.ALARM for found in proxy_findings.values() for finding in found)
+    leader_report = reports.get(leader.node) if leader else None
     return ClusterStatus(
         location=cluster.location,
         running=running,
@@ -243,16 +247,24 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         policy=policy.flatten() if running and reachable else {},
         zones=forecast_zone_losses(snapshot) if snapshot else (),
         policy_changes=policy.get_non_default_values(),
-        backups=await read_backup_status(cluster, reports.get(leader.node) if leader else None)
-        if cluster_state and reachable
-        else None,
+        backups=await read_backup_status(cluster, leader_report) if cluster_state and reachable else None,
         procedures=await _read_procedures(cluster) if running and reachable else (),
         last_canary=await _read_last_canary(cluster) if running and reachable else None,
         metrics=_build_metrics_urls(topology) if running else {},
         consoles=topology.list_console_urls() if running else (),
         region=region,
         relay=cluster_state.upstream_node if cluster_state and is_following else None,
+        connection_strings=_describe_connection(cluster),
     )
+
+
+def _describe_connection(cluster: ClusterClient) -> ConnectionStrings | None:
+    proxies = cluster.topology.proxies
+    if not proxies:
+        return None
+    addresses = sorted({proxy.virtual_write_address or proxy.write_address for proxy in proxies})
+    tls = cluster.settings.tls
+    return build_connection_strings(addresses, None if tls is None else str(tls.ca_file.absolute()))
 
 
 def is_healthy(forecast_input: ClusterSnapshot) -> bool:

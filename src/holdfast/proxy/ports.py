@@ -37,7 +37,7 @@ class ListenPorts:
         self._pending_logins = pending
         self._reactor = reactor
         self._on_accept = on_accept
-        self.status_server = create_status_server(status_source)
+        self.status_server = create_status_server(status_source, is_stopping=lambda: not self.listeners)
         self._sockets: dict[str, Sequence[socket.socket]] = {}
         self.listeners: list[SocketListener] = []
         """Listeners of the client ports; empty while not accepting."""
@@ -58,7 +58,9 @@ class ListenPorts:
                 continue
             addresses = settings.bound_addresses
             try:
-                self._sockets[setting] = await listen(addresses, port, LISTEN_BACKLOG, by_port.pop(port, ()))
+                self._sockets[setting] = await listen(
+                    addresses, port, LISTEN_BACKLOG, by_port.pop(port, ()), settings.virtual_address
+                )
             except OSError as error:
                 raise _build_listen_error(setting, ",".join(addresses), port, error) from error
         for sock in chain.from_iterable(by_port.values()):

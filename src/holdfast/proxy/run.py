@@ -747,6 +747,8 @@ def _create_address_record(settings: ProxySettings, dcs: Dcs, home: Proxy | None
         uses_tls=(settings if home is None else home.settings).tls is not None,
     )
     address = replace(address, home_cluster=None if home is None else home.settings.cluster.name)
+    if proxy.virtual_address is not None:
+        address = replace(address, virtual_write_address=f"{proxy.virtual_address}:{proxy.write_port}")
     key = DcsKeys(settings.cluster.name).proxy_address(address.name)
     record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
     record.publish(key, address.to_json())

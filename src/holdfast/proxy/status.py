@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import Protocol
 
 from aiohttp import web
@@ -30,12 +31,14 @@ class ProxyStatusSource(Protocol):
     def metrics(self) -> bytes: ...
 
 
-def create_status_server(source: ProxyStatusSource) -> HttpServer:
+def create_status_server(source: ProxyStatusSource, is_stopping: Callable[[], bool] = lambda: False) -> HttpServer:
     """Create the server. ``/health`` is 200 while the proxy is healthy, else 503; the others are always 200."""
 
     def health() -> web.Response:
         is_healthy = source.is_healthy()
         body = {"healthy": is_healthy, "serving": source.is_serving()}
+        if is_stopping():
+            body["stopping"] = True  # the virtual address must stay until the open transactions have ended
         return web.json_response(body, status=200 if is_healthy else 503)
 
     status = cache_under_load(lambda: json.dumps(source.status()).encode())

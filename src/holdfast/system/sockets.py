@@ -11,6 +11,8 @@ from typing import Any, Final
 
 LISTEN_BACKLOG: Final = 4096
 """Connections that may wait to be accepted (Linux's default net.core.somaxconn). They need no file descriptor."""
+IP_FREEBIND: Final = 15
+"""The socket option to bind an address that the host does not have (ip(7))."""
 
 
 async def resolve(host: str, port: int) -> list[tuple[int, Any]]:
@@ -26,13 +28,20 @@ async def resolve(host: str, port: int) -> list[tuple[int, Any]]:
 
 
 async def listen(
-    hosts: str | Sequence[str], port: int, backlog: int, inherited: Iterable[socket.socket] = ()
+    hosts: str | Sequence[str],
+    port: int,
+    backlog: int,
+    inherited: Iterable[socket.socket] = (),
+    virtual_address: str | None = None,
 ) -> list[socket.socket]:
     """Return listening sockets for all addresses of the hosts, where ``*`` means all; raise OSError.
 
     A socket in ``inherited`` is returned instead of a new one for the same address and port. The others are closed.
+    ``virtual_address`` is a further IPv4 address, which this host need not have.
     """
     wanted = await _resolve_all([hosts] if isinstance(hosts, str) else hosts, port)
+    if virtual_address is not None and ("0.0.0.0", port) not in wanted:
+        wanted[virtual_address, port] = (socket.AF_INET, (virtual_address, port))
     existing = {sock.getsockname()[:2]: sock for sock in inherited}
     for key in existing.keys() - wanted.keys():
         existing.pop(key).close()  # it could overlap with a wanted address
@@ -46,6 +55,8 @@ async def listen(
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            if address[0] == virtual_address:
+                sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
             sock.setblocking(False)
             sock.bind(address)
             sock.listen(backlog)

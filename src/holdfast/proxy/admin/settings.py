@@ -18,6 +18,7 @@ from holdfast.proxy.pool.users import UserRegistry
 _NEEDS_RESTART: Final = (
     "proxy.host",
     "proxy.listen_addresses",
+    "proxy.virtual_address",
     "proxy.write_port",
     "proxy.read_port",
     "proxy.api_port",
