@@ -64,6 +64,7 @@ _COMMANDS = {
     "up": "holdfast.cli.up:up",
     "upgrade": "holdfast.cli.upgrade:upgrade",
     "version": "holdfast.cli.version:version",
+    "vip": "holdfast.cli.daemons:vip",
     "witness": "holdfast.cli.daemons:witness",
 }
 

@@ -1,4 +1,4 @@
-"""Commands that run the daemons: ``agent``, ``witness``, ``proxy`` and the hidden ``supervise``."""
+"""Commands that run the daemons: ``agent``, ``witness``, ``proxy``, ``vip`` and the hidden ``supervise``."""
 
 from __future__ import annotations
 
@@ -143,6 +143,27 @@ async def _run_proxy(
         await run_proxy(settings, dcs, read_settings, inherited)
     finally:
         await dcs.close()
+
+
+@click.command()
+@_config_option
+@click.option("--check", is_flag=True, help="Only check this host's subnet, kernel and programs.")
+def vip(config: Path, check: bool) -> None:
+    """Run keepalived for the virtual address of `holdfast init --vip`.
+
+    On SIGTERM, it releases the address, which ends the connections to it.
+    """
+    from holdfast.config.settings import VipSettings
+
+    settings = _load_settings(config, VipSettings)
+    _configure_logs(vip=str(settings.address))
+    from holdfast.vip.run import check_host, run_vip
+
+    if check:
+        run_async(check_host(settings))
+        return
+    with contextlib.suppress(TerminatedError):
+        run_async(run_vip(settings))
 
 
 @click.command(hidden=True)

@@ -106,7 +106,7 @@ RESCUE = (
 REMOTE = (*ROUTINE, *CONFIGURATION, *ADDED_HOST, *BACKUP, *RESCUE)
 
 LOCAL = {
-    "runs a process on its own host": ("agent", "proxy", "witness", "supervise", "dcs member"),
+    "runs a process on its own host": ("agent", "proxy", "vip", "witness", "supervise", "dcs member"),
     "changes the data directory on its own host": ("adopt", "release", "restore"),
     "manages a cluster on one machine": ("up", "down", "demo", "drill history", "drill list", "drill run"),
     "needs no cluster": (

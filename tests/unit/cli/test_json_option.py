@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from holdfast.cli import main
 from tests.support.cli.runner import holdfast
 
-DAEMONS = {"agent", "dcs member", "proxy", "supervise", "witness"}
+DAEMONS = {"agent", "dcs member", "proxy", "supervise", "vip", "witness"}
 
 
 def walk(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, click.Command]]:

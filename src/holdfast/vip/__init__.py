@@ -1,0 +1,1 @@
+"""The virtual IP address of the proxies (``holdfast vip``)."""
