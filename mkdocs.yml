@@ -33,6 +33,7 @@ nav:
       - tutorial/three-hosts.md
   - Administration:
       - admin/setup.md
+      - admin/one-address.md
       - admin/sizing.md
       - admin/adoption.md
       - admin/operations.md
@@ -80,6 +81,7 @@ nav:
       - runbooks/disaster-recovery.md
   - Applications:
       - client/connecting.md
+      - client/connection-strings.md
       - client/errors.md
       - client/outcomes.md
       - client/replay.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,16 @@ _FILE = click.Path(exists=True, dir_okay=False)
 @click.argument("directory", type=click.Path(path_type=Path))
 @click.option("--node", "nodes", multiple=True, metavar=_HOST, help="A PostgreSQL host; repeat for each.")
 @click.option("--witness", "witnesses", multiple=True, metavar=_HOST, help="A host that only votes; repeat for each.")
+@click.option(
+    "--proxy",
+    "proxies",
+    multiple=True,
+    metavar="NAME[=ADDRESS]",
+    help="A host that only runs a proxy; repeat for each.  [default: a proxy on each node]",
+)
+@click.option(
+    "--vip", metavar="ADDRESS", help="An unused IPv4 address in the proxies' subnet, which one of them holds."
+)
 @click.option("--name", help="Name of the cluster.  [default: main, or dr with --standby-of]")
 @click.option(
     "--certificates",
@@ -71,6 +82,8 @@ def init(
     directory: Path,
     nodes: tuple[str, ...],
     witnesses: tuple[str, ...],
+    proxies: tuple[str, ...],
+    vip: str | None,
     name: str | None,
     certificates: Path | None,
     data_dir: str | None,
@@ -91,11 +104,13 @@ def init(
     """
     from holdfast.provision.operations import plan_added_hosts, plan_new_cluster, write_output
 
-    hosts = _parse_hosts(nodes, witnesses, data_dir, initdb_options, listen_all=listen_all)
+    hosts = _parse_hosts(nodes, witnesses, proxies, data_dir, initdb_options, listen_all=listen_all)
     if initdb_options and any((add, data_dir, home)):
         raise click.UsageError("no database cluster is created on these hosts: omit --initdb-option.")
     if add and name is not None:
         raise click.UsageError("--add keeps the cluster's name: omit --name.")
+    if add and vip is not None:
+        raise click.UsageError("--add keeps the cluster's virtual address, and cannot introduce one: omit --vip.")
     if add and (data_dir or password_file):
         raise click.UsageError("an added node is cloned: omit --adopt and --superuser-password-file.")
     if home is not None and (add or data_dir or password_file):
@@ -107,26 +122,39 @@ def init(
         plan = plan_added_hosts(directory, hosts, certificates)
     else:
         plan = plan_new_cluster(
-            directory, name or ("dr" if home else "main"), hosts, certificates, password_file, backup, home
+            directory, name or ("dr" if home else "main"), hosts, certificates, password_file, backup, home, vip
         )
     if not dry_run:
         write_output(plan)
+    _print_result(plan, hosts, dry_run=dry_run, as_json=as_json)
+
+
+def _print_result(plan: OutputPlan, hosts: list[Host], *, dry_run: bool, as_json: bool) -> None:
+    from holdfast.config.connection_strings import build_connection_strings
+    from holdfast.provision.types import OPERATOR
+
+    directory = plan.directory
+    strings = build_connection_strings(plan.inventory.write_addresses, str(directory.absolute() / OPERATOR / "ca.crt"))
     for warning in _list_warnings(plan, hosts):
         echo(f"WARNING: {warning}", err=True)
-    first = None if add else plan.inventory.bootstrap_node
+    first = plan.inventory.bootstrap_node if plan.is_new else None
     if as_json:
         result = {"directory": str(directory), "dry_run": dry_run, "bootstrap_node": first, "files": plan.list_paths()}
-        print_json(plan.inventory.model_dump(mode="json") | result)
+        print_json(plan.inventory.model_dump(mode="json") | result | {"connection_strings": asdict(strings)})
     elif dry_run:
         for path in plan.list_paths():
             echo(f"would write {directory / path}")
     else:
-        _print_next_steps(directory, plan, hosts, first, is_adoption=data_dir is not None)
+        _print_next_steps(directory, plan, hosts, first, is_adoption=plan.is_new and plan.inventory.is_adopted)
+        echo("Applications connect with a copy of ca.crt and one of these strings. Port 6433 leads to a standby.")
+        for line in strings.format_lines():
+            echo(line)
 
 
 def _parse_hosts(
     nodes: tuple[str, ...],
     witnesses: tuple[str, ...],
+    proxies: tuple[str, ...],
     data_dir: str | None,
     initdb_options: tuple[str, ...],
     *,
@@ -135,7 +163,7 @@ def _parse_hosts(
     from holdfast.config.settings import validate_initdb_options
     from holdfast.provision.types import parse_host
 
-    if not nodes and not witnesses:
+    if not nodes and not witnesses and not proxies:
         raise click.UsageError(f"name the hosts with --node {_HOST}.")
     if data_dir is not None and not Path(data_dir).is_absolute():
         raise click.UsageError("--adopt needs an absolute path: use the value of SHOW data_directory.")
@@ -146,7 +174,8 @@ def _parse_hosts(
     common = {"listens_on_all": listen_all}
     of_nodes = {**common, "adopted_data_dir": data_dir or "", "initdb_options": initdb_options}
     hosts = [parse_host(text, "node").model_copy(update=of_nodes) for text in nodes]
-    return hosts + [parse_host(text, "witness").model_copy(update=common) for text in witnesses]
+    hosts += [parse_host(text, "witness").model_copy(update=common) for text in witnesses]
+    return hosts + [parse_host(text, "proxy").model_copy(update=common) for text in proxies]
 
 
 def _print_next_steps(
@@ -158,7 +187,8 @@ def _print_next_steps(
     for host in hosts:
         script = "install.sh --bootstrap" if host.name == first else "install.sh"
         echo(f"  Copy {directory / 'hosts' / host.name} to {host.address}, and run {script} there as root.")
-    command = f"{'status' if plan.is_new else 'node add NAME'} --config {directory / OPERATOR / 'holdfast.toml'}"
+    adds_voter = not plan.is_new and any(host.kind != "proxy" for host in hosts)
+    command = f"{'node add NAME' if adds_voter else 'status'} --config {directory / OPERATOR / 'holdfast.toml'}"
     if plan.is_new and (home := plan.inventory.standby_of):
         command = f"region add --standby {directory / OPERATOR / 'holdfast.toml'}, with the configuration of {home}"
     echo(f"Then: holdfast {'adopt --dry-run, on the primary' if is_adoption else command}")
@@ -168,6 +198,9 @@ def _print_next_steps(
 
 def _list_warnings(plan: OutputPlan, hosts: list[Host]) -> Iterator[str]:
     inventory = plan.inventory
+    if inventory.is_adopted:
+        for address in (host.address for host in hosts if host.kind == "proxy"):
+            yield f"the nodes keep their HBA rules. Make sure that those admit the applications' roles from {address}."
     if plan.is_new:
         if home := inventory.standby_of:
             yield (

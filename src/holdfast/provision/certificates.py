@@ -16,8 +16,8 @@ MEMBER_NAME = "etcd-member.holdfast.invalid"
 """The additional DNS name that the private CA gives to the hosts that run etcd. It never resolves (RFC 6761)."""
 
 _HINT = (
-    "--certificates needs ca.crt with the root CA, NAME.crt and NAME.key for each host and for operator, "
-    "and NAME_proxy.crt and NAME_proxy.key for each node"
+    "--certificates needs ca.crt with the root CA, NAME.crt and NAME.key for each node, witness and operator, "
+    "and NAME_proxy.crt and NAME_proxy.key for each proxy"
 )
 
 
@@ -53,6 +53,11 @@ def find_member_name(members: Iterable[IssuedCertificate], others: Iterable[Issu
     """Return a DNS name that all certificates of ``members`` have, and none of ``others``. Wildcards do not count."""
     names = set.intersection(*map(_list_dns_names, members)).difference(*map(_list_dns_names, others))
     return min((name for name in names if "*" not in name), default=None)
+
+
+def lists_ip_address(issued: IssuedCertificate, address: str) -> bool:
+    names = _list_alternative_names(issued)
+    return any(isinstance(name, x509.IPAddress) and str(name.value) == address for name in names)
 
 
 def is_proxy_certificate(issued: IssuedCertificate) -> bool:

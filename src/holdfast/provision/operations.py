@@ -18,6 +18,7 @@ from holdfast.provision.certificates import (
     SuppliedCertificates,
     find_member_name,
     is_proxy_certificate,
+    lists_ip_address,
     may_be_member,
 )
 from holdfast.provision.rendering import SECRETS, render_client, render_client_settings, render_host, render_tls
@@ -66,6 +67,7 @@ def plan_new_cluster(
     superuser_password_file: Path | None = None,
     backup: Mapping[str, str] | None = None,
     home: Path | None = None,
+    vip: str | None = None,
 ) -> OutputPlan:
     """Generate all files of a cluster in memory. Raises `ConfigurationError`, also if ``directory`` is in use.
 
@@ -76,7 +78,7 @@ def plan_new_cluster(
         raise ConfigurationError(
             f"{directory} already exists and is not overwritten: choose another directory, or add a host with --add"
         )
-    inventory = plan_cluster(name, hosts).model_copy(update={"backup": plan_backup(backup or {})})
+    inventory = plan_cluster(name, hosts, vip).model_copy(update={"backup": plan_backup(backup or {})})
     values = {secret: secrets.token_hex(24) for secret in (*SECRETS, *inventory.backup_files)}
     if home is None:
         issuer = CertificateAuthority.create(name) if certificates is None else SuppliedCertificates(certificates)
@@ -171,12 +173,19 @@ def write_output(plan: OutputPlan) -> None:
 def _issue_for_hosts(inventory: Inventory, hosts: Sequence[Host], issuer: Issuer) -> dict[str, IssuedCertificate]:
     # The regions share a CA, but neither may join the other's etcd.
     member_name = f"{inventory.name.rstrip('-')}.{MEMBER_NAME}" if inventory.standby_of else MEMBER_NAME
-    issued = {host.name: issuer.issue(host.name, (host.address, host.name, *_LOOPBACK, member_name)) for host in hosts}
-    return issued | {host.proxy_name: _issue_for_proxy(host, issuer) for host in hosts if host.kind == "node"}
+    voters = [host for host in hosts if host in inventory.voters]
+    proxies = [host for host in hosts if host in inventory.proxy_hosts]
+    issued = {host.name: issuer.issue(host.name, (host.address, host.name, *_LOOPBACK, member_name)) for host in voters}
+    return issued | {host.proxy_name: _issue_for_proxy(host, issuer, inventory.vip) for host in proxies}
 
 
-def _issue_for_proxy(host: Host, issuer: Issuer) -> IssuedCertificate:
-    issued = issuer.issue(host.proxy_name, (host.address, host.name, *_LOOPBACK, PROXY_NAME))
+def _issue_for_proxy(host: Host, issuer: Issuer, vip: str | None) -> IssuedCertificate:
+    virtual = () if vip is None else (vip,)
+    issued = issuer.issue(host.proxy_name, (host.address, host.name, *virtual, *_LOOPBACK, PROXY_NAME))
+    if vip is not None and not lists_ip_address(issued, vip):
+        raise ConfigurationError(
+            f"{host.proxy_name}.crt is not valid for the virtual address: obtain a certificate that also lists {vip}"
+        )
     if not is_proxy_certificate(issued):
         raise ConfigurationError(
             f"{host.proxy_name}.crt would let the proxy act as the agent of {host.name}: "
@@ -194,10 +203,11 @@ def _render_hosts(
 ) -> dict[str, str]:
     files: dict[str, str] = {}
     for host in hosts:
-        tls = render_tls(ca_pem, issued[host.name])
-        if host.kind == "node":
+        is_voter = host in inventory.voters
+        tls = render_tls(ca_pem, issued[host.name]) if is_voter else {}
+        if host in inventory.proxy_hosts:
             tls |= render_tls(ca_pem, issued[host.proxy_name], "proxy")
-        runs_etcd = may_be_member(issued[host.name], inventory.dcs_member_name)
+        runs_etcd = is_voter and may_be_member(issued[host.name], inventory.dcs_member_name)
         texts = render_host(inventory, host, values, tls, runs_etcd=runs_etcd)
         files |= {f"hosts/{host.name}/{path}": text for path, text in texts.items()}
     return files | {INVENTORY_FILE: inventory.model_dump_json(indent=2) + "\n"}

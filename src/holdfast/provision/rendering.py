@@ -21,7 +21,11 @@ SECRETS = (
     "replication",
     "superuser",
 )
-_NODE_SECRETS = ("auth-token", "superuser")
+_HOST_SECRETS = {
+    "node": SECRETS,
+    "witness": tuple(name for name in SECRETS if name not in ("auth-token", "superuser")),
+    "proxy": ("auth-token", "etcd-proxy", "read-token"),
+}
 _CLIENT_SECRETS = {
     OPERATOR: ("api-token", "etcd-proxy", "etcd-reader", "etcd-root", "superuser"),
     READER: ("etcd-reader", "read-token"),
@@ -41,15 +45,22 @@ def render_host(
 ) -> dict[str, str]:
     """Return ``install.sh`` and the files that it installs. ``tls`` comes from `render_tls`."""
     services = ["etcd"] if runs_etcd else []
-    services += ["agent", "proxy"] if host.kind == "node" else ["witness"]
-    config = {name: f"{secrets[name]}\n" for name in SECRETS if host.kind == "node" or name not in _NODE_SECRETS}
+    config = {name: f"{secrets[name]}\n" for name in _HOST_SECRETS[host.kind]}
     config |= {name: f"{secrets[name]}\n" for name in inventory.backup_files if host.kind == "node"}
-    config |= {**tls, "holdfast.toml": _render("holdfast.toml", inventory, host)}
+    config |= tls
+    if host in inventory.voters:
+        services.append("agent" if host.kind == "node" else "witness")
+        config["holdfast.toml"] = _render("holdfast.toml", inventory, host)
+    if host in inventory.proxy_hosts:
+        services += ["proxy"] if inventory.vip is None else ["vip", "proxy"]
     files = {"install.sh": _render("install.sh", inventory, host, services=services, secure_releases=SECURE_RELEASES)}
     for service in services:
         name = "etcd.env" if service == "etcd" else f"{service}.toml"
-        config[name] = _render(name, inventory, host)
+        directory = "vip" if service == "vip" else "config"
+        files[f"{directory}/{name}"] = _render(name, inventory, host)
         files[f"systemd/holdfast-{service}.service"] = _render("unit", inventory, host, service=service)
+    if "vip" in services:
+        files["vip/ca.crt"] = tls["ca.crt"]
     return files | {f"config/{name}": text for name, text in config.items()}
 
 
@@ -79,11 +90,11 @@ def _render(
         directory="" if host is None else "/etc/holdfast/",
         is_reader=is_reader,
         members=members,
-        # Every host can become a member.
+        # Every voter can become a member.
         endpoints=[
             member.build_url(inventory.dcs_port)
-            for member in sorted(inventory.hosts, key=lambda member: member != host)
+            for member in sorted(inventory.voters, key=lambda member: member != host)
         ],
-        urls=[voter.build_url(8008) for voter in inventory.hosts],
+        urls=[voter.build_url(8008) for voter in inventory.voters],
         **values,
     )

@@ -6,7 +6,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from ipaddress import IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, ValidationError
@@ -25,7 +25,7 @@ READER = "reader"
 BACKUP_FILES = {"key_file": "backup-key", "s3_key_file": "backup-s3-key", "s3_ca_file": "backup-s3-ca.crt"}
 """Names of the files that the settings in ``[backup]`` refer to."""
 
-HostKind = Literal["node", "witness"]
+HostKind = Literal["node", "witness", "proxy"]
 
 _DNS_NAME = re.compile(r"(?=.{1,253}\Z)(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
@@ -51,7 +51,7 @@ def _normalize_address(text: str) -> str:
 
 
 class Host(Section):
-    """One machine. A node runs an agent and a proxy; a witness runs neither."""
+    """One machine. A node runs an agent, and usually a proxy. A proxy host neither votes nor runs etcd."""
 
     name: NodeName
     address: Annotated[str, AfterValidator(_normalize_address)]
@@ -87,8 +87,11 @@ class Host(Section):
         """The common name of the proxy's certificate. No host has it, because of the underscore."""
         return f"{self.name}_proxy"
 
+    def build_address(self, port: int) -> str:
+        return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
+
     def build_url(self, port: int) -> str:
-        return f"https://[{self.address}]:{port}" if ":" in self.address else f"https://{self.address}:{port}"
+        return f"https://{self.build_address(port)}"
 
 
 class Inventory(Section):
@@ -103,6 +106,27 @@ class Inventory(Section):
     """The section ``[backup]`` of every node; empty without a repository."""
     standby_of: ClusterName | None = None
     """The cluster whose standby region these hosts were to become."""
+    nodes_run_proxies: bool = True
+    """False if the cluster was created with proxy hosts."""
+    vip: str | None = None
+    """The virtual address of the proxies."""
+
+    @property
+    def voters(self) -> list[Host]:
+        return [host for host in self.hosts if host.kind != "proxy"]
+
+    @property
+    def proxy_hosts(self) -> list[Host]:
+        """All hosts that run a proxy."""
+        kinds = ("node", "proxy") if self.nodes_run_proxies else ("proxy",)
+        return [host for host in self.hosts if host.kind in kinds]
+
+    @property
+    def write_addresses(self) -> list[str]:
+        """The ``host:port`` pairs to which applications connect."""
+        if self.vip is not None:
+            return [f"{self.vip}:6432"]
+        return sorted(host.build_address(6432) for host in self.proxy_hosts)
 
     def list_names(self, kind: HostKind) -> list[str]:
         return [host.name for host in self.hosts if host.kind == kind]
@@ -139,20 +163,29 @@ def parse_host(text: str, kind: HostKind) -> Host:
     return host
 
 
-def plan_cluster(name: str, hosts: Sequence[Host]) -> Inventory:
+def plan_cluster(name: str, hosts: Sequence[Host], vip: str | None = None) -> Inventory:
     """Return the inventory of a new cluster, with three or five etcd members. Raises `ConfigurationError`."""
     _validate_hosts(hosts)
-    if len(hosts) < 3 or sum(host.kind == "node" for host in hosts) < 2:
+    voters = [host for host in hosts if host.kind != "proxy"]
+    if len(voters) < 3 or sum(host.kind == "node" for host in hosts) < 2:
         raise ConfigurationError(
             "a cluster needs at least three hosts, of which two are nodes: add hosts with --node or --witness"
         )
     # Take one host from each zone in turn, so that the loss of a zone costs as few members as possible.
-    ranks = {host.name: sum(other.zone == host.zone for other in hosts[:i]) for i, host in enumerate(hosts)}
-    members = sorted(ranks, key=ranks.__getitem__)[: count_members(len(hosts))]
+    ranks = {host.name: sum(other.zone == host.zone for other in voters[:i]) for i, host in enumerate(voters)}
+    members = sorted(ranks, key=ranks.__getitem__)[: count_members(len(voters))]
     try:
-        return Inventory(name=name, hosts=tuple(hosts), dcs_members=tuple(members))
+        inventory = Inventory(
+            name=name,
+            hosts=tuple(hosts),
+            dcs_members=tuple(members),
+            nodes_run_proxies=len(voters) == len(hosts),
+            vip=vip,
+        )
     except ValidationError as error:
         raise ConfigurationError(f"--name {name}: {_describe(error)}") from error
+    _validate_vip(inventory)
+    return inventory
 
 
 def plan_standby_region(inventory: Inventory, home: Inventory) -> Inventory:
@@ -161,6 +194,9 @@ def plan_standby_region(inventory: Inventory, home: Inventory) -> Inventory:
         raise ConfigurationError(f"both regions would be named {home.name}: choose another --name")
     # Only the addresses must differ between the regions.
     _validate_hosts([h.model_copy(update={"name": h.address, "zone": ""}) for h in (*home.hosts, *inventory.hosts)])
+    for one, other in ((inventory, home), (home, inventory)):
+        if one.vip is not None and one.vip in (other.vip, *(host.address for host in other.hosts)):
+            raise ConfigurationError(f"both regions use {one.vip}: give each region its own virtual address")
     return inventory.model_copy(update={"standby_of": home.name})
 
 
@@ -189,7 +225,27 @@ def plan_backup(options: Mapping[str, str]) -> dict[str, str]:
 def add_hosts(inventory: Inventory, hosts: Sequence[Host]) -> Inventory:
     """Return the inventory with more hosts. Raises `ConfigurationError`."""
     _validate_hosts((*inventory.hosts, *hosts))
-    return inventory.model_copy(update={"hosts": (*inventory.hosts, *hosts)})
+    extended = inventory.model_copy(update={"hosts": (*inventory.hosts, *hosts)})
+    _validate_vip(extended)
+    return extended
+
+
+def _validate_vip(inventory: Inventory) -> None:
+    """Check what is known without the hosts' netmasks; ``install.sh`` checks the subnet."""
+    if inventory.vip is None:
+        return
+    hint = "give an unused IPv4 address in the proxies' subnet, without a prefix length"
+    try:
+        vip = IPv4Address(inventory.vip)
+    except ValueError:
+        raise ConfigurationError(f"--vip {inventory.vip}: not an IPv4 address: {hint}") from None
+    if vip.is_loopback or vip.is_multicast or vip.is_unspecified or vip.is_reserved:
+        raise ConfigurationError(f"--vip {vip}: other hosts cannot connect to it: {hint}")
+    for host in inventory.hosts:
+        if host.address == inventory.vip:
+            raise ConfigurationError(f"{vip} is both the virtual address and that of {host.name}: change one of them")
+    if len(inventory.proxy_hosts) < 2:
+        raise ConfigurationError("a virtual address needs at least two proxies: add another --proxy")
 
 
 def _validate_hosts(hosts: Sequence[Host]) -> None:
@@ -205,8 +261,9 @@ def _validate_hosts(hosts: Sequence[Host]) -> None:
     if len({":" in host.address for host in hosts if not host.has_dns_name}) > 1:
         # A host would connect from an address that is neither in its certificate nor in pg_hba.conf.
         raise ConfigurationError("the hosts have both IPv4 and IPv6 addresses: use one family for all of them")
-    without_zone = [host.name for host in hosts if not host.zone]
-    if 0 < len(without_zone) < len(hosts):
+    voters = [host for host in hosts if host.kind != "proxy"]
+    without_zone = [host.name for host in voters if not host.zone]
+    if 0 < len(without_zone) < len(voters):
         raise ConfigurationError(f"no zone is given for {', '.join(without_zone)}: give one for all hosts, or for none")
 
 

@@ -85,6 +85,7 @@ def test_tutorial_needs_at_most_ten_commands_and_serves(workstation: Workstation
     assert len({address.rpartition(".")[0] for address in HOSTS.values()}) == 3
     status = workstation.wait_until_healthy()
     assert (status["primary"], len(status["proxies"])) == ("pg-prod-02", 3)
+    assert workstation.run('printf %s "$DATABASE_URL"') == status["connection_strings"]["libpq"]
     assert workstation.run(f"{PSQL} 'select count(*) from greetings'") == "2\n"
     assert workstation.attempt("test -e /etc/holdfast -o -e /var/lib/holdfast").returncode == 1
     assert json.loads(workstation.bed.hosts[FIRST].attempt("holdfast status --json").stdout)["dcs_reachable"]

@@ -28,6 +28,9 @@ WORKSTATION = "workstation"
 TUTORIAL = (ROOT / "docs/tutorial/three-hosts.md").read_text()
 INSTALL, *STEPS = re.findall(r"```sh\n(.*?)```", TUTORIAL, re.DOTALL)
 _EXPORTS = "".join(re.findall(r"^export .*\n", "".join(STEPS), re.MULTILINE))
+# Unlike the tutorial's connection string, these can be overridden one at a time.
+_EXPORTS += "export PGHOST=10.0.1.10,10.0.2.10,10.0.3.10 PGPORT=6432\n"
+_EXPORTS += "export PGSSLMODE=verify-full PGSSLROOTCERT=$PWD/cluster/operator/ca.crt\n"
 _PROGRAMS = {
     "ssh": 'host=${1#root@}; shift; exec "on-$host" "$*"',
     "scp": '[ "$1" = -r ] && tar -C "$(dirname "$2")" -c "$(basename "$2")" | ssh "${3%:}" tar -x',

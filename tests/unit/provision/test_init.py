@@ -11,6 +11,7 @@ import pytest
 
 from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings, parse_client_settings, parse_settings
 from holdfast.model.errors import ConfigurationError
+from holdfast.provision.operations import plan_new_cluster
 from holdfast.provision.types import parse_host, plan_cluster
 from holdfast.security.pki import CertificateAuthority
 from holdfast.security.renewal import CertificateFile
@@ -140,6 +141,8 @@ def test_existing_output_is_extended_but_not_overwritten(tmp_path: Path) -> None
         ((*HOSTS, "--node", "x=10.0.4.10"), "no zone is given for x"),
         ((*HOSTS, "--name", 'a"b'), "--name"),
         ((*HOSTS, "--initdb-option=--waldir=/wal"), "is not supported"),
+        ((*HOSTS[:4], "--proxy", "p"), "at least three hosts"),
+        ((*HOSTS, "--add", "--vip", "10.0.1.9"), "omit --vip"),
         ((*HOSTS, "--add"), "inventory.json"),
     ],
 )
@@ -191,6 +194,9 @@ def test_supplied_certificates_are_verified_and_used(tmp_path: Path) -> None:
     assert (done.returncode, "can act as an etcd member" in done.stderr) == (0, True)
     assert (tmp_path / "out/hosts/w/config/tls.crt").read_text() == (tmp_path / "w.crt").read_text()
     assert not (tmp_path / "out/ca").exists()
+    hosts = [parse_host(text, "node") for text in HOSTS[1::2]]
+    with pytest.raises(ConfigurationError, match=r"pg-1_proxy\.crt is not valid for the virtual address"):
+        plan_new_cluster(tmp_path / "vip", "main", hosts, tmp_path, vip="10.0.1.9")
 
 
 @pytest.mark.parametrize(
