@@ -21,12 +21,12 @@ import psycopg
 from psycopg import sql
 
 from holdfast.api.client import ClusterClient
+from holdfast.config.connection_strings import build_connection_strings
 from holdfast.config.settings import NodeSettings, PoolMode, ProxySettings, parse_client_settings, parse_settings
 from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.hosts import namespaces
 from holdfast.drill.hosts.bed import Bed, open_bed
 from holdfast.drill.hosts.delay_link import LinkDelayProcess
-from holdfast.drill.hosts.disk import write_drop_in
 from holdfast.drill.hosts.host import Host
 from holdfast.drill.hosts.probes import fetch, wait_until
 from holdfast.drill.hosts.volumes import VOLUME_DIR, Volume, mount
@@ -46,8 +46,6 @@ PROXY_API_PORT = 8009
 DCS_PORT = 2379
 DATA_DIR = f"{VOLUME_DIR}/data"
 DCS_DIR = "/var/lib/holdfast-etcd"
-_KEEPALIVES = "&keepalives_idle=2&keepalives_interval=1&tcp_user_timeout=5000"
-"""Without these, a client does not notice that the host of its proxy has lost power (docs/client/connecting.md)."""
 _COMMAND = (sys.executable, "-m", "holdfast.cli")
 _TIMEOUT_S = DrillTimeouts().host_command_timeout_s
 
@@ -71,6 +69,7 @@ class HostCluster(ClusterClient):
         self._initial_nodes = tuple(name for name in bed.hosts if name not in PROXY_HOSTS)
         self.proxies = PROXY_HOSTS if PROXY_HOSTS[0] in bed.hosts else _rotate(self._initial_nodes, 1)
         """The hosts whose proxies the clients use. The first primary's is last, because most drills make it fail."""
+        self.vip: str | None = json.loads((directory / "inventory.json").read_text())["vip"]
         self.link_delay: LinkDelayProcess | None = None
         """The control of the jitter on all links, if the cluster was created `with_link_delay`."""
         self._parameters = parameters
@@ -80,14 +79,12 @@ class HostCluster(ClusterClient):
     def copy_files(self, host: Host) -> None:
         """Copy a host's directory to its /root, after adding the settings that the caller has asked for."""
         source = self.directory / "hosts" / host.name
-        for name, value in self._parameters.items():
-            _add_setting(source / "config/agent.toml", "postgres", f'parameters."{name}"', value)
-        if self._pooling != "session":
-            _add_setting(self._find_file(host.name, "proxy.toml"), "proxy", "pool_mode", self._pooling)
+        if (agent := source / "config/agent.toml").exists():
+            for name, value in self._parameters.items():
+                _add_setting(agent, "postgres", f'parameters."{name}"', value)
+        if self._pooling != "session" and (proxy := source / "config/proxy.toml").exists():
+            _add_setting(proxy, "proxy", "pool_mode", self._pooling)
         shutil.copytree(source, host.path(f"/root/{host.name}"))
-        if self.proxies == PROXY_HOSTS:
-            for service in ("agent", "etcd") if host.name in PROXY_HOSTS else ("proxy",):
-                write_drop_in(host.disk, service, "unused", "[Unit]\nConditionPathExists=/nonexistent\n")
 
     def _find_file(self, host: str, name: str) -> Path:
         return next((self.directory / "hosts" / host).rglob(name))
@@ -134,7 +131,7 @@ class HostCluster(ClusterClient):
                 await fetch(self.app_dsn([name], WRITE_PORT), "SELECT")
         except psycopg.OperationalError:
             return False
-        return True
+        return self.vip is None or await self.find_vip_holder() not in (None, self._initial_nodes[0])
 
     def add_host(self, name: str, *init_options: str) -> Host:
         """Run ``holdfast init --add``, and boot a new host that has ``NAME/install.sh`` in /root."""
@@ -184,11 +181,17 @@ class HostCluster(ClusterClient):
     def superuser_dsn(self, node: str, database: str) -> str:
         return self._build_dsn(self._superuser_login, [node], POSTGRES_PORT, database)
 
+    def _build_documented_dsn(self, hosts: Sequence[str], port: int) -> str:
+        addresses = [self.hosts[name].address for name in hosts] if self.vip is None else [self.vip]
+        ca_file = str(self.directory / "operator/ca.crt")
+        strings = build_connection_strings([f"{address}:{port}" for address in addresses], ca_file, APP_DATABASE)
+        return strings.libpq.replace("//", f"//{APP_USER}:{self.app_password}@", 1)
+
     @property
     def write_dsns(self) -> tuple[str, ...]:
-        """For each proxy, the connection string that tries it first."""
+        """For each proxy, the documented connection string that tries it first, or that of the virtual address."""
         orders = [_rotate(self.proxies, first) for first in range(len(self.proxies))]
-        return tuple(self.app_dsn(order, WRITE_PORT) + _KEEPALIVES for order in orders)
+        return tuple(self._build_documented_dsn(order, WRITE_PORT) for order in orders)
 
     @property
     def write_dsn(self) -> str:
@@ -196,7 +199,7 @@ class HostCluster(ClusterClient):
 
     @property
     def read_dsn(self) -> str:
-        return self.app_dsn(self.proxies, READ_PORT) + _KEEPALIVES
+        return self._build_documented_dsn(self.proxies, READ_PORT)
 
     async def reader_dsn(self, node: str) -> str:
         return self.app_dsn([node], POSTGRES_PORT)
@@ -208,7 +211,9 @@ class HostCluster(ClusterClient):
     def settings_hash(self) -> str:
         first = self._initial_nodes[0]
         node = parse_settings(self._find_file(first, "agent.toml").read_text(), NodeSettings, "agent.toml")
-        proxy = parse_settings(self._find_file(first, "proxy.toml").read_text(), ProxySettings, "proxy.toml")
+        proxy = parse_settings(
+            self._find_file(min(self.proxies), "proxy.toml").read_text(), ProxySettings, "proxy.toml"
+        )
         return hash_settings(node, proxy, len(self._initial_nodes))
 
     @property
@@ -262,6 +267,15 @@ class HostCluster(ClusterClient):
                         return node
         return None
 
+    async def find_vip_holder(self) -> str | None:
+        """Return the host that has the virtual address, or None. If a failed host still has it, ARP decides."""
+        if self.vip is None:
+            return None
+        found = [host for host in self.hosts.values() if await asyncio.to_thread(host.has_address, self.vip)]
+        if len(found) == 1:
+            return found[0].name
+        return await asyncio.to_thread(namespaces.find_neighbor, self.vip, found)
+
     def collect_logs(self) -> Path:
         """Return a directory with a copy of each host's service and PostgreSQL logs, as ``HOST/NAME.log``."""
         directory = self.bed.root / "logs"
@@ -288,7 +302,9 @@ def _get_next_address(bed: Bed) -> str:
 
 
 def _run_init(directory: Path, hosts: Sequence[Host], *options: str) -> None:
-    command = [*_COMMAND, "init", str(directory), *(f"--node={host.name}={host.address}" for host in hosts), *options]
+    command = [*_COMMAND, "init", str(directory), *options]
+    for host in hosts:
+        command += ["--proxy" if host.name in PROXY_HOSTS else "--node", f"{host.name}={host.address}"]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise HostEnvironmentError(f"holdfast init failed: {done.stderr.strip()}")
@@ -305,6 +321,7 @@ async def host_cluster(
     pooling: PoolMode = "session",
     volumes: Mapping[str, Volume] | None = None,
     separate_proxies: bool = False,
+    with_vip: bool = False,
     with_link_delay: bool = False,
     home: HostCluster | None = None,
 ) -> AsyncIterator[HostCluster]:
@@ -313,6 +330,7 @@ async def host_cluster(
     Without `install`, the hosts are booted, and the caller runs `HostCluster.install`. Only `parameters` and `pooling`
     change the output of ``holdfast init``. With `separate_proxies`, the proxies run on `PROXY_HOSTS` instead of the
     nodes. With `home`, the cluster is to become its standby region. `volumes` require `namespaces.enter_namespace`.
+    `with_vip` gives the proxies a virtual address, which a host other than the primary holds at first.
     """
     async with contextlib.AsyncExitStack() as stack:
         bed = stack.enter_context(open_bed(progress, region=int(home is not None)))
@@ -324,9 +342,12 @@ async def host_cluster(
         options = [f"--name={CLUSTER_NAMES[bed.region]}", *init_options]
         if home is not None:
             options.append(f"--standby-of={home.directory}")
-        _run_init(directory, create_hosts([f"n{number + 1}" for number in range(nodes)]), *options)
+        if with_vip:
+            options.append(f"--vip=10.77.{namespaces.SUBNETS[bed.region] + 1}.100")
+        names = [f"n{number + 1}" for number in range(nodes)]
         if separate_proxies:
-            _run_init(directory, create_hosts(PROXY_HOSTS), "--add")
+            names += PROXY_HOSTS
+        _run_init(directory, create_hosts(names), *options)
         cluster = HostCluster(bed, directory, parameters or {}, pooling, home)
         stack.push_async_callback(cluster.close)
         if with_link_delay:

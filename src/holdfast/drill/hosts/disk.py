@@ -22,7 +22,7 @@ _COPIED_FROM_ETC = (
     *("alternatives", "group", "ld.so.cache", "locale.alias", "localtime", "login.defs", "nsswitch.conf"),
     *("passwd", "protocols", "services"),
 )
-_ACCOUNTS = ("postgres", "holdfast-proxy", "root")
+_ACCOUNTS = ("postgres", "holdfast-proxy", "holdfast-vip", "root")
 _PAM_RULES = "auth required pam_rootok.so\naccount required pam_permit.so\nsession required pam_permit.so\n"
 _MASKED_SERVICES = (
     *("console-getty", "ldconfig", "systemd-binfmt", "systemd-firstboot", "systemd-logind", "systemd-modules-load"),
@@ -78,7 +78,7 @@ def create_disk(disk: Path, programs: Iterable[Path], environment: Mapping[str, 
     if any(path.parts[1] in ("home", "root") for path in programs):
         # The units hide the home directories, where an installation on a real host has no files.
         _write(disk / "etc/tmpfiles.d/provision.conf", "d /root 0755\n")
-        for service in ("proxy", "witness"):
+        for service in ("proxy", "vip", "witness"):
             write_drop_in(disk, service, "programs", "[Service]\nProtectHome=read-only\n")
 
 

@@ -136,6 +136,7 @@ class Host(NamespaceHost):
             *("exec", "systemd-nspawn", "--quiet", "--boot", f"--directory={self.disk}", f"--hostname={self.name}"),
             *("--register=no", "--keep-unit", "--link-journal=no", "--resolv-conf=off", "--timezone=off"),
             *("--console=pipe", f"--network-namespace-path={self._netns}", f"--bind={options.shared}:{SHARED_DIR}"),
+            "--capability=CAP_NET_ADMIN",  # for a virtual address in the host's own network namespace
             *(f"--bind-ro={path}" for path in options.programs),
         ]
         lines.append("mount --bind -o ro /usr usr")

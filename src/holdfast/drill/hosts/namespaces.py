@@ -137,6 +137,7 @@ class NamespaceHost:
         """Create the host. With `uses_tap`, a `LinkDelayProcess` must forward the frames of `tap_link`."""
         self.name = name
         self.address = address
+        self.mac_address = f"{_MAC_PREFIX}:{region:02x}:{number:02x}"
         self.tap_link: TapLink | None = None
         self._uses_tap = uses_tap
         self._number = number
@@ -146,7 +147,6 @@ class NamespaceHost:
 
     def _attach_network(self) -> None:
         self._namespace = _new_network_namespace()
-        mac = f"{_MAC_PREFIX}:{self._region:02x}:{self._number:02x}"
         if self._uses_tap:
             inner = f"inner-{self._number}"
             self.tap_link = TapLink(host=open_tap(inner), switch=open_tap(self._port))
@@ -156,7 +156,7 @@ class NamespaceHost:
         _run("ip", "link", "set", self._port, "master", BRIDGES[self._region], "up")
         self._configure("ip", "link", "set", "lo", "up")
         # Keep the MAC address across reboots, so that ARP caches stay valid.
-        self._configure("ip", "link", "set", "eth0", "address", mac, "up")
+        self._configure("ip", "link", "set", "eth0", "address", self.mac_address, "up")
         if self.address.startswith("10.77."):
             self._configure("ip", "address", "add", f"{self.address}/{PREFIX_BITS}", "dev", "eth0")
         else:
@@ -216,6 +216,10 @@ class NamespaceHost:
 
     def _configure(self, *command: str) -> None:
         _run(*self.wrap_command(*command))
+
+    def has_address(self, address: str) -> bool:
+        """Return whether the host's kernel has the address, whatever the state of its link and its processes."""
+        return self.is_on and bool(_run(*self.wrap_command("ip", "-oneline", "address", "show", "to", address)))
 
     def list_processes(self) -> tuple[ProcessHandle, ...]:
         if self._namespace is None:
@@ -320,6 +324,12 @@ def create_network(region: int = 0) -> None:
     _run("ip", "address", "add", f"10.77.{SUBNETS[region]}.1/{PREFIX_BITS + 1}", "dev", BRIDGES[region])
 
 
+def find_neighbor(address: str, hosts: Iterable[NamespaceHost]) -> str | None:
+    """Return the name of the host to which the clients' host sends packets for `address`, if its ARP cache has one."""
+    entry = _run("ip", "neighbor", "show", "to", address)
+    return next((host.name for host in hosts if host.mac_address in entry), None)
+
+
 def remove_network(region: int = 0) -> None:
     subprocess.run(["ip", "link", "del", BRIDGES[region]], env=_environment(), capture_output=True, check=False)
 
@@ -343,7 +353,8 @@ def _send_signal(processes: Iterable[ProcessHandle], number: signal.Signals) -> 
         process.send_signal(number)
 
 
-def _run(*command: str) -> None:
+def _run(*command: str) -> str:
     result = subprocess.run(command, env=_environment(), capture_output=True, text=True, check=False)
     if result.returncode != 0:
         raise HostEnvironmentError(f"`{' '.join(command)}` failed: {result.stderr.strip() or result.returncode}")
+    return result.stdout

@@ -49,7 +49,7 @@ class Service:
         return _read_assignments(_UNIT_DIR / self.name, *sorted(_UNIT_DIR.glob(f"{self.name}.d/*.conf")))
 
     def start(self) -> None:
-        self._is_wanted = os.path.exists(self.read_unit().get("ConditionPathExists", "/"))
+        self._is_wanted = True
         self._start_if_wanted()
 
     def _start_if_wanted(self) -> None:
@@ -68,7 +68,8 @@ class Service:
                         return
 
     def _spawn(self, unit: dict[str, str]) -> None:
-        user = pwd.getpwnam(unit["User"])
+        # Capabilities would be lost in the change of the user.
+        user = pwd.getpwnam("root" if "AmbientCapabilities" in unit else unit["User"])
         for setting, parent in (("StateDirectory", "/var/lib"), ("RuntimeDirectory", "/run")):
             for name in unit.get(setting, "").split():
                 Path(parent, name).mkdir(int(unit.get(f"{setting}Mode", "755"), 8), exist_ok=True)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 import psycopg
 from psycopg import AsyncConnection, sql
+from psycopg.conninfo import conninfo_to_dict
 
 from holdfast.config.timeouts import DrillTimeouts
 from holdfast.drill.load.history import ClientHistory, PrimaryRead, ServerIdentity, WriteAttempt, WriteOutcome
@@ -95,7 +96,7 @@ async def connect(dsn: str, application_name: str, timeouts: DrillTimeouts) -> C
         autocommit=True,
         prepare_threshold=None,
         application_name=application_name,
-        connect_timeout=timeouts.connect_timeout_s,
+        connect_timeout=conninfo_to_dict(dsn).get("connect_timeout", timeouts.connect_timeout_s),
         gssencmode="disable",
     )
 

@@ -1,0 +1,64 @@
+"""The documented configuration of HAProxy, with only the addresses and the path of the CA replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+
+import psycopg
+import pytest
+
+from holdfast.config.connection_strings import build_connection_strings
+from holdfast.drill.hosts.cluster import HostCluster
+from holdfast.drill.hosts.host import Host
+from holdfast.drill.hosts.probes import fetch, probe_connection
+from holdfast.postgres.session import ClosableConnection
+from tests.support.project_files import ROOT
+
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed"),
+]
+
+
+@pytest.fixture
+async def dsn(cluster: HostCluster) -> AsyncIterator[str]:
+    ca_file = str(cluster.directory / "operator/ca.crt")
+    text = (ROOT / "docs/admin/one-address.md").read_text().partition("```haproxy\n")[2].partition("```")[0]
+    for number, host in enumerate(cluster.hosts.values(), 1):
+        text = text.replace(f"10.0.{number}.10", host.address)
+    config = cluster.bed.root / "haproxy.cfg"
+    config.write_text(text.replace("/etc/haproxy/ca.crt", ca_file))
+    process = await asyncio.create_subprocess_exec("haproxy", "-db", "-f", config, cwd=cluster.bed.root)
+    try:
+        while await probe_connection("127.0.0.1", 5000) != "connected":
+            assert process.returncode is None
+            await asyncio.sleep(0.1)
+        yield f"{build_connection_strings(['127.0.0.1:5000'], ca_file).libpq}&user=app&password={cluster.app_password}"
+    finally:
+        process.kill()
+        await process.wait()
+
+
+async def find_proxy(cluster: HostCluster, connection: ClosableConnection) -> Host:
+    row = await (await connection.execute("SELECT host(inet_client_addr())")).fetchone()
+    return next(host for host in cluster.hosts.values() if row == (host.address,))
+
+
+async def test_restart_aborts_no_transaction_and_power_loss_releases_clients(cluster: HostCluster, dsn: str) -> None:
+    assert await fetch(dsn.replace(":5000", ":5001"), "SHOW transaction_read_only") == [("on",)]
+    async with await ClosableConnection.connect(dsn) as connection:
+        await connection.execute("CREATE TABLE kept AS SELECT 1")
+        host = await find_proxy(cluster, connection)
+        restart = asyncio.create_task(asyncio.to_thread(host.run, "systemctl restart holdfast-proxy"))
+        await connection.execute("SELECT pg_sleep(8)")  # longer than four checks
+        assert await fetch(dsn, "SELECT host(inet_client_addr())") != [(host.address,)]
+    await restart
+
+    async with await ClosableConnection.connect(dsn, autocommit=True) as connection:
+        (await find_proxy(cluster, connection)).power_off()
+        with pytest.raises(psycopg.OperationalError):
+            await connection.execute("SELECT")
+    assert await fetch(dsn, "TABLE kept") == [(1,)]
