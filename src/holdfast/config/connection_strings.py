@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from urllib.parse import quote, urlencode
 
 from holdfast.config.timeouts import ApplicationTimeouts
 
@@ -52,9 +52,19 @@ def build_connection_strings(addresses: Sequence[str], ca_file: str | None, data
         notes.append(
             f"For bulk loads, omit tcp_user_timeout: it ends a COPY that waits for {_TIMEOUTS.unacknowledged_s} s."
         )
-    location = f"postgresql://{','.join(addresses)}/{quote(database, safe='')}"
+    location = f"postgresql://{','.join(addresses)}/{_escape(database)}"
     return ConnectionStrings(
-        libpq=f"{location}?{urlencode(libpq, safe='/', quote_via=quote)}",
-        jdbc=f"jdbc:{location}?{urlencode(jdbc, safe='/', quote_via=quote)}",
+        libpq=f"{location}?{_format_query(libpq)}",
+        jdbc=f"jdbc:{location}?{_format_query(jdbc)}",
         notes=tuple(notes),
     )
+
+
+def _format_query(parameters: Mapping[str, object]) -> str:
+    query = "&".join(f"{name}={_escape(str(value))}" for name, value in parameters.items())
+    return query.replace("%2F", "/")  # valid in a query, and easier to edit
+
+
+def _escape(text: str) -> str:
+    """Percent-encode all but the unreserved characters (RFC 3986, section 2.3)."""
+    return re.sub(rb"[^\w.~-]", lambda match: b"%%%02X" % ord(match[0]), text.encode(errors="surrogateescape")).decode()

@@ -214,7 +214,8 @@ async def test_waiting_jdbc_client_reconnects_after_the_holder_freezes() -> None
         source = Path(__file__).with_name("Reconnect.java")
         command = ("java", "-cp", str(JDBC_JAR), str(source), printed, listed)
         client = asyncio.create_task(run_program(*command, stdin=f"{cluster.app_password}\n"))
-        while not client.done() and not await cluster.sql("SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'"):
+        sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        while not client.done() and not await cluster.sql(sleeping):
             await asyncio.wait([client], timeout=0.5)
         holder.freeze()
         assert (await client).split() == ["08006", "app", "app"]
