@@ -43,22 +43,32 @@ class WalScan:
             directory = Path(name)
             await asyncio.to_thread(self._link_segments, directory)
             start, xids = await self._plan_look_back(directory)
-            wal = DivergentWalParser(self.divergence.lsn, xids)
-
-            async def feed(records: list[str]) -> None:
-                wal.feed_batch(records)
-                if len(wal.writes) >= BATCH_ITEMS:
-                    await _move_writes(wal, spool)
-                progress("listing lost transactions", max(0, wal.last_lsn - start) / (self.end - start))
-
-            arguments = self._build_arguments(directory, start, self.end)
-            status, stderr = await stream_waldump(self.instance.installation, self.instance.user, arguments, feed)
-        await _move_writes(wal, spool)
-        if status != 0 and "invalid record length" not in stderr and "invalid magic number" not in stderr:
-            raise PostgresError(f"pg_waldump could not read the divergent WAL: {stderr}")
+            wal, error = await self._read(directory, start, xids, spool, progress)
+            if start < self.divergence.lsn and wal.last_lsn < self.divergence.lsn:
+                # Earlier WAL only adds writes. Without it, the transactions are listed as partial.
+                wal, error = await self._read(directory, self.divergence.lsn, xids, spool, progress)
+        if wal.last_lsn < self.divergence.lsn:
+            raise PostgresError(f"pg_waldump could not read the divergent WAL: {error or 'it found no record'}")
         if self._oldest > self.divergence.lsn:
-            return wal, f"WAL from {self.divergence.lsn} to {self._oldest} is missing. {stderr}".rstrip()
-        return wal, stderr if status != 0 else ""
+            return wal, f"WAL from {self.divergence.lsn} to {self._oldest} is missing. {error}".rstrip()
+        return wal, error
+
+    async def _read(
+        self, directory: Path, start: Lsn, xids: set[int] | None, spool: Spool | None, progress: ProgressCallback
+    ) -> tuple[DivergentWalParser, str]:
+        """Parse the WAL from ``start`` to its end or its first unreadable record, and return any error too."""
+        wal = DivergentWalParser(self.divergence.lsn, xids)
+
+        async def feed(records: list[str]) -> None:
+            wal.feed_batch(records)
+            if len(wal.writes) >= BATCH_ITEMS:
+                await _move_writes(wal, spool)
+            progress("listing lost transactions", max(0, wal.last_lsn - start) / (self.end - start))
+
+        arguments = self._build_arguments(directory, start, self.end)
+        status, stderr = await stream_waldump(self.instance.installation, self.instance.user, arguments, feed)
+        await _move_writes(wal, spool)
+        return wal, "" if status == 0 else stderr or f"pg_waldump exited with status {status}"
 
     @property
     def _oldest(self) -> Lsn:
@@ -79,11 +89,11 @@ class WalScan:
         start = max(self._oldest, self.divergence.lsn)
         xids = look_back.xids if await read("Transaction", start, self.end) else None
         window_start = start
-        window_bytes = self.segment_bytes
+        window_bytes = 1  # first the segment of the divergence point alone, in case the previous one is unreadable
         while window_start > self._oldest:
             wanted = max(int(self._oldest), self.divergence.lsn - window_bytes)
             window_start = Lsn(wanted - wanted % self.segment_bytes)  # after a switch, a segment's rest has no record
-            window_bytes *= _WINDOW_GROWTH
+            window_bytes = max(self.segment_bytes, window_bytes * _WINDOW_GROWTH)
             look_back.start = None
             # Damage in older WAL must not prevent the listing.
             if await read("Standby", window_start, self.divergence.lsn):
