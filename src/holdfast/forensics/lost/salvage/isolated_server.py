@@ -87,7 +87,7 @@ class IsolatedCopy:
         shares = may_share and not has_reflinks and await run_in_thread(self._supports_hard_links)
 
         def is_linked(path: Path) -> bool:
-            return shares and _RELATION_FILE.fullmatch(str(path.relative_to(source))) is not None
+            return shares and _RELATION_FILE.fullmatch(str(path).removeprefix(f"{source}/")) is not None
 
         if not has_reflinks:
             await run_in_thread(self._require_free_space, is_linked)
@@ -218,19 +218,18 @@ class IsolatedCopy:
         """Extend the copy's WAL up to ``limit``. The rest of the segment stays zeroed."""
         source = self._instance.layout.wal_dir
         while self._copied_lsn < limit:
-            timeline, name = self._find_segment(source, self._copied_lsn)
+            name = self._find_segment(source, self._copied_lsn)
             path = self._data_dir / "pg_wal" / name
             offset = self._copied_lsn % self._segment_bytes
             size = min(int(limit - self._copied_lsn), self._segment_bytes - offset, _WAL_CHUNK_BYTES)
-            with (source / format_segment_name(timeline, self._copied_lsn, self._segment_bytes)).open("rb") as file:
-                file.seek(offset)
-                content = file.read(size)
             if not path.exists():
                 self._make_segment(path)
             descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
-            with os.fdopen(descriptor, "wb") as file:
-                file.seek(offset)
-                file.write(content)
+            with os.fdopen(descriptor, "wb", buffering=0) as copy, (source / name).open("rb") as original:
+                copy.seek(offset)
+                size = os.sendfile(descriptor, original.fileno(), offset, size)
+            if not size:
+                raise PostgresError(f"WAL segment {source / name} ends before {self._copied_lsn}")
             self._copied_lsn = Lsn(self._copied_lsn + size)
 
     def _make_segment(self, path: Path) -> None:
@@ -241,12 +240,12 @@ class IsolatedCopy:
         self._set_owner(temporary)
         temporary.rename(path)
 
-    def _find_segment(self, source: Path, lsn: Lsn) -> tuple[int, str]:
-        """Return the newest timeline, up to the node's own, that has the segment, and the segment's name."""
+    def _find_segment(self, source: Path, lsn: Lsn) -> str:
+        """Return the segment's name on the newest timeline, up to the node's own, that has it."""
         for timeline in range(self._timeline, 0, -1):
             name = format_segment_name(timeline, lsn, self._segment_bytes)
             if (source / name).exists():
-                return timeline, name
+                return name
         raise PostgresError(f"WAL at {lsn} is missing from {source}")
 
 
