@@ -63,7 +63,7 @@ def set_aside(layout: InstanceLayout, entries: Iterable[Path]) -> None:
         if os.path.lexists(saved):
             raise OSError(errno.EEXIST, "an earlier file of this name is still set aside", str(saved))
         try:
-            _move(entry, saved)
+            move_entry(entry, saved)
         except PermissionError:
             if entry.name != volumes.LOST_AND_FOUND:
                 raise
@@ -84,10 +84,10 @@ def restore_set_aside(layout: InstanceLayout, *, replace: bool) -> None:
             with contextlib.suppress(OSError):
                 volumes.merge_missing(entry, saved, overwrite=volumes.is_extension_data(entry))
         volumes.remove_entry(entry)
-        _move(saved, entry)
+        move_entry(saved, entry)
 
 
-def _move(source: Path, target: Path) -> None:
+def move_entry(source: Path, target: Path) -> None:
     """Move an entry, also to another file system. ``target`` appears only when it is complete."""
     try:
         source.rename(target)
@@ -96,20 +96,20 @@ def _move(source: Path, target: Path) -> None:
             raise
         incomplete = target.with_name(".holdfast-incomplete")
         volumes.remove_entry(incomplete)
-        _copy(source, incomplete)
+        copy_entry(source, incomplete)
         incomplete.rename(target)
         sync_directory(target.parent)
         volumes.remove_entry(source)
 
 
-def _copy(source: Path, target: Path) -> None:
+def copy_entry(source: Path, target: Path) -> None:
     file_stat = source.lstat()
     if source.is_symlink():
         target.symlink_to(source.readlink())
     elif source.is_dir():
         target.mkdir(mode=0o700)
         for entry in source.iterdir():
-            _copy(entry, target / entry.name)
+            copy_entry(entry, target / entry.name)
         sync_directory(target)
     else:
         shutil.copyfile(source, target)

@@ -31,9 +31,16 @@ from holdfast.postgres.startup_errors import NO_SPACE, classify_log_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.unexpected_promotion import record_standby
 from holdfast.postgres.volumes import Volumes
-from holdfast.postgres.wal.control_file import read_control
-from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, parse_history, read_history
-from holdfast.system.files import open_atomically, remove_durably, sync_directory, sync_file, write_durably
+from holdfast.postgres.wal import common_segments
+from holdfast.postgres.wal.control_file import ControlFile, read_control
+from holdfast.postgres.wal.timelines import (
+    find_divergence_point,
+    format_history_name,
+    format_segment_name,
+    parse_history,
+    read_history,
+)
+from holdfast.system.files import open_atomically, remove_durably, write_durably
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
 
@@ -45,7 +52,7 @@ _PERCENT = re.compile(r"\((\d+)%\)")
 _ACCESS_DENIED = re.compile(r"permission denied|too many connections|connection slots are reserved")
 _BASEBACKUP_OPTIONS = ("--wal-method=stream", "--checkpoint=fast", "--no-password", "--progress")
 _RECOVERY_OPTIONS = ("--single", "-F", "-c", "shared_buffers=128MB")
-"""pg_rewind syncs the files afterwards. A large buffer cache takes longer to map and unmap than it saves."""
+"""The files are synced after the rewind. A large buffer cache takes longer to map and unmap than it saves."""
 _WAL_CHUNK_BYTES = 1024 * 1024
 """The smallest segment size."""
 _READ_QUERY = "SELECT pg_read_binary_file(%s::text, %s::bigint, %s::bigint, false)"
@@ -157,29 +164,48 @@ async def _run_rewind(
     for signal_file in ("standby.signal", "recovery.signal"):
         remove_durably(layout.data_dir / signal_file)
     write_durably(layout.incomplete_marker, b"rewind\n", instance.user)
-    await _finish_recovery(instance, local_end, progress)
+    control = await read_control(instance.installation, layout.data_dir, instance.user)
+    await _finish_recovery(instance, control, local_end, progress)
     progress("rewinding", 0.0)
     async with _connect_to_source(instance, source, conninfo) as connection:
         complete_lsn = (await _query_source(connection, source)).flush_lsn  # pg_rewind copies the WAL up to here
+    history = await run_in_thread(read_history, layout.wal_dir, local_end.timeline) or ()
+    divergence_lsn = find_divergence_point(local_end, history, state.timeline, state.history).lsn
     try:
+        divergence = WalPosition(local_end.timeline, divergence_lsn)
+        saved = await run_in_thread(common_segments.save, layout, divergence, history, control)
         await run_in_thread(operator_files.protect_from_rewind, layout, instance.installation.major)
         slot_states = await run_in_thread(archive_slots.read_slot_states, layout)
         result = await run_program(
             instance.installation,
-            ["pg_rewind", "-D", str(layout.data_dir), "--source-server", conninfo, "-R", "-P"],
+            ["pg_rewind", "-D", str(layout.data_dir), "--source-server", conninfo, "-R", "-P", "--no-sync"],
             instance.user,
             on_line=lambda line: _report_progress(progress, "rewinding", line),
             working_dir=layout.agent_dir,
         )
         await run_in_thread(archive_slots.write_slot_states, layout, slot_states)
+        await verify_rewound(instance, result, state, local_end)
+        await run_in_thread(common_segments.restore, layout, saved)
+        progress("copying the WAL that was written meanwhile", None)
+        await _fetch_missing_wal(instance, source, conninfo, complete_lsn)
+        progress("syncing", None)
+        await _sync_data_directory(instance)
     finally:
+        await run_in_thread(common_segments.discard, layout)
         await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
-    await verify_rewound(instance, result, state, local_end)
-    progress("copying the WAL that was written meanwhile", None)
-    await _fetch_missing_wal(instance, source, conninfo, complete_lsn)
 
 
-async def _finish_recovery(instance: Instance, local_end: WalPosition, progress: ProgressCallback) -> None:
+async def _sync_data_directory(instance: Instance) -> None:
+    """Sync all files, as pg_rewind would. The incomplete marker covers a crash until then. Raises PostgresError."""
+    command = ["initdb", "--sync-only", "-D", str(instance.layout.data_dir)]
+    result = await run_program(instance.installation, command, instance.user)
+    if result.status != 0:
+        raise PostgresError(f"could not sync the rewound data directory, a clone is needed: {result.last_error}")
+
+
+async def _finish_recovery(
+    instance: Instance, control: ControlFile, local_end: WalPosition, progress: ProgressCallback
+) -> None:
     """Complete crash recovery so that the control file names the last timeline. Raises PostgresError.
 
     Up to PostgreSQL 15, pg_rewind takes the target's timeline from its last checkpoint. If a primary failed before its
@@ -188,7 +214,6 @@ async def _finish_recovery(instance: Instance, local_end: WalPosition, progress:
     would run this recovery itself, but the configuration files have been set aside by then.
     """
     layout = instance.layout
-    control = await read_control(instance.installation, layout.data_dir, instance.user)
     if not control.logs_hint_bits:  # recovery would record today's setting, and pg_rewind would then trust the WAL
         raise PostgresError("the server ran without data checksums and wal_log_hints: a clone is needed")
     if control.is_shut_down and control.timeline >= local_end.timeline:
@@ -255,8 +280,6 @@ async def _fetch_missing_wal(instance: Instance, source: Upstream, conninfo: str
                     cursor = await connection.execute(_READ_QUERY, (f"pg_wal/{name}", offset, size_bytes), binary=True)
                     ((chunk,),) = await cursor.fetchall()
                     await run_in_thread(file.write, chunk.ljust(_WAL_CHUNK_BYTES, b"\0"))
-            await run_in_thread(sync_file, instance.layout.wal_dir / name)
-    await run_in_thread(sync_directory, instance.layout.wal_dir)
 
 
 async def inspect_source(instance: Instance, source: Upstream) -> RewindSource:
@@ -356,6 +379,7 @@ async def clone(
     progress("waiting for a checkpoint on the source", None)
     try:
         await instance.remove_stale_staging()
+        await run_in_thread(common_segments.discard, layout)  # left by an interrupted rewind
         if not await run_in_thread(volumes.is_data_directory, layout):
             raise ConfigurationError(
                 f"postgres.data_dir = {str(layout.data_dir)!r} is not empty and is not a PostgreSQL data directory: "

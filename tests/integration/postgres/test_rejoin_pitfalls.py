@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import psycopg.conninfo
 import pytest
@@ -219,6 +221,39 @@ async def test_rewind_fails_without_wal_retention_slot(lab: Lab) -> None:
 async def test_retention_slot_keeps_wal_needed_for_rewind(lab: Lab) -> None:
     old, new = await diverge_with_checkpoints(lab, retain_wal=True)
     await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
+    await assert_rejoins(lab, old, new)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("can_link", [True, False])
+async def test_rewind_keeps_common_wal_that_source_has_removed(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, can_link: bool
+) -> None:
+    """Replay begins at the redo point of the last common checkpoint, which can be segments before its record."""
+    old = await lab.primary("a")
+    new, _ = await lab.standby("b", parameters={**PARAMETERS, "wal_keep_size": "0"})
+    await lab.execute("a", "CREATE TABLE t AS SELECT 1 AS i")
+    await lab.execute("a", "CREATE TABLE filler AS SELECT i, repeat('x', 700) FROM generate_series(1, 5000) i")
+    session = await lab.connect("a")
+    start = "pg_backup_start('spread')" if old.instance.installation.major >= 15 else "pg_start_backup('s', 'f', 'f')"
+    backup = asyncio.create_task(session.execute(f"SELECT {start}".encode()))
+    await lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'CheckpointWriteDelay'")
+    await lab.execute("a", "UPDATE t SET i = 1; SELECT pg_switch_wal(); UPDATE t SET i = 1; SELECT pg_switch_wal()")
+    await lab.execute("a", "ALTER SYSTEM SET checkpoint_completion_target = 0")
+    await lab.execute("a", "SELECT pg_reload_conf()")
+    await backup
+    await lab.until_equal(old, new)
+    await new.stop_streaming()
+    await lab.execute("a", "INSERT INTO t SELECT generate_series(100, 200)")
+    await lab.replace(old, new)
+    await lab.execute("b", "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+    await lab.execute("b", "CHECKPOINT")
+    if not can_link:  # as with a separate WAL volume
+        monkeypatch.setattr("os.link", Mock(side_effect=OSError))
+    await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
+    redo_segment = (lab.data_dir("a") / "backup_label").read_text().partition("(file ")[2][:24]
+    assert not (new.instance.layout.wal_dir / redo_segment).exists()
+    assert (old.instance.layout.wal_dir / redo_segment).exists()
     await assert_rejoins(lab, old, new)
 
 
