@@ -1,6 +1,7 @@
 """Benchmark of switchovers and crashes of a primary that is saturated by pgbench.
 
     python bench/switchover.py [--rounds 3] [--faults switchover,crash] [--scale 100] [--dir DIR] [--output FILE]
+    python bench/switchover.py --faults divergence --rounds 1 --baseline CHECKOUT
 
 Runs TPC-B through the proxy of a three-node cluster. Each round switches over once, and kills the primary's PostgreSQL
 processes once. The *stall* is the longest time without a completed transaction, up to two seconds after the new primary
@@ -8,6 +9,11 @@ serves. The cluster is *healthy* when the former primary is a synchronous standb
 phases according to the event log. The policy is the default one with transaction replay. A client that aborts
 nevertheless is counted and replaced, so the load continues.
 
+All connections use TLS. Whether a crash needs a rewind is a matter of chance. The fault "divergence" is a crash that
+always does, and loses transactions, because the WAL senders are suspended just before it. Its load begins after a
+checkpoint on every node, so that --warmup-s determines the amount of WAL to replay.
+
+With --baseline, the same measurement runs first with the sources of another checkout, on a cluster of its own.
 With --dir, the cluster is stopped at the end but kept, and the next run uses its tables.
 """
 
@@ -20,6 +26,7 @@ import json
 import os
 import signal
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -59,8 +66,10 @@ PHASE_END_EVENTS = {
     },
 }
 """The phases of each fault in order, each with the event that ends it."""
+PHASE_END_EVENTS["divergence"] = PHASE_END_EVENTS["crash"]
 LAST_PHASE = "catch up"
 STALL_WINDOW_MS = 2000
+DIVERGE_S = 0.2
 HEALTHY_TIMEOUT_S = 180
 
 console = Console(stderr=True, highlight=False, soft_wrap=True)
@@ -143,14 +152,31 @@ async def wait_until_healthy(cluster: LocalCluster, min_epoch: int = 0) -> None:
             await asyncio.sleep(0.25)
 
 
+async def checkpoint_all(cluster: LocalCluster) -> None:
+    for node in cluster.nodes * 2:  # a restartpoint needs the primary's checkpoint
+        async with await connect(await cluster.direct_dsn(node)) as connection:
+            await connection.execute("CHECKPOINT")
+
+
+async def suspend_walsenders(cluster: LocalCluster, node: str) -> None:
+    async with await connect(await cluster.direct_dsn(node)) as connection:
+        for (pid,) in await (await connection.execute("SELECT pid FROM pg_stat_replication")).fetchall():
+            os.kill(pid, signal.SIGSTOP)
+    await asyncio.sleep(DIVERGE_S)
+
+
 async def measure(cluster: LocalCluster, fault: str, options: argparse.Namespace) -> Measurement:
+    if fault == "divergence":
+        await checkpoint_all(cluster)
     load = Load(cluster, options.clients)
     async with load.running():
         await asyncio.sleep(options.warmup_s)
         if (state := await cluster.read_cluster_state()) is None:
             raise SystemExit("the DCS has no cluster state")
         began_ms = time.time() * 1000
-        if fault == "crash":
+        if fault == "divergence":
+            await suspend_walsenders(cluster, state.committed.leader.node)
+        if fault != "switchover":
             began_ms = await cluster.kill_postgres(state.committed.leader.node)
         else:
             await switch_over(cluster, None)
@@ -181,7 +207,7 @@ async def open_cluster(directory: Path, options: argparse.Namespace) -> AsyncIte
     """Start the cluster in ``directory``. Create it and pgbench's tables unless they exist."""
     if not ClusterLayout.from_directory(directory).exists():
         parameters = {"shared_buffers": options.shared_buffers}
-        LocalCluster.create(directory, nodes=3, temporary=True, parameters=parameters)
+        LocalCluster.create(directory, nodes=3, temporary=True, tls=True, parameters=parameters)
     cluster = LocalCluster.open(directory)
     try:
         cluster, _ = await bring_up(directory, nodes=None, port=None, progress=lambda step: None)
@@ -198,6 +224,25 @@ async def open_cluster(directory: Path, options: argparse.Namespace) -> AsyncIte
     finally:
         await cluster.stop()
         await cluster.close()
+
+
+async def measure_baseline(options: argparse.Namespace, directory: Path, output: Path) -> list[Measurement]:
+    """Run this script with the packages of the other checkout, which its agents and proxy inherit."""
+    names = ("rounds", "faults", "clients", "warmup_s", "scale", "shared_buffers")
+    arguments = [f"--{name.replace('_', '-')}={getattr(options, name)}" for name in names]
+    sources = os.pathsep.join(str(options.baseline.resolve() / path) for path in ("src", "client/src"))
+    console.print(f"baseline: {options.baseline}")
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, __file__, *arguments, f"--dir={directory}", f"--output={output}",
+        env={**os.environ, "PYTHONPATH": sources},
+    )  # fmt: skip
+    if await process.wait() != 0:
+        raise SystemExit("the measurement of the baseline failed")
+    return [Measurement(**result) for result in json.loads(await asyncio.to_thread(output.read_text))]
+
+
+def compute_median_healthy_ms(fault: str, results: Sequence[Measurement]) -> float:
+    return statistics.median(result.healthy_ms for result in results if result.fault == fault)
 
 
 def print_results(fault: str, results: Sequence[Measurement]) -> None:
@@ -225,16 +270,26 @@ async def main() -> None:
     parser.add_argument("--dir", type=Path, help="keep the cluster in this directory [a temporary one]")
     parser.add_argument("--events", action="store_true", help="print the events of each fault")
     parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
+    parser.add_argument("--baseline", type=Path, metavar="CHECKOUT", help="compare with this checkout of Holdfast")
     options = parser.parse_args()
+    if options.baseline and not (options.baseline / "src/holdfast").is_dir():
+        parser.error(f"--baseline {options.baseline}: not a checkout of Holdfast")
     faults = options.faults.split(",")
     if not set(faults) <= PHASE_END_EVENTS.keys():
         parser.error(f"--faults {options.faults}: use {' or '.join(PHASE_END_EVENTS)}, separated by commas")
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as scratch:
         os.chmod(scratch, 0o711)  # the servers may run as another user
-        async with open_cluster(options.dir or Path(scratch, "cluster"), options) as cluster:
+        directory = options.dir or Path(scratch, "cluster")
+        baseline = []
+        if options.baseline:
+            baseline = await measure_baseline(options, Path(f"{directory}-baseline"), Path(scratch, "baseline.json"))
+        async with open_cluster(directory, options) as cluster:
             results = [await measure(cluster, fault, options) for fault in faults * options.rounds]
     for fault in dict.fromkeys(result.fault for result in results):
         print_results(fault, [result for result in results if result.fault == fault])
+        if baseline:
+            ratio = compute_median_healthy_ms(fault, results) / compute_median_healthy_ms(fault, baseline)
+            Console().print(f"{fault}: healthy after {ratio:.2f} times the time of the baseline")
     if options.output:
         options.output.write_text(json.dumps([asdict(result) for result in results], indent=2) + "\n")
 
