@@ -73,6 +73,9 @@ class ActionExecutor(Coordinator):
         self._job: asyncio.Task[None] | None = None
         self._detached_position: WalPosition | None = None
         self._cleanup_task: asyncio.Task[None] | None = None
+        self._lost_proxies_task: asyncio.Task[None] | None = None
+        self._last_contact_ms: int | None = None
+        """The time at which this node lost its primary, as of the last election that it joined."""
         self._in_doubt_swap: tuple[ClusterState, int] | None = None
         """A quorum update whose compare-and-swap got no response, and the revision that it expected."""
         self._start_count = 0
@@ -348,6 +351,7 @@ class ActionExecutor(Coordinator):
         replayed_lsn = o.server.replay_lsn or position.lsn
         last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
         receive_age_ms = 0 if last_receive_ms is None else max(0, monotonic_ms() - last_receive_ms)
+        self._last_contact_ms = monotonic_ms() - receive_age_ms
         participant = ElectionParticipant(
             o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified
         )
@@ -462,9 +466,28 @@ class ActionExecutor(Coordinator):
                 return False
             past_epochs = range(o.cluster_state.committed.epoch, new_state.epoch)
             self._cleanup_task = asyncio.create_task(self._delete_election_records(past_epochs))
+            if self._dcs_cache.proxy_addresses and (since_ms := self._last_contact_ms) is not None:
+                self._lost_proxies_task = asyncio.create_task(self._record_lost_proxies(new_state.epoch, since_ms))
             if action.quorum.num_sync:  # asynchronous replication requires the lease first
                 await self._set_quorum(action.quorum, rule, o)
         return True
+
+    async def _record_lost_proxies(self, epoch: int, since_ms: int) -> None:
+        """Record the proxies that were lost since ``since_ms``, once every other one has applied ``epoch``."""
+        cache = self._dcs_cache
+        delay_s = self._timeouts.event_flush_delay_ms / 1000
+        while any(applied < epoch for applied in cache.proxy_epochs.values()):  # noqa: ASYNC110
+            await asyncio.sleep(delay_s)
+        # If the time of the last contact was unknown, it is that of the election, which follows the detection.
+        lost = cache.proxy_tracker.list_lost(since_ms - 2 * self._timeouts.unreachable_timeout_ms)
+        if not lost:
+            return
+        await asyncio.sleep(delay_s)  # clients connect first
+        committed_ms = await self._server.read_last_replayed_commit_ms()
+        for proxy in lost:
+            self._event_log.record(
+                "proxy.lost", epoch, proxy=proxy.name, clients=proxy.clients, committed_ms=committed_ms
+            )
 
     async def _delete_election_records(self, epochs: range) -> None:
         """Delete the participant records of past epochs, after a delay so that clients resume first."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import structlog
 
+from holdfast.agent.proxy_tracker import ProxyTracker
 from holdfast.config.policy import DEFAULT_POLICY, Policy
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
@@ -65,6 +66,7 @@ class DcsCache:
         self.proxy_addresses: dict[str, ProxyRecord] = {}
         self.proxy_epochs: dict[str, int] = {}
         """The newest epoch that each running proxy has applied."""
+        self.proxy_tracker = ProxyTracker()
         self.quarantined_queries: dict[str, QuarantinedQuery] = {}
         self._participants: dict[str, ElectionParticipant] = {}
         self.policy = DEFAULT_POLICY
@@ -103,7 +105,10 @@ class DcsCache:
                     self.connected = True
                     self.synced.set()
                 case KeyPut(entry):
-                    if not self._apply_put(entry):
+                    must_wake = self._apply_put(entry)
+                    if entry.key.startswith((self._keys.proxy_addresses, self._keys.proxy_epochs)):
+                        self._track_proxies()
+                    if not must_wake:
                         continue
                 case KeyDeleted(key):
                     self._apply_delete(key)
@@ -113,7 +118,12 @@ class DcsCache:
                     self.connected = False
                     log.warning("dcs.unresponsive", reason=reason)
             self._forget_removed_nodes()
+            self._track_proxies()
             self._on_change()
+
+    def _track_proxies(self) -> None:
+        leased = {key.removeprefix(self._keys.proxy_epochs).partition("/")[0] for key in self.proxy_epochs}
+        self.proxy_tracker.update(self.proxy_addresses.values(), leased, monotonic_ms())
 
     def update_cluster_state(self, cluster_state: ClusterState, revision: int) -> None:
         """Apply a cluster state that was just read or written, ahead of the watch."""

@@ -301,6 +301,7 @@ def _summarize_incident(selected: Incident) -> dict[str, object]:
         "outage_ms": selected.outage_ms,
         "outage": None if selected.outage is None else asdict(selected.outage),
         "nothing_lost": selected.losses.nothing_lost,
+        "lost_proxies": [asdict(proxy) for proxy in selected.lost_proxies],
         "summary": selected.summary,
     }
 

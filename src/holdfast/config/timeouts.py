@@ -34,6 +34,8 @@ HTTP_KEEPALIVE_S = 75.0
 """Idle time after which an authenticated HTTP connection is closed; longer than clients keep theirs (15 s)."""
 HTTP_ACCEPT_RETRY_S = 0.05
 """Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
+PROXY_CLIENT_COUNT_INTERVAL_S = 1
+"""Interval at which a proxy compares the number of its clients with the one that it has published."""
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
 QUORUM_WAIT_MS = 500

@@ -19,8 +19,8 @@ from holdfast.forensics.lost.loss_proof import (
 from holdfast.incident import slo_impact
 from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
 from holdfast.incident.changes import RecentChange, list_recent_changes
-from holdfast.incident.failover_history import FailoverHistory, split_by_failover
-from holdfast.incident.outage import Outage, OutageBasis, measure_outage
+from holdfast.incident.failover_history import DEMOTION_KINDS, FailoverHistory, split_by_failover
+from holdfast.incident.outage import LostProxy, Outage, OutageBasis, find_lost_proxies, measure_outage
 from holdfast.incident.phases import (
     APPROVAL_DESCRIPTION,
     PHASE_DESCRIPTIONS,
@@ -30,6 +30,7 @@ from holdfast.incident.phases import (
 )
 from holdfast.incident.playbook import PlaybookContext, StepStatus, evaluate_playbook
 from holdfast.model.cluster_config import ConfigChange
+from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.model.event import Event
 from holdfast.model.formatting import format_count, format_duration, pluralize
 from holdfast.model.lost_transactions import LostTransactionReport
@@ -83,6 +84,7 @@ class Incident:
     outage: Outage | None = None
     """None while the incident is ongoing."""
     changes: tuple[RecentChange, ...] = ()
+    lost_proxies: tuple[LostProxy, ...] = ()
 
     @property
     def outage_ms(self) -> int | None:
@@ -93,11 +95,11 @@ class Incident:
 
     @property
     def summary(self) -> tuple[str, ...]:
-        """Five sentences: change of primary, duration, client impact, data loss and rejoin."""
+        """Five lines: change of primary, duration, client impact, data loss and rejoin."""
         return (
             ("Game day: " if self.history.game_day else "") + _summarize_change(self.history),
             _summarize_duration(self),
-            _summarize_clients(self.impact),
+            " ".join([_summarize_clients(self.impact), *map(_summarize_lost_proxy, self.lost_proxies)]),
             _summarize_loss(self.losses, self.history),
             _summarize_rejoin(self.history),
         )
@@ -125,7 +127,13 @@ def build_incidents(
         previous_epoch = failovers[n - 1][0].epoch if n else 1
         incident = _build_incident(history, incident_events, events, lost_reports, unreachable, previous_epoch, policy)
         context = PlaybookContext(
-            history, incident_events, events, incident.losses.nothing_lost, incident.losses.transactions, end_ms
+            history,
+            incident_events,
+            events,
+            incident.losses.nothing_lost,
+            incident.losses.transactions,
+            end_ms,
+            is_superseded=n + 1 < len(failovers) or incident_events[-1].kind in DEMOTION_KINDS,
         )
         changes = list_recent_changes(history, events, config_history)
         result.append(replace(incident, steps=evaluate_playbook(context), changes=changes))
@@ -150,13 +158,18 @@ def _build_incident(
         else _assess_region_loss(history, incident_events, opened)
     )
     earlier = [e for e in events if e.time_ms < history.began_at_ms]
+    lost_proxies = find_lost_proxies(history, events)
+    # A proxy that was cut off holds statements until its host returns.
+    lost_sources = {PROXY_SOURCE_PREFIX + proxy.name for proxy in lost_proxies}
+    longest_hold_ms = _find_longest_hold_ms(history, [e for e in incident_events if e.source not in lost_sources])
     return Incident(
         number=history.epoch,
         history=history,
         phases=phases,
         impact=impact,
         losses=losses,
-        outage=measure_outage(history, events, _find_longest_hold_ms(history, incident_events)),
+        outage=measure_outage(history, events, longest_hold_ms),
+        lost_proxies=lost_proxies,
         causes=find_causes(history, incident_events, earlier),
         recommendations=build_recommendations(
             history,
@@ -291,6 +304,11 @@ def _summarize_clients(impact: ClientImpact | None) -> str:
         if count
     ]
     return f"{text}; {', '.join(failed)}." if failed else f"{text}; none failed."
+
+
+def _summarize_lost_proxy(proxy: LostProxy) -> str:
+    text = f"Proxy {proxy.name} was lost with {pluralize(proxy.clients, 'client')}"
+    return f"{text}, whose waits and errors may be missing from this report." if proxy.clients else f"{text}."
 
 
 def _summarize_loss(losses: slo_impact.DataLoss, history: FailoverHistory) -> str:

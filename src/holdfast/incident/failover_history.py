@@ -18,9 +18,9 @@ from holdfast.model.node_report import HealthState
 MAX_ONSET_LOOKBACK_MS = 600_000
 """Maximum time by which a health status change or switchover request may precede the election that it caused."""
 
-_COUNTED_NOUN = re.compile(r"\{(\w+)\} (?:statement|transaction|file|row|byte)s\b")
+_COUNTED_NOUN = re.compile(r"\{(\w+)\} (?:statement|transaction|file|row|byte|client)s\b")
 _OPENING_KINDS = ("epoch.opened", "region.promoted")
-_DEMOTION_KINDS = ("region.demoted", "region.fenced")
+DEMOTION_KINDS = ("region.demoted", "region.fenced")
 _HEALTHY = {HealthState.HEALTHY.value, HealthState.UNKNOWN.value}
 
 
@@ -76,7 +76,7 @@ def split_by_failover(events: Sequence[Event]) -> tuple[tuple[FailoverHistory, t
     ends = [*(onset for _, _, onset in starts[1:]), len(ordered)][: len(starts)]
     result = []
     for (previous_serving, opened, onset), next_onset in zip(starts, ends, strict=True):
-        end = next((i + 1 for i in range(opened, next_onset) if ordered[i].kind in _DEMOTION_KINDS), next_onset)
+        end = next((i + 1 for i in range(opened, next_onset) if ordered[i].kind in DEMOTION_KINDS), next_onset)
         relevant = [e for i, e in enumerate(ordered[onset:end], onset) if _is_relevant(e, before_election=i < opened)]
         history = replace(_build_history(relevant, previous_serving), game_day=_is_game_day_running(ordered, opened))
         result.append((history, tuple(ordered[onset:end])))
@@ -100,7 +100,7 @@ def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | No
     for i, event in enumerate(ordered):
         if event.kind in ("epoch.serving", "cluster.created"):
             previous_serving, start, is_open = event, i + 1, False
-        elif event.kind in _DEMOTION_KINDS:
+        elif event.kind in DEMOTION_KINDS:
             previous_serving, start, is_open = None, i + 1, False
         elif event.kind in _OPENING_KINDS and not is_open:
             is_open = True
@@ -315,6 +315,7 @@ _FAILOVER_TEMPLATES = {
     "refused, {unknown} with an unknown outcome, and {rolled_back} transactions as rolled back",
     "writes.resumed": "acknowledged its last commit {before_ms} ms before it saw the new primary, and the next "
     "{after_ms} ms afterwards",
+    "proxy.lost": "found that the lease of proxy {proxy} had expired; it had {clients} clients",
     "crash.attributed": "attributed the crash to a backend: {evidence}",
     "quarantine.added": "quarantined query {query} ({state}), which was running in {sessions} sessions for up to "
     "{runtime_ms} ms at the crash: {statement}",

@@ -1,11 +1,13 @@
 """The outage of an incident: the time from the old primary's last acknowledged commit to the new primary's first.
 
 Each proxy measures both commits on its monotonic clock, relative to the moment at which it saw the new primary. That
-moment is common to all proxies and to the event ``epoch.serving``, so their wall clocks need not agree.
+moment can be seconds late, as when the proxy's etcd member has failed too. Wall clocks therefore relate the proxies to
+each other, within the limits that a single proxy's measurement sets.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,6 +15,7 @@ from enum import StrEnum
 from typing import Final
 
 from holdfast.incident.failover_history import FailoverHistory
+from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.model.event import Event
 from holdfast.model.formatting import format_duration
 
@@ -20,6 +23,10 @@ MAX_COMMIT_INTERVAL_MS: Final = 250
 """Longest mean interval between commits at which the last commit marks the time of the failure."""
 DETECTION_MARGIN_MS: Final = 2000
 """Time by which a failure may precede the agents' first evidence of it, which comes from periodic probes."""
+_MAX_CORRECTION_INTERVALS: Final = 8
+"""Number of a proxy's commit intervals by which the commits of other proxies may shorten the pause that it measured."""
+_PROMPT_DELAY_MS: Final = 500
+"""Time within which a working proxy normally sees a new primary."""
 _SYMPTOM_DURATION: Final = re.compile(r"\bfor (\d+) ms")
 """The duration in the reason of a health status, as in "no answer on any path for 1500 ms"."""
 
@@ -33,8 +40,36 @@ class OutageBasis(StrEnum):
     """The agents' observations, because the commits were too infrequent."""
     NO_COMMITS = "no-commits"
     """The agents' observations, because no proxy has reported a commit."""
+    LOST_PROXY = "lost-proxy"
+    """The last replicated commit and the first acknowledged one, because the clients' proxy was lost."""
     OTHER_REGION = "other-region"
     """The last commit that was replicated from the former primary region, on that region's clock."""
+
+
+_ESTIMATE_REASONS: Final = {
+    OutageBasis.FEW_COMMITS: "too few commits passed through the proxies to measure it",
+    OutageBasis.NO_COMMITS: "no proxy has reported a commit",
+    OutageBasis.LOST_PROXY: "a proxy was lost, so this is the time from the failure until a client committed again",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class LostProxy:
+    """A proxy that stopped or was cut off during an incident, and the number of clients that it last published."""
+
+    name: str
+    clients: int
+
+
+@dataclass(frozen=True, slots=True)
+class _CommitGap:
+    """One proxy's report. Times are relative to ``epoch.serving``; ``last_ms`` and ``first_ms`` may be infinite."""
+
+    source: str
+    seen_ms: int
+    last_ms: float
+    first_ms: float
+    interval_ms: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +97,7 @@ class Outage:
                 return f"The promotion took {duration}. The outage began earlier, in the other region."
             return f"The outage lasted up to {duration}, from the last commit replicated from the other region."
         at_most = "" if self.max_ms is None else f", at most {format_duration(self.max_ms)}"
-        reason = (
-            "too few commits passed through the proxies to measure it"
-            if self.basis is OutageBasis.FEW_COMMITS
-            else "no proxy has reported a commit"
-        )
+        reason = _ESTIMATE_REASONS[self.basis]
         return f"The outage lasted about {duration} (at least {format_duration(self.min_ms)}{at_most}): {reason}."
 
 
@@ -81,30 +112,79 @@ def measure_outage(history: FailoverHistory, events: Sequence[Event], longest_ho
         began_ms = min(0, round(at - history.began_at_ms)) if isinstance(at, int) else 0
         ms = serving_ms - began_ms
         return Outage(ms, OutageBasis.OTHER_REGION, began_ms, serving_ms, ms if at else None)
-    reports = [e for e in events if e.kind == "writes.resumed" and e.epoch == history.epoch]
-    before_ms, after_ms = (min(_list_values(reports, name), default=None) for name in ("before_ms", "after_ms"))
+    gaps = _list_commit_gaps(history, events)
+    last_ms = max((gap.last_ms for gap in gaps), default=-math.inf)
+    first_ms = min((gap.first_ms for gap in gaps), default=math.inf)
     observed_ms = serving_ms - _find_failure_ms(history, events)
     # Clients keep working during the first part of a switchover.
-    ms = (longest_hold_ms or observed_ms) if history.switchover else max(longest_hold_ms, observed_ms)
-    basis, late_ms = OutageBasis.FEW_COMMITS if reports else OutageBasis.NO_COMMITS, 0
-    if before_ms is not None:
-        # The rate of a proxy whose clients had stopped writing says nothing about the time of the failure.
-        recent = [e for e in reports if any(v <= ms + DETECTION_MARGIN_MS for v in _list_values([e], "before_ms"))]
-        is_busy = sum(MAX_COMMIT_INTERVAL_MS / max(1, v) for v in _list_values(recent, "interval_ms")) >= 1
-        ms = before_ms if is_busy else min(ms, before_ms)
-        if is_busy and after_ms is not None:
-            basis, late_ms = OutageBasis.COMMITS, after_ms
-    max_ms = None if before_ms is None or after_ms is None else before_ms + after_ms
+    estimate_ms = (longest_hold_ms or observed_ms) if history.switchover else max(longest_hold_ms, observed_ms)
+    # The rate of a proxy whose clients had stopped writing says nothing about the time of the failure.
+    recent = [gap for gap in gaps if -gap.last_ms <= estimate_ms + DETECTION_MARGIN_MS]
+    is_busy = sum(MAX_COMMIT_INTERVAL_MS / gap.interval_ms for gap in recent) >= 1
+    if is_busy and first_ms < math.inf:
+        basis = OutageBasis.COMMITS
+        last_ms = min(last_ms, first_ms - _compute_min_pause_ms(recent, first_ms))
+        start_ms = last_ms
+        end_ms = first_ms
+    elif first_ms < math.inf and any(proxy.clients for proxy in find_lost_proxies(history, events)):
+        basis = OutageBasis.LOST_PROXY
+        start_ms = max(last_ms, -observed_ms)
+        end_ms = first_ms
+    else:
+        basis = OutageBasis.FEW_COMMITS if gaps else OutageBasis.NO_COMMITS
+        start_ms = last_ms if is_busy else max(last_ms, -estimate_ms)
+        end_ms = 0
+    ms = max(0, round(end_ms - start_ms))
+    max_ms = max(ms, round(first_ms - last_ms)) if first_ms - last_ms < math.inf else None
     min_ms = max(0, min(ms, serving_ms - (history.opened_ms or 0)))
-    return Outage(ms + late_ms, basis, serving_ms - ms, min_ms, max_ms)
+    return Outage(ms, basis, serving_ms + round(start_ms), min_ms, max_ms)
 
 
-def _list_values(events: Sequence[Event], name: str) -> list[int]:
-    return [max(0, value) for e in events if isinstance(value := e.detail.get(name), int)]
+def find_lost_proxies(history: FailoverHistory, events: Sequence[Event]) -> tuple[LostProxy, ...]:
+    """Return the proxies whose leases expired, except those that served the new primary from the start."""
+    gaps = _list_commit_gaps(history, events)
+    working = {gap.source for gap in gaps if gap.seen_ms <= _PROMPT_DELAY_MS and gap.first_ms - gap.last_ms < math.inf}
+    losses = _list_events(history, events, "proxy.lost")
+    proxies = (LostProxy(str(e.detail.get("proxy")), round(_get_value(e, "clients", 0))) for e in losses)
+    return tuple(proxy for proxy in proxies if PROXY_SOURCE_PREFIX + proxy.name not in working)
+
+
+def _compute_min_pause_ms(recent: Sequence[_CommitGap], first_ms: float) -> float:
+    """Return the shortest outage that is credible whatever the clocks; 0 if the clients moved to another proxy."""
+    if all(gap.first_ms > first_ms for gap in recent):
+        return 0
+    return min(
+        gap.first_ms - gap.last_ms - _MAX_CORRECTION_INTERVALS * gap.interval_ms
+        for gap in recent
+        if gap.first_ms < math.inf
+    )
+
+
+def _list_commit_gaps(history: FailoverHistory, events: Sequence[Event]) -> list[_CommitGap]:
+    serving_at_ms = history.began_at_ms + (history.serving_ms or 0)
+    gaps = []
+    for event in _list_events(history, events, "writes.resumed"):
+        before_ms = _get_value(event, "before_ms", math.inf)
+        seen_ms = round(_get_value(event, "seen_at_ms", serving_at_ms) - serving_at_ms)
+        if not 0 <= seen_ms <= before_ms:
+            seen_ms = 0  # its clock is wrong: the new primary began to serve between these two moments
+        first_ms = seen_ms + _get_value(event, "after_ms", math.inf)
+        interval_ms = max(1, _get_value(event, "interval_ms", math.inf))
+        gaps.append(_CommitGap(event.source, seen_ms, seen_ms - before_ms, first_ms, interval_ms))
+    return gaps
+
+
+def _list_events(history: FailoverHistory, events: Sequence[Event], kind: str) -> list[Event]:
+    return [e for e in events if e.kind == kind and e.epoch == history.epoch]
+
+
+def _get_value(event: Event, name: str, default: float) -> float:
+    value = event.detail.get(name)
+    return max(0, value) if isinstance(value, int) else default
 
 
 def _find_failure_ms(history: FailoverHistory, events: Sequence[Event]) -> int:
-    """Return the time since which an agent had seen the primary fail, relative to the start of the incident."""
+    """Return the time at which the primary failed according to the agents, relative to the start of the incident."""
     times_ms = [
         round(e.time_ms) - round(history.began_at_ms) - int(match[1])
         for e in events
@@ -112,4 +192,10 @@ def _find_failure_ms(history: FailoverHistory, events: Sequence[Event]) -> int:
         and 0 <= round(e.time_ms) - round(history.began_at_ms) <= (history.opened_ms or 0)
         and (match := _SYMPTOM_DURATION.search(str(e.detail.get("evidence"))))
     ]
-    return min([0, *times_ms])
+    observed_ms = min([0, *times_ms])
+    for event in _list_events(history, events, "proxy.lost"):
+        # The last replicated commit is more precise than periodic probes, unless the former primary's clock was wrong.
+        committed_ms = _get_value(event, "committed_ms", math.inf) - history.began_at_ms
+        if observed_ms - DETECTION_MARGIN_MS <= committed_ms <= (history.opened_ms or 0):
+            return round(committed_ms)
+    return observed_ms

@@ -75,6 +75,8 @@ class SkipReason(StrEnum):
     NO_PROXY_REPORT = "no proxy reported held statements"
     NO_RAMP = "no proxy limited the load"
     REJOINED_WITHOUT_CAPTURE = "the node rejoined without a capture (capture_timeout_s is 0, or it was needed urgently)"
+    SUPERSEDED = "unfinished when the primary changed again"
+    NO_RAMP_END = "a proxy stopped reporting before its ramp ended"
     FAILED = "the attempt failed"
     NO_REPORT = "no report has been written: run `holdfast incident report`"
 
@@ -269,6 +271,8 @@ class PlaybookContext:
     nothing_lost: bool
     transactions: int
     now_ms: float
+    is_superseded: bool = False
+    """True if later events belong to another incident or region, so that no step can advance."""
 
     def find_events(self, *kinds: str, source: str | None = None) -> list[Event]:
         """Return the incident's events of the given kinds since the election began."""
@@ -285,6 +289,8 @@ class PlaybookContext:
     def is_settled(self) -> bool:
         """True once the proxies have had time to report."""
         served_ms = self.history.serving_ms
+        if self.is_superseded:
+            return True
         return served_ms is not None and self.now_ms - self.history.began_at_ms - served_ms > PROXY_REPORT_TIMEOUT_MS
 
 
@@ -296,7 +302,11 @@ def evaluate_playbook(context: PlaybookContext) -> tuple[StepStatus, ...]:
         if context.history.former_region is not None and step.letter in "IOV":
             statuses[step.letter] = StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.OTHER_REGION)
             continue
-        statuses[step.letter] = _EVALUATORS[step.letter](context, step, waits_for, statuses)
+        status = _EVALUATORS[step.letter](context, step, waits_for, statuses)
+        if context.is_superseded and not status.is_finished:
+            note = "see `holdfast lost show`" if step.letter == "V" else ""
+            status = StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.SUPERSEDED, note=note)
+        statuses[step.letter] = status
     return tuple(statuses.values())
 
 
@@ -457,6 +467,11 @@ def _evaluate_ramp(
     if set(_list_sources(begun)) <= set(_list_sources(ended)):
         evidence = RampEvidence(len(steps), max(_get_int_detail(e, "duration_ms") for e in ended))
         return StepStatus(step, StepState.DONE, began_ms, context.get_offset_ms(ended[-1]), evidence)
+    silence_ms = context.now_ms - max(e.time_ms for e in (*begun, *steps))
+    # No step lasts longer than the window, unless the operator holds it.
+    is_overdue = silence_ms > 1000 * _get_int_detail(begun[-1], "window_s") + PROXY_REPORT_TIMEOUT_MS
+    if is_overdue and not context.find_events("ramp.requested"):
+        return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP_END)
     percent = _get_int_detail((steps or begun)[-1], "percent")
     return StepStatus(step, StepState.RUNNING, began_ms, note=f"limit is {percent} % of the baseline")
 

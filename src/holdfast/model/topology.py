@@ -39,6 +39,10 @@ class ProxyRecord(JsonRecord):
     """The cluster in the proxy's configuration file, if it is another one: the source of a major upgrade."""
     virtual_write_address: str | None = None
     """The read-write port on the virtual address, whichever host holds it."""
+    process_id: str = field(default="", compare=False)
+    """The name under which the process holds its read lease."""
+    clients: int = field(default=0, compare=False)
+    """The approximate number of its sessions, on both ports."""
 
     @classmethod
     def from_json(cls, raw: bytes) -> Self:

@@ -369,6 +369,23 @@ class Server:
 
         return await self.instance.disk.call("resources", sample, deadline_ms)
 
+    async def read_last_replayed_commit_ms(self) -> int | None:
+        """Return the Unix time of the last commit replayed before the promotion, on the former primary's clock.
+
+        Return None if there was none, or if the server does not answer.
+        """
+        session = self.instance.new_session()
+        try:
+            ((at_ms,),) = await session.fetch(
+                "SELECT (1000 * extract(epoch FROM pg_last_xact_replay_timestamp()))::bigint",
+                deadline_ms=self.instance.timeouts.agent_statement_timeout_ms,
+            )
+        except PostgresError:
+            return None
+        finally:
+            await session.close()
+        return None if at_ms is None else int(at_ms)
+
     async def read_flush_lsn(self) -> Lsn:
         return await replication.read_flush_lsn(self.instance)
 

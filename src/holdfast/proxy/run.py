@@ -11,7 +11,6 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -21,7 +20,7 @@ from pydantic import JsonValue
 from holdfast import __version__
 from holdfast.config.reload import merge_reloadable
 from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import PROXY_RECORD_LEASE_S, ProxyTimeouts
+from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.dcs.leased_record import LeasedRecord
@@ -32,7 +31,6 @@ from holdfast.model.findings import HealthFinding
 from holdfast.model.first_response import IncidentKind
 from holdfast.model.latency import LATENCY_BOUNDS_S
 from holdfast.model.ramp import RampAction, RampRequest
-from holdfast.model.topology import ProxyRecord
 from holdfast.model.traffic_series import TrafficSeries
 from holdfast.monitoring.budget_ledger import BudgetLedger
 from holdfast.monitoring.exposition import render_metrics
@@ -42,6 +40,7 @@ from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.monitoring.tracing import create_span_writer
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.address_record import AddressPublisher
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
 from holdfast.proxy.admin.settings import is_reloadable, reload
@@ -121,7 +120,8 @@ class Proxy:
         self._load_credentials(settings)
         keys, process_name = DcsKeys(settings.cluster.name), uuid.uuid4().hex
         self._health_record = LeasedRecord(dcs, settings.timeouts)
-        self._address_record, self._address_key, name = _create_address_record(settings, dcs, home)
+        self._address = AddressPublisher(settings, dcs, None if home is None else home.settings, process_name)
+        name = self._address.name
         health_reporter = HealthReporter(
             name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
         )
@@ -286,7 +286,8 @@ class Proxy:
             self._sessions.values(), self.routing, lambda: self.settings.timeouts, self._record_event
         )
         services: list[Service] = [
-            self._address_record.run,
+            self._address.record.run,
+            partial(self._address.count_clients, self._sessions),
             self._event_log.run,
             self._impact.run,
             self._budget.run,
@@ -360,7 +361,7 @@ class Proxy:
         self._watch_task = self._close_idle_task = self._health_report_task = self._read_lease_task = None
         await cancel_and_wait(*self._service_tasks)
         if was_publishing:
-            await asyncio.gather(self._health_record.withdraw(), self._address_record.withdraw(), self._budget.close())
+            await asyncio.gather(self._health_record.withdraw(), self._address.record.withdraw(), self._budget.close())
         if self._service_tasks:
             self._impact.flush()
             self._impact.commit_gap.report(is_final=True)
@@ -411,8 +412,8 @@ class Proxy:
             if isinstance(change, WatchResync):
                 self.dcs_synced.set()
                 systemd.set_status("accepting connections")
-            elif isinstance(change, KeyDeleted) and change.key == self._address_key:
-                self._address_record.rewrite()  # the previous process has withdrawn it
+            elif isinstance(change, KeyDeleted) and change.key == self._address.key:
+                self._address.record.rewrite()  # the previous process has withdrawn it
             if self._home is self:
                 self.mover.apply_dcs_change(change)
             self._apply_dcs_change(change)
@@ -733,26 +734,6 @@ class Proxy:
     def metrics(self) -> bytes:
         metrics = render_metrics(PROXY_METRICS, self.status()) + render_metrics(POLICY_METRICS, self.routing.policy)
         return metrics + render_metrics(TLS_METRICS, read_expiry(self.settings.tls))
-
-
-def _create_address_record(settings: ProxySettings, dcs: Dcs, home: Proxy | None) -> tuple[LeasedRecord, str, str]:
-    """Return the record through which commands find this proxy, its key, and a name that is unique among hosts."""
-    proxy = settings.proxy
-    address = ProxyRecord.build(
-        socket.gethostname(),
-        proxy.host,
-        proxy.write_port,
-        proxy.read_port,
-        proxy.api_port,
-        uses_tls=(settings if home is None else home.settings).tls is not None,
-    )
-    address = replace(address, home_cluster=None if home is None else home.settings.cluster.name)
-    if proxy.virtual_address is not None:
-        address = replace(address, virtual_write_address=f"{proxy.virtual_address}:{proxy.write_port}")
-    key = DcsKeys(settings.cluster.name).proxy_address(address.name)
-    record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
-    record.publish(key, address.to_json())
-    return record, key, address.name
 
 
 async def _cancel_task(task: asyncio.Task[None] | None) -> bool:

@@ -163,6 +163,9 @@ class SimulatedServer:
         directory.flushed_count = len(directory.wal)
         return directory.flushed_position()
 
+    async def read_last_replayed_commit_ms(self) -> int | None:
+        return None  # simulated commits have no time
+
     async def read_flush_lsn(self) -> Lsn:
         directory = await self._simulate_statement()
         self._require_status(ServerStatus.PRIMARY)

@@ -166,3 +166,4 @@ async def test_pause_in_commits_is_recorded_after_failover(pair: Pair) -> None:
     assert isinstance(after_ms, int)
     assert event.epoch == 2
     assert 1000 * (resumed_s - committed_s) - 3 <= before_ms + after_ms <= 1000 * (ended_s - began_s) + 3
+    assert isinstance(event.detail["seen_at_ms"], int)

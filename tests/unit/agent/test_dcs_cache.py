@@ -41,6 +41,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.event import HlcTimestamp
 from holdfast.model.requester import CLOCK_HEADER
+from holdfast.model.topology import ProxyRecord
 from holdfast.postgres.server import Server
 from holdfast.system.disk import DiskExecutor
 from tests.support.ha.builders import BOTH, N2, N3, TIMEOUTS, make_state, observation, participant
@@ -107,6 +108,16 @@ async def test_cache_tracks_cluster_state_and_participants_of_its_epoch(
     while cache.cluster_state != make_state(2, EpochPhase.ELECTING):
         await changes.next()
     assert [r.member for r in cache.list_participants()] == [N3]
+
+
+async def test_cache_remembers_proxy_whose_lease_expired(dcs: MemoryDcs, cache: DcsCache, changes: Changes) -> None:
+    lease = await dcs.grant_lease(60)
+    await dcs.put(KEYS.proxy_epoch("a"), b"1", lease)
+    await dcs.put(KEYS.proxy_address("p"), ProxyRecord("p", "h:1", "h:2", None, process_id="a", clients=4).to_json())
+    await dcs.revoke_lease(lease)
+    while not (lost := cache.proxy_tracker.list_lost(0)):
+        await changes.next()
+    assert [(record.name, record.clients) for record in lost] == [("p", 4)]
 
 
 async def test_unreadable_cluster_state_is_treated_as_absent(dcs: MemoryDcs, cache: DcsCache, changes: Changes) -> None:

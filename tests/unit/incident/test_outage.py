@@ -9,11 +9,11 @@ from pydantic import JsonValue
 
 from holdfast.drill.results.incident_reports import compare_outage
 from holdfast.incident.analysis import build_incidents
-from holdfast.incident.outage import Outage, OutageBasis
+from holdfast.incident.outage import LostProxy, Outage, OutageBasis
 from holdfast.incident.report import render_incident_html, render_incident_markdown
 from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.event import Event
-from tests.support.ha.event_histories import CREATED, SERVING, event, failover
+from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event
 
 HOUR_MS = 3_600_000
 FAILOVER = failover(0, "n1", "n2", 2)
@@ -52,6 +52,55 @@ def test_time_without_write_traffic_is_not_an_outage(before_ms: int, interval_ms
     outage = measure(resumed(before_ms=before_ms, interval_ms=interval_ms, after_ms=4000))
     assert outage == Outage(190, OutageBasis.FEW_COMMITS, 0, 140, before_ms + 4000)
     assert "about 190 ms (at least 140 ms, at most " in outage.description
+
+
+def seen(proxy: str, delay_ms: int, **detail: int) -> Event:
+    """Return the report of a proxy that saw the new primary ``delay_ms`` late, by its own clock."""
+    return resumed(f"proxy {proxy}", seen_at_ms=int(T0) + 190 + delay_ms, **detail)
+
+
+def lost(clients: int = 12, committed_ms: int = -300) -> Event:
+    return event(450, "n2", "proxy.lost", 2, None, proxy="p1", clients=clients, committed_ms=int(T0) + committed_ms)
+
+
+def test_outage_includes_time_until_proxies_saw_new_primary() -> None:
+    outage = measure(seen("p2", 4600, before_ms=7400, interval_ms=9, after_ms=100), events=detected_after(2700))
+    assert (outage.ms, outage.basis, outage.began_ms) == (7500, OutageBasis.COMMITS, -2610)
+
+
+def test_quick_commit_of_late_proxy_does_not_shorten_outage() -> None:
+    late = seen("p1", 40_000, before_ms=40_500, interval_ms=9, after_ms=5)
+    assert measure(seen("p2", 0, before_ms=500, interval_ms=9, after_ms=900), late).ms == 1400
+
+
+@pytest.mark.parametrize("skew_ms", [-HOUR_MS, -300, 300, HOUR_MS])
+def test_clock_skew_changes_outage_by_few_commit_intervals_at_most(skew_ms: int) -> None:
+    skewed = seen("p3", skew_ms, before_ms=500, interval_ms=3, after_ms=50)
+    assert 526 <= measure(seen("p2", 0, before_ms=500, interval_ms=3, after_ms=50), skewed).ms <= 550
+
+
+def test_outage_of_lost_proxys_clients_is_estimated_until_it_reports() -> None:
+    moved = seen("p2", 10, after_ms=1500)
+    assert measure(lost(), moved) == Outage(2000, OutageBasis.LOST_PROXY, -300, 140, None)
+    assert "lasted about 2" in measure(lost(), moved).description
+    assert measure(lost(committed_ms=-HOUR_MS), moved).ms == 1700
+    assert measure(lost(), moved, health_event(-9000, "n2", "overloaded")).ms == 2000
+    assert measure(lost(clients=0), moved).basis is OutageBasis.FEW_COMMITS
+    returned = seen("p1", 40_000, before_ms=40_500, interval_ms=3, after_ms=5)
+    assert measure(lost(), moved, returned) == Outage(2010, OutageBasis.COMMITS, -310, 140, 2010)
+
+
+def test_holds_of_lost_proxy_do_not_extend_estimate() -> None:
+    assert measure(lost(), event(41_000, "proxy p1", "clients.held", 2, None, held=1, longest_ms=40_000)).ms == 490
+
+
+def test_report_names_lost_proxy_unless_it_kept_serving() -> None:
+    events = [CREATED, SERVING, *FAILOVER, lost()]
+    (incident,) = build_incidents(events)
+    assert incident.lost_proxies == (LostProxy("p1", 12),)
+    for render in (render_incident_html, render_incident_markdown):
+        assert "Proxy p1 was lost with 12 clients" in render(incident, "shop")
+    assert build_incidents([*events, seen("p1", 20, before_ms=500, after_ms=90)])[0].lost_proxies == ()
 
 
 def test_long_detection_timeout_is_part_of_outage() -> None:

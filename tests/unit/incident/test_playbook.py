@@ -229,3 +229,21 @@ def test_timeline_renders_running_waiting_and_done_steps() -> None:
     assert all(line[0] == "✓" for line in late)
     assert late[5].count("█") > WIDTH * 0.9
     assert {len(line.split("done: ")[0]) for line in late} == {len(late[0].split("done: ")[0])}
+
+
+def test_no_step_of_past_incident_is_unfinished() -> None:
+    served = next(n for n, e in enumerate(ORDERED) if e.kind == "epoch.serving")
+    for count in range(served + 1, len(ORDERED)):
+        past, latest = build_incidents([*BEFORE, *ORDERED[:count], *failover(25_000, "n2", "n3", 3)])
+        assert all(status.is_finished for status in past.steps)
+        assert not all(status.is_finished for status in latest.steps)
+        if past.history.rejoined_ms is None:
+            assert past.steps[5].skip_reason is SkipReason.SUPERSEDED
+            assert not past.losses.nothing_lost
+
+
+def test_ramp_of_silent_proxy_is_not_running_unless_operator_holds_it() -> None:
+    events = [e for e in ORDERED if e.kind != "ramp.ended"]
+    assert steps(events, 600_000)["E"].skip_reason is SkipReason.NO_RAMP_END
+    hold = event(6000, "n2", "ramp.requested", 2, None, action="hold")
+    assert steps([*events, hold], 600_000)["E"].state is StepState.RUNNING

@@ -99,6 +99,7 @@ class CommitGapMonitor:
 
     The event has the time from the last commit until the proxy saw the new primary (``before_ms``), the mean interval
     between the commits before that (``interval_ms``), and the time until the next commit (``after_ms``).
+    ``seen_at_ms`` is the Unix time to which they refer.
     """
 
     def __init__(self, commits: TokenSource, record: Callable[[int, dict[str, JsonValue]], None]) -> None:
@@ -130,6 +131,7 @@ class CommitGapMonitor:
         elif not is_final and 1000 * (time.monotonic() - self._serving_s) < ProxyTimeouts().first_commit_wait_ms:
             return
         if self._detail:
+            self._detail["seen_at_ms"] = round(1000 * (time.time() - (time.monotonic() - self._serving_s)))
             self._record(self._epoch, self._detail)
         self._detail = None
 

@@ -1,0 +1,52 @@
+"""The DCS record through which commands find a proxy, and from which an incident report learns what it served."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Sized
+from dataclasses import replace
+
+from holdfast.config.settings import ProxySettings
+from holdfast.config.timeouts import PROXY_CLIENT_COUNT_INTERVAL_S, PROXY_RECORD_LEASE_S
+from holdfast.dcs.interface import Dcs
+from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.model.dcs_keys import DcsKeys
+from holdfast.model.topology import ProxyRecord
+
+_CLIENT_COUNT_TOLERANCE_RATIO = 0.05
+
+
+class AddressPublisher:
+    """Owner of the record. ``name`` is unique among hosts; ``home`` has the settings of a guest's home proxy."""
+
+    def __init__(self, settings: ProxySettings, dcs: Dcs, home: ProxySettings | None, process_id: str) -> None:
+        proxy = settings.proxy
+        address = ProxyRecord.build(
+            socket.gethostname(),
+            proxy.host,
+            proxy.write_port,
+            proxy.read_port,
+            proxy.api_port,
+            uses_tls=(home or settings).tls is not None,
+        )
+        if proxy.virtual_address is not None:
+            address = replace(address, virtual_write_address=f"{proxy.virtual_address}:{proxy.write_port}")
+        home_cluster = None if home is None else home.cluster.name
+        self._address = replace(address, home_cluster=home_cluster, process_id=process_id)
+        self.name = address.name
+        self.key = DcsKeys(settings.cluster.name).proxy_address(address.name)
+        self.record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
+        self.record.publish(self.key, self._address.to_json())
+
+    def publish_client_count(self, clients: int) -> None:
+        """Write the count if it has changed noticeably, so that an idle or steady proxy writes nothing."""
+        if abs(clients - self._address.clients) > _CLIENT_COUNT_TOLERANCE_RATIO * clients:
+            self._address = replace(self._address, clients=clients)
+            self.record.publish(self.key, self._address.to_json())
+
+    async def count_clients(self, sessions: Sized) -> None:
+        """Keep the count current until cancelled. A proxy that fails cannot report it afterwards."""
+        while True:
+            await asyncio.sleep(PROXY_CLIENT_COUNT_INTERVAL_S)
+            self.publish_client_count(len(sessions))
