@@ -26,7 +26,7 @@ from pathlib import Path
 
 import psutil
 import psycopg
-from idle import MB, SETTLE_S, find_agent, read_cpu_s
+from idle import MB, SETTLE_S
 from load import SCRIPTS, PgbenchLoad, measure_idle_memory
 from poolers import PoolerEnvironment, PoolerLauncher, copy_sources
 from raw_clients import raise_file_limit
@@ -68,6 +68,19 @@ class ClusterSample:
     """Connections of the agents and the proxy to the idle primary, without those for replication."""
     commit_ms: Mapping[str, float]
     failovers: list[FailoverSample]
+
+
+def find_agent(cluster: LocalCluster, node: str) -> psutil.Process:
+    process = cluster.read_supervisor_state().processes[node].process
+    if process is None:
+        raise SystemExit(f"the agent of {node} is not running")
+    return psutil.Process(process.pid)
+
+
+def read_cpu_s(process: psutil.Process) -> float:
+    """Return the CPU time of all threads, and of the programs that the process has run."""
+    times = process.cpu_times()
+    return times.user + times.system + times.children_user + times.children_system
 
 
 def report_progress(step: str) -> None:
