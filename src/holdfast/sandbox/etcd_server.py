@@ -17,8 +17,8 @@ from holdfast.model.errors import HostEnvironmentError
 from holdfast.sandbox.etcd_installation import EtcdInstallation, build_environment, format_user_suffix, resolve_os_user
 from holdfast.system.cpu_wait import CpuAwareTimeout
 
-_HEARTBEAT_MS = 50
-_ELECTION_MS = 250
+_HEARTBEAT_MS = 100
+_ELECTION_MS = 500
 """A short election timeout lets etcd grant leases of 1 s, and is safe with a single member."""
 _COMPACT_KEEP_REVISIONS = 10_000
 _QUOTA_BYTES = 512 << 20

@@ -394,7 +394,7 @@ def test_command_includes_required_and_extra_arguments(tmp_path: Path) -> None:
         f"--data-dir={tmp_path / 'data'}",
         "--listen-client-urls=http://127.0.0.1:23790",
         "--listen-peer-urls=http://127.0.0.1:23800",
-        "--heartbeat-interval=50",
-        "--election-timeout=250",
+        "--heartbeat-interval=100",
+        "--election-timeout=500",
         "--auto-compaction-mode=revision",
     } <= set(command)
