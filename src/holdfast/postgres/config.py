@@ -8,6 +8,7 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -416,6 +417,7 @@ def get_slot_node(slot: str) -> str:
     return slot.removeprefix(SLOT_PREFIX).replace("__", ".").replace("_", "-")
 
 
+@lru_cache(maxsize=16)
 def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile: Path, **extra: str | int) -> str:
     """Return a connection string for the replication role, with short timeouts and no password."""
     return make_conninfo(
@@ -437,6 +439,7 @@ def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile:
     )
 
 
+@lru_cache(maxsize=16)
 def parse_upstream_address(conninfo: str) -> str | None:
     """Return `host:port` of a `primary_conninfo`, or None if it is empty."""
     if not conninfo.strip():

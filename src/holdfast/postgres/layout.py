@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import struct
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 import psutil
@@ -19,7 +20,7 @@ WORK_DIR = "pgsql_tmp.holdfast"
 _INCARNATION_FILE = "holdfast.incarnation"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class InstanceLayout:
     """The paths of one server.
 
@@ -31,11 +32,11 @@ class InstanceLayout:
     socket_dir: Path
     owner: OsUser | None
 
-    @property
+    @cached_property
     def agent_dir(self) -> Path:
         return self.data_dir.with_name(f"{self.data_dir.name}.holdfast")
 
-    @property
+    @cached_property
     def log_dir(self) -> Path:
         return self.agent_dir / "log"
 
@@ -44,7 +45,7 @@ class InstanceLayout:
         """The postmaster's output before the logging collector starts."""
         return self.agent_dir / "startup.log"
 
-    @property
+    @cached_property
     def passfile(self) -> Path:
         """The walreceiver's password file. It is absent while the server must not stream."""
         return self.agent_dir / "upstream.pass"
@@ -73,7 +74,7 @@ class InstanceLayout:
         """Directory that holds the operator's files while they would break a rewind or a clone."""
         return self.agent_dir / "set-aside"
 
-    @property
+    @cached_property
     def wal_dir(self) -> Path:
         return self.data_dir / "pg_wal"
 

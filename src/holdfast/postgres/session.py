@@ -303,7 +303,7 @@ class SuperuserSession:
             await connection.execute("RESET ROLE" if is_restricted else "SET ROLE NONE")
             self._is_restricted = is_restricted
         cursor = await connection.execute(query.encode(), parameters or None)
-        return await cursor.fetchall() if cursor.description else []
+        return await cursor.fetchall() if cursor.pgresult is not None and cursor.pgresult.nfields else []
 
     async def _connect(self, database: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         host, password = self._host(), self._password()

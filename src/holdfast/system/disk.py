@@ -136,7 +136,7 @@ def read_disk_space(directory: Path) -> DiskSpace | None:
     """Return the space on a directory's file system, or None if it cannot be read."""
     try:
         fs_stat, device = os.statvfs(directory), os.stat(directory).st_dev
-        boot_id = BOOT_ID.read_text().strip()
+        boot_id = read_kernel_file(str(BOOT_ID)).decode().strip()
     except OSError:
         return None
     free, total = fs_stat.f_bavail * fs_stat.f_frsize, fs_stat.f_blocks * fs_stat.f_frsize
