@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import structlog
 
 from holdfast.agent.findings import HealthFindings
@@ -11,6 +9,7 @@ from holdfast.config.settings import NodeSettings, WitnessSettings
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
 from holdfast.security.tls import check_certificates, watch_credentials
+from holdfast.system import pacing
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)
@@ -39,4 +38,4 @@ class CertificateMonitor:
                     installed = current
                 except (PostgresError, OSError) as error:
                     self._log_limit.write(log.warning, "certificates.install_failed", error=str(error))
-            await asyncio.sleep(self._settings.timeouts.heartbeat_interval_ms / 1000)
+            await pacing.tick(self._settings.timeouts.heartbeat_interval_ms)

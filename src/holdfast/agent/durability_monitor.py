@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 
 import structlog
@@ -14,6 +13,7 @@ from holdfast.model.cluster_state import REGION_COUNT
 from holdfast.model.errors import HoldfastError
 from holdfast.model.findings import UNLOGGED_TABLES, WEAKENING_CODES
 from holdfast.postgres.durability import DurabilityCheck
+from holdfast.system import pacing
 
 log = structlog.get_logger(__name__)
 
@@ -37,7 +37,10 @@ class DurabilityMonitor:
         recorded: set[tuple[int, str, str]] = set()
         epoch = first_number = 0
         for number in itertools.count(1):
-            await asyncio.sleep(self._timeouts.durability_check_interval_ms / 1000)
+            sleep = pacing.tick if self._check.has_outdated_scans else pacing.pause
+            await sleep(self._timeouts.durability_check_interval_ms)
+            if not pacing.is_idle():
+                self._check.outdate_scans()
             try:
                 findings = await self._check.inspect(scan_functions=number % _CHECKS_PER_FUNCTION_SCAN == 0)
             except (HoldfastError, OSError) as error:

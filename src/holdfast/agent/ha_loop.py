@@ -34,6 +34,7 @@ from holdfast.config.settings import NodeSettings, WitnessSettings
 from holdfast.ha import actions as a
 from holdfast.ha.durability import commits_asynchronously, may_grant_lease
 from holdfast.ha.election import CoordinationDecision, coordinate, switchover_timeout_ms
+from holdfast.ha.idle import IdleDetector, has_settled
 from holdfast.ha.membership import COMPLETION_RULE, find_missing_membership, plan_completion
 from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
@@ -47,7 +48,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.event import Event
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
-from holdfast.system import systemd
+from holdfast.system import pacing, systemd
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.services import OptionalServices
 
@@ -71,13 +72,16 @@ class Agent:
         self.dcs = dcs
         self._wake = asyncio.Event()
         self._stopping = self._is_leaving = False
-        keys = DcsKeys(settings.cluster.name)
+        cluster = settings.cluster.name
+        keys = DcsKeys(cluster)
         self._state_store = dependencies.state_store
         self._id_generator = dependencies.id_generator
         self._observer = Observer(name, timeouts, settings.thresholds)
-        self._dcs_cache = DcsCache(dcs, keys, self._wake.set, lambda: self._probe.probe_now())
+        self.pacer = pacing.Pacer(self._check_now)
+        self._idle_detector = IdleDetector()
+        self._dcs_cache = DcsCache(dcs, keys, self._on_dcs_change, lambda: self._probe.probe_now())
         peer_client = dependencies.peer_client
-        self._peers = PeerMonitor(name, timeouts, peer_client, lambda: self._dcs_cache.nodes, self._wake.set)
+        self._peers = PeerMonitor(name, timeouts, peer_client, lambda: self._dcs_cache.nodes, self._on_peer_polled)
         self._probe = PrimaryProbe(dependencies.sql_probe, timeouts)
         self._health_monitor = HealthMonitor(server, timeouts, self.serves_writes, lambda: self.epoch)
         self.event_log = event_log
@@ -97,10 +101,8 @@ class Agent:
         self._switchover_scheduler = SwitchoverScheduler(
             dcs, self._dcs_cache, keys, timeouts, self.control, event_log, self.serves_writes
         )
-        self._hooks = RoleChangeHooks(settings.hooks, settings.cluster.name, name, event_log, timeouts.kill_timeout_ms)
-        self._fencing = FencingCommand(
-            settings.fencing, settings.cluster.name, name, dcs, event_log, timeouts.kill_timeout_ms
-        )
+        self._hooks = RoleChangeHooks(settings.hooks, cluster, name, event_log, timeouts.kill_timeout_ms)
+        self._fencing = FencingCommand(settings.fencing, cluster, name, dcs, event_log, timeouts.kill_timeout_ms)
         self._isolation = NodeIsolation(settings, dependencies.access_control, dcs, event_log, self._wake.set)
         self._watchdog = Watchdog(settings.fencing, settings.node.state_dir, lambda: self._runs_primary)
         self._lease_grant = LeaseGrant(name, self._dcs_cache, timeouts)
@@ -111,8 +113,7 @@ class Agent:
         self._backoff = ActionBackoff(timeouts)
         self._reported_alarm: object = None
         self._directory_unverified = False  # the operator may have replaced it since its incarnation was compared
-        self._ever_started = self._runs_primary = False
-        self._has_joined_before = False
+        self._ever_started = self._runs_primary = self._has_joined_before = False
         self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
@@ -142,6 +143,7 @@ class Agent:
 
     async def run(self) -> None:
         """Run the HA loop until `stop`. Configuration and host errors are raised only before PostgreSQL first runs."""
+        pacing.current_pacer.set(self.pacer)
         async with asyncio.TaskGroup() as group:
             tasks = (
                 self._dcs_cache.run, self._peers.run, self.event_log.run, self._publisher.run,
@@ -162,6 +164,7 @@ class Agent:
                     self._watchdog.on_iteration_done()
                     await self._wait_for_next_iteration()
             finally:
+                self.pacer.resume()
                 for helper in helper_tasks:
                     helper.cancel()
                 if self._exit_watch is not None:
@@ -274,6 +277,7 @@ class Agent:
         if decision.goal_state is GoalState.REINIT:
             await self._report_repairs(o)  # `node reinit` takes an alarm beside this goal for its own failure
         self._record_decision(decision, o)
+        self._update_pace(decision, o)
         self._health_recorder.record(o.health_status)
         self._peers.on_assessment(o.health_status)
         self._capture.observe(o)
@@ -311,6 +315,37 @@ class Agent:
         await self._slot_manager.ensure(o)
         await self._store_verification(o, decision.rule.id)
         await self._report_repairs(o)
+
+    def _update_pace(self, decision: NodeDecision, o: Observation) -> None:
+        is_unchanged = self._idle_detector.observe(o, decision.rule.id, self.findings.current)
+        # The memory limit of a query on probation needs frequent samples from its first moment.
+        if not is_unchanged or not self._dcs_cache.connected or self._dcs_cache.quarantined_queries:
+            self.pacer.resume()
+        elif has_settled(o, self.pacer.disturbed_ms):
+            self.pacer.confirm_idle(self._idle_interval_ms + self._timeouts.loop_interval_ms)
+
+    @property
+    def _idle_interval_ms(self) -> int:
+        """The interval of the HA loop while idle. A standby also examines each report of the primary as it arrives."""
+        timeouts = self._timeouts
+        interval_ms = timeouts.heartbeat_interval_ms * (1 if self._runs_primary else 2)
+        limit_ms = timeouts.unreachable_timeout_ms * 2 // 3  # a longer pause could be taken for a suspension
+        return max(timeouts.loop_interval_ms, min(interval_ms, limit_ms, timeouts.max_idle_loop_interval_ms))
+
+    def _check_now(self) -> None:
+        """Gather the evidence that was omitted while the cluster was idle."""
+        self._probe.probe_now()
+        self._peers.poll_all()
+        self._wake.set()
+
+    def _on_dcs_change(self) -> None:
+        self.pacer.resume()
+        self._wake.set()
+
+    def _on_peer_polled(self) -> None:
+        o = self._last_observation
+        if o is None or not self.pacer.is_idle or not self._idle_detector.are_peers_unchanged(o):
+            self._wake.set()
 
     def _is_verification_stored(self) -> bool:
         saved = self._state_store.current
@@ -528,6 +563,8 @@ class Agent:
         """Wait for a wake-up, the postmaster's exit or the loop interval."""
         busy = not self._executor.busy and needs_fast_polling(self._last_observation, self._decision)
         tick_ms = self._timeouts.busy_loop_interval_ms if busy else self._timeouts.loop_interval_ms
+        if self.pacer.is_idle:
+            tick_ms = self.pacer.find_tick_ms(self._idle_interval_ms) - monotonic_ms()
         o = self._last_observation
         running = o is not None and o.server.status not in (ServerStatus.STOPPED, ServerStatus.ABSENT)
         if running and (self._exit_watch is None or self._exit_watch.done()):
@@ -673,4 +710,5 @@ class Agent:
             report,
             pending_restart=self.pending_restart(),
             disk_low_bytes=self.settings.thresholds.disk_low_bytes,
+            is_idle=self.pacer.is_idle,
         )

@@ -17,6 +17,7 @@ from holdfast.model.findings import ServerSample
 from holdfast.model.node_health import NodeHealth
 from holdfast.model.node_report import NodeReport
 from holdfast.model.server_view import ServerStatus
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 
@@ -73,9 +74,11 @@ class HealthChecker:
 
     async def _repeat(self, check: Callable[[Observation], Awaitable[None]]) -> None:
         while True:
-            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            await pacing.pause(self._timeouts.heartbeat_interval_ms)
             if (o := self._voter.observation) is not None:
                 await check(o)
+            if self._checks.has_pending_condition:
+                pacing.resume()
 
     def _read_clock_ms(self) -> int:
         """Return the time that this process has been running: while it was suspended it has observed nothing."""
@@ -85,6 +88,8 @@ class HealthChecker:
 
     async def _check_agent(self, o: Observation) -> None:
         health = self._voter.build_report().health or NodeHealth()
+        if (health.storage_probe_pending_ms or 0) >= self._timeouts.heartbeat_interval_ms:
+            pacing.resume()
         self._voter.findings.replace("agent health", self._checks.check_agent(self._read_clock_ms(), o, health))
 
     async def _check_dcs(self, o: Observation) -> None:

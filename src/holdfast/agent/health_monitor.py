@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -19,6 +20,7 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.lsn import WalPosition
 from holdfast.model.node_health import ActivityStats, HeartbeatStats, HostResources, NodeHealth, ServerLoad
 from holdfast.model.server_view import ServerStatus, ServerView
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -197,9 +199,20 @@ class HealthMonitor:
 
     def observe(self, view: ServerView) -> None:
         """Record the HA loop's latest poll of the server."""
+        if pacing.is_idle() and self._view is not None:
+            self._refresh_activity(view, self._view)
         self._view = view
         if view.position is not None and view.position != self._position:  # a failed poll is not WAL progress
             self._position, self._wal_advanced_ms = view.position, monotonic_ms()
+
+    def _refresh_activity(self, view: ServerView, previous: ServerView) -> None:
+        """Keep a standby's evidence of replication current between the rare samples of an idle cluster."""
+        if self._activity is None or view.status is not ServerStatus.STANDBY:
+            return
+        self._activity = replace(self._activity, last_receive_age_ms=view.last_receive_age_ms)
+        self._activity_sampled_ms = monotonic_ms()
+        if view.replay_lsn != previous.replay_lsn:  # an idle primary commits nothing but its heartbeats
+            self._heartbeats_seen = [(text, self._activity_sampled_ms) for text, _ in self._heartbeats_seen]
 
     def get_health(self) -> NodeHealth:
         now_ms, activity, resources = monotonic_ms(), self._activity, self._resources
@@ -251,7 +264,10 @@ class HealthMonitor:
                 self._has_heartbeats = False
                 self._local_commit.reset()
                 self._quorum_commit.reset()
-            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            if self._has_heartbeats:
+                await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            else:
+                await pacing.pause(self._timeouts.heartbeat_interval_ms)
 
     def _is_unresponsive(self) -> bool:
         """Return whether the server is unresponsive. It may still be the primary, so pending commits stay reported."""
@@ -259,7 +275,7 @@ class HealthMonitor:
 
     async def _sample_activity(self) -> None:
         while True:
-            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            await pacing.pause(self._timeouts.heartbeat_interval_ms)
             running = self._view is not None and self._view.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
             try:
                 activity = await self._server.sample_activity() if running else None
@@ -281,15 +297,26 @@ class HealthMonitor:
 
         Reading every server process is costly, so do it only while a commit waits.
         """
+        timeouts = self._timeouts
+        measured_ms = monotonic_ms()
         while True:
-            sampled_ms = monotonic_ms()
             self._disk_stall.observe(self._server.read_completed_writes(), monotonic_ms())
             waits = self._local_commit.get_timing().pending_ms is not None
             self._process_stall.observe(self._server.read_timeslice_counts() if waits else None, monotonic_ms())
             self._postmaster_cpu.observe(self._server.read_postmaster_runnable_ms(), monotonic_ms())
-            await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
-            elapsed_s = (monotonic_ms() - sampled_ms) / 1000
-            self._slowdown.observe(elapsed_s, self._server.measure_cpu_wait_s(elapsed_s))
+            was_idle = pacing.is_idle()
+            await self._pause(timeouts.loop_interval_ms, timeouts.max_idle_loop_interval_ms)
+            elapsed_ms = monotonic_ms() - measured_ms
+            if not pacing.is_idle() or elapsed_ms > timeouts.max_idle_loop_interval_ms - timeouts.loop_interval_ms / 2:
+                measured_ms += elapsed_ms
+                self._measure_slowdown(elapsed_ms, max(1, elapsed_ms // timeouts.loop_interval_ms) if was_idle else 1)
+
+    def _measure_slowdown(self, elapsed_ms: int, steps: int) -> None:
+        """Attribute the CPU wait to the last of ``steps`` equal periods, so that a long sample does not dilute it."""
+        waited_s = self._server.measure_cpu_wait_s(elapsed_ms / 1000)
+        step_s = elapsed_ms / 1000 / steps
+        for later_steps in reversed(range(steps)):
+            self._slowdown.observe(step_s, min(step_s, max(0.0, waited_s - later_steps * step_s)))
 
     async def _probe_storage(self) -> None:
         while True:
@@ -298,4 +325,8 @@ class HealthMonitor:
                 self._resources = await self._server.sample_resources()
             except PostgresError as error:
                 log.debug("resource_sample.failed", error=str(error))
-            await asyncio.sleep(self._timeouts.storage_probe_interval_ms / 1000)
+            await self._pause(self._timeouts.storage_probe_interval_ms, self._timeouts.idle_check_interval_ms)
+
+    async def _pause(self, interval_ms: int, idle_standby_interval_ms: int) -> None:
+        """Sleep between measurements. Those of a primary are evidence of its failure, and keep their interval."""
+        await pacing.pause(interval_ms, interval_ms if self._has_heartbeats else idle_standby_interval_ms)

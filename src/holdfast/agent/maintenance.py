@@ -11,6 +11,7 @@ from holdfast.agent.ha_loop import Agent
 from holdfast.model.errors import PostgresError
 from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres.maintenance import ServerRepairs
+from holdfast.system import pacing
 
 FAILURE_REPORT_THRESHOLD: Final = 5
 """Consecutive failures after which a repair is reported. A restart or a short lock causes fewer."""
@@ -46,10 +47,11 @@ class UpkeepService:
                 failures = 0
             except (PostgresError, OSError) as error:
                 failures += 1
+                pacing.resume()
                 if failures >= FAILURE_REPORT_THRESHOLD:
                     findings = [HealthFinding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
             self.agent.findings.replace(purpose, findings)
-            await asyncio.sleep(self.agent.settings.timeouts.role_check_interval_ms / 1000)
+            await pacing.pause(self.agent.settings.timeouts.role_check_interval_ms)
 
     async def _restore_objects(self) -> None:
         await self.repairs.restore_slots()

@@ -19,6 +19,7 @@ from holdfast.ha.observation import Observation
 from holdfast.model.cluster_state import NodeRecord
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
+from holdfast.system import pacing
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.log_limit import LogRateLimiter
 
@@ -61,7 +62,7 @@ class PeerAccessService:
                 except (PostgresError, OSError) as error:
                     self._log_limit.write(log.info, "peers.admission_delayed", reason=str(error))
                     resolve_at_s = 0.0
-            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            await pacing.pause(self._timeouts.heartbeat_interval_ms)
 
     def _list_peers(self) -> tuple[set[str], bool]:
         """Return the hosts to admit, and whether they are certain to include those of all members."""

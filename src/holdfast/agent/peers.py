@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,7 @@ from holdfast.model.cluster_state import Member, NodeRecord
 from holdfast.model.errors import StoredStateError
 from holdfast.model.node_report import HealthStatus
 from holdfast.model.server_view import ServerStatus
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 
@@ -52,10 +54,13 @@ class PeerMonitor:
 
     def poll_all(self) -> None:
         """Start a poll of each peer that has none in progress. The results appear in ``states``."""
+        self._poll_except(())
+
+    def _poll_except(self, omitted: Collection[str]) -> None:
         for name in self.states.keys() - self._records().keys():
             del self.states[name]
         for name, record in self._records().items():
-            if name != self._node and name not in self._poll_tasks:
+            if name != self._node and name not in self._poll_tasks and name not in omitted:
                 task = asyncio.create_task(self._poll(name, record.api_url), name=f"poll-{name}")
                 self._poll_tasks[name] = task
                 task.add_done_callback(partial(self._on_poll_done, name))
@@ -64,8 +69,10 @@ class PeerMonitor:
         self._poll_tasks.pop(name, None)
 
     async def run(self) -> None:
-        while True:
-            self.poll_all()
+        for is_optional in itertools.cycle((False, True)):
+            # A report stays fresh for two intervals, and only the primary's is evidence of a failure.
+            others = [n for n, p in self.states.items() if p.report and p.report.status is not ServerStatus.PRIMARY]
+            self._poll_except(others if is_optional and pacing.is_idle() else ())
             interval_ms = self._timeouts.loop_interval_ms if self.fast_polling else self._timeouts.heartbeat_interval_ms
             await asyncio.sleep(interval_ms / 1000)
 
@@ -126,6 +133,7 @@ class PrimaryProbe:
     async def run(self, find_leader: Callable[[], NodeRecord | None], on_update: Callable[[], None]) -> None:
         """Probe the node that ``find_leader`` returns, until cancelled."""
         while True:
+            is_requested = self._wake.is_set()
             self._wake.clear()
             record = find_leader()
             if record is None:
@@ -137,12 +145,25 @@ class PrimaryProbe:
                     self._cancel_attempts()
                     self.target, self.result = record.member, SqlProbeState()
                 self._reap()
-                if len(self._attempts) < MAX_CONCURRENT_PROBES:
+                if not is_requested and self._may_omit_login():
+                    self.result = replace(self.result, omitted_ms=monotonic_ms())
+                elif len(self._attempts) < MAX_CONCURRENT_PROBES:
                     self._attempts.append(asyncio.create_task(self._probe_new_connection(record, on_update)))
                 await self._probe_existing_connection(record)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._timeouts.probe_interval_ms / 1000):
                     await self._wake.wait()
+
+    def _may_omit_login(self) -> bool:
+        """Return whether the cluster is idle, and the latest probes of both kinds are recent and have succeeded."""
+        result = self.result
+        if not pacing.is_idle() or self._attempts or result.attempted_ms is None or result.unwritable_reason:
+            return False
+        return (
+            (result.responded_ms or 0) >= result.attempted_ms
+            and (result.persistent_responded_ms or 0) >= max(result.attempted_ms, result.omitted_ms)
+            and monotonic_ms() - result.attempted_ms < self._timeouts.idle_login_interval_ms
+        )
 
     def _reap(self) -> None:
         """Drop finished attempts, and raise any unexpected exception from them."""

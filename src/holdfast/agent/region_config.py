@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from dataclasses import dataclass
 
@@ -19,6 +18,7 @@ from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres.instance import Instance
 from holdfast.security.http_client import create_session
 from holdfast.security.tokens import Tokens
+from holdfast.system import pacing
 
 _FAILURE_REPORT_THRESHOLD = 10
 """Consecutive failures after which they are reported. A failover in either region causes fewer."""
@@ -38,7 +38,7 @@ class RegionConfigCopier:
         timeout = ClientTimeout(total=timeouts.agent_statement_timeout_ms / 1000)
         async with create_session(agent.settings.tls, timeout) as session:
             while True:
-                await asyncio.sleep(timeouts.role_check_interval_ms / 1000)
+                await pacing.pause(timeouts.role_check_interval_ms)
                 findings = []
                 try:
                     if (primary := agent.find_remote_primary()) is not None:

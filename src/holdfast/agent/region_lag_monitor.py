@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from dataclasses import replace
 
@@ -19,6 +18,7 @@ from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.config import get_slot_name
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT, OWNERSHIP_CHECKS
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -65,7 +65,7 @@ class RegionLagMonitor:
     async def run(self) -> None:
         """Measure until cancelled."""
         while True:
-            await asyncio.sleep(self._agent.settings.timeouts.heartbeat_interval_ms / 1000)
+            await pacing.pause(self._agent.settings.timeouts.heartbeat_interval_ms)
             self._measure(await self._sample())
 
     async def _sample(self) -> RegionSample:

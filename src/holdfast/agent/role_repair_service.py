@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import structlog
 
 from holdfast.agent.ha_loop import Agent
 from holdfast.model.errors import ConfigurationError, PostgresError
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import AgentAuthenticationError
+from holdfast.system import pacing
 
 log = structlog.get_logger(__name__)
 
@@ -38,4 +37,4 @@ class RoleRepairService:
                 if (is_leader or isinstance(error, AgentAuthenticationError)) and str(error) != last_error:
                     log.warning("roles.check_failed", error=str(error))
                     last_error = str(error)
-            await asyncio.sleep(agent.settings.timeouts.role_check_interval_ms / 1000)
+            await pacing.pause(agent.settings.timeouts.role_check_interval_ms)

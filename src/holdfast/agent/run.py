@@ -77,7 +77,7 @@ from holdfast.response import service as response
 from holdfast.security.tokens import Tokens
 from holdfast.slo.service import GameDayService
 from holdfast.storage.encryption import Encryptor
-from holdfast.system import systemd
+from holdfast.system import pacing, systemd
 from holdfast.system.files import remove_durably
 from holdfast.tuning.advisor.service import IndexAdvisor
 from holdfast.tuning.prewarm import service as prewarm
@@ -451,6 +451,7 @@ async def _run_until_stopped(
 ) -> bool:
     """Run the voter and optional ``services``, which are restarted if they fail. Return `should_reexecute`."""
     voter = process.voter
+    pacing.current_pacer.set(voter.pacer if isinstance(voter, Agent) else None)
     # asyncio keeps a buffer of this size, by default 256 kB, for each TLS connection and allocates one for each read.
     asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
     api.server.site = build_site(_follow_topology(process.settings, voter), process.settings.api.scheme)

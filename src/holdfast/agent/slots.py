@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 import structlog
@@ -18,6 +17,7 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import HealthState
 from holdfast.model.region import REGION_SLOT_NODE
 from holdfast.model.server_view import ServerStatus, WalSender
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -77,7 +77,7 @@ class SlotManager:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+            await pacing.pause(self._timeouts.heartbeat_interval_ms)
             o = self._last_observation()
             if o is None or self._slot_nodes is None or o.server.status not in _RUNNING:
                 self._walsenders.clear()

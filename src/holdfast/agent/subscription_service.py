@@ -18,6 +18,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress
 from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, Subscription, SubscriptionControl, is_synchronous
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -70,7 +71,8 @@ class SubscriptionService:
             except HoldfastError as error:
                 log.debug("subscriptions.check_failed", error=str(error))
             interval_ms = timeouts.role_check_interval_ms if self._is_idle else timeouts.subscription_check_interval_ms
-            await asyncio.sleep(interval_ms / 1000)
+            can_wait = self._is_idle or self._instance.primary_history is None
+            await (pacing.pause if can_wait else pacing.tick)(interval_ms)
 
     async def check(self) -> None:
         """Check once. Raises `HoldfastError`."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 
@@ -16,6 +15,7 @@ from holdfast.dcs.interface import Dcs
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError
 from holdfast.model.scheduled_switchover import PlannedSwitchover
+from holdfast.system import pacing
 
 log = structlog.get_logger(__name__)
 
@@ -46,7 +46,8 @@ class SwitchoverScheduler:
     async def run(self) -> None:
         unconfirmed: PlannedSwitchover | None = None
         while True:
-            await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+            sleep = pacing.pause if self._dcs_cache.scheduled_switchover is None else pacing.tick
+            await sleep(self._timeouts.loop_interval_ms)
             plan = self._dcs_cache.scheduled_switchover
             if unconfirmed is not None and plan is None:
                 self._record("switchover.missed", unconfirmed, "the DCS was unavailable at the scheduled time")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
 
 from holdfast.agent.findings import HealthFindings
@@ -10,6 +9,7 @@ from holdfast.agent.operator_requests import ClusterControl
 from holdfast.config.timeouts import Timeouts
 from holdfast.ha.zones import check_zone_redundancy
 from holdfast.model.findings import HealthFinding, Severity
+from holdfast.system import pacing
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class ZoneService:
     async def run(self) -> None:
         while True:
             await self.check()
-            await asyncio.sleep(self.timeouts.role_check_interval_ms / 1000)
+            await pacing.pause(self.timeouts.role_check_interval_ms)
 
     async def check(self) -> None:
         state = self.control.cluster_state

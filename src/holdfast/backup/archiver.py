@@ -38,6 +38,7 @@ from holdfast.postgres.archive_slots import SESSION, RetentionSlot
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT, SECOND_ARCHIVE_SLOT
 from holdfast.security.tokens import Tokens
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import make_directory
@@ -193,7 +194,7 @@ class Archiver:
                 if self.number == 1:
                     group.create_task(self._publish())
             while True:
-                await asyncio.sleep(self._interval_s)
+                await pacing.tick(round(1000 * self._interval_s))
                 self._learn_from_peers()
                 try:
                     if self._is_running():
@@ -408,7 +409,7 @@ class Archiver:
         """Copy the primary's state to the DCS, also after the DCS has lost it."""
         published, key = None, DcsKeys(self._agent.settings.cluster.name).archive
         while True:
-            await asyncio.sleep(self._interval_s)
+            await pacing.tick(round(1000 * self._interval_s))
             state = self.state
             is_source = self._agent.serves_writes() or (state is not None and state.final_lsn and self._is_relay())
             if state is not None and state != published and is_source:

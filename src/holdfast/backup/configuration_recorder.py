@@ -25,6 +25,7 @@ from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.operator_files import has_access
 from holdfast.procedure.types import ProcedureRecord
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
 
@@ -64,7 +65,7 @@ class ConfigurationRecorder:
             # Separately, so that a change gets its own position while the repository hangs.
             group.create_task(self._write_in_background())
             while True:
-                await asyncio.sleep(CONFIGURATION_POLL_INTERVAL_S)
+                await pacing.tick(round(1000 * CONFIGURATION_POLL_INTERVAL_S))
                 if self._archiver.is_enabled and self._agent.serves_writes():
                     with contextlib.suppress(HoldfastError):  # the agent reports a failure of the DCS or the server
                         await self._sample(is_required=False)
@@ -139,7 +140,7 @@ class ConfigurationRecorder:
     async def _write_in_background(self) -> None:
         succeeded_ms = monotonic_ms()
         while True:
-            await asyncio.sleep(CONFIGURATION_POLL_INTERVAL_S)
+            await pacing.tick(round(1000 * CONFIGURATION_POLL_INTERVAL_S))
             try:
                 await self.flush()
             except HoldfastError as error:

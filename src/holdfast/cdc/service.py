@@ -26,6 +26,7 @@ from holdfast.model.findings import HealthFinding
 from holdfast.model.lsn import Lsn
 from holdfast.model.region import REGION_SLOT_NODE, RemoteRegion
 from holdfast.postgres.instance import Instance
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -85,7 +86,7 @@ class SlotService:
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], interval_ms: int) -> None:
         while True:
-            await asyncio.sleep(interval_ms / 1000)
+            await pacing.tick(interval_ms)
             try:
                 await step()
             except (HoldfastError, OSError) as error:

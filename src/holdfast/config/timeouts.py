@@ -172,7 +172,7 @@ class Timeouts(Section):
     slow_commit_threshold_ms: int = Field(500, ge=10, le=60_000)
     """Local commit time above which the primary is reported as overloaded."""
     loop_interval_ms: int = Field(250, ge=20, le=5000)
-    """Interval of the HA loop when idle. Events wake the agent immediately."""
+    """Interval of the HA loop outside a failover; longer on an idle cluster. Events wake the agent immediately."""
     busy_loop_interval_ms: int = Field(10, ge=1, le=1000)
     """Interval of the HA loop during a failover or switchover."""
     peer_timeout_ms: int = Field(400, ge=20, le=10_000)
@@ -233,7 +233,7 @@ class Timeouts(Section):
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
     """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
     probe_interval_ms: int = Field(1000, ge=100, le=60_000)
-    """Interval at which each voter opens a test connection to the primary."""
+    """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
     """Timeout of a query on each voter's persistent connection to the primary."""
     durability_check_interval_ms: int = Field(1000, ge=100, le=600_000)
@@ -314,6 +314,12 @@ class Timeouts(Section):
     """Time for which the quorum may lack a subscription's commit before feedback to the publishers is suspended."""
     apply_restart_interval_ms: ClassVar[int] = 2000
     """Lifetime of an apply worker that is ahead of the quorum; below half of the publisher's wal_sender_timeout."""
+    idle_check_interval_ms: ClassVar[int] = 5000
+    """Interval of the checks that failure detection does not need, while the cluster is idle."""
+    max_idle_loop_interval_ms: ClassVar[int] = 1000
+    """Longest interval of the HA loop, and of the measurement of CPU waits, while the cluster is idle."""
+    idle_login_interval_ms: ClassVar[int] = 10_000
+    """Interval between a standby's test logins to the primary while the cluster is idle."""
     role_check_interval_ms: ClassVar[int] = 1000
     """Interval at which the primary's agent checks the passwords of Holdfast's roles."""
     config_check_timeout_ms: ClassVar[int] = 30_000

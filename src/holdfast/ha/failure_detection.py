@@ -305,7 +305,7 @@ def _check_no_commit(case: DetectionInput) -> str | None:
 
 def _no_connection_ms(case: DetectionInput) -> int:
     s = case.evidence
-    return s.now_ms - max(s.sql.responded_ms or 0, s.since_ms, s.resumed_ms)
+    return s.now_ms - max(s.sql.responded_ms or 0, s.sql.omitted_ms, s.since_ms, s.resumed_ms)
 
 
 def _is_committing(case: DetectionInput) -> bool:

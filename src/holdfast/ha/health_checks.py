@@ -189,6 +189,12 @@ class HealthChecks:
         self._receipt = _Progress(timeouts.health_stall_timeout_ms)
         self._replay = _Progress(timeouts.health_stall_timeout_ms)
 
+    @property
+    def has_pending_condition(self) -> bool:
+        """True if the last check of the DCS or the server has found a condition that is an alarm if it persists."""
+        keys = "dcs", "sampling", "stopped", "configuration", "archiver"
+        return any(self._since[key][0] for key in keys if key in self._since)
+
     def _persists(self, key: str, state: object, now_ms: int, limit_ms: int | None = None) -> bool:
         """Record ``state`` and return whether it has been true and unchanged for ``limit_ms``."""
         if key not in self._since or self._since[key][0] != state:

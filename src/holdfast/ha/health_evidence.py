@@ -25,6 +25,8 @@ class SqlProbeState:
     latency_ms: int | None = None
     """Duration of the last successful connection attempt."""
     attempted_ms: int | None = None
+    omitted_ms: int = 0
+    """Time at which a login was last omitted on an idle cluster. Until then, the lack of a response is no evidence."""
     persistent_responded_ms: int | None = None
     persistent_latency_ms: int | None = None
     unwritable_reason: str | None = None

@@ -186,3 +186,5 @@ class NodeReport(JsonRecord):
     """None on a witness, and in a cluster without another region."""
     is_wal_verified: bool = True
     """False from a restart until a comparison with other nodes shows that the disk has not gone back in time."""
+    is_idle: bool = False
+    """True while the cluster is healthy and no client is active, so that the agent runs most checks less often."""

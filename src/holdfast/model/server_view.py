@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from holdfast.model.cluster_state import Member
@@ -98,6 +98,10 @@ class ServerView:
     """True if a stopped primary has written its shutdown checkpoint, but its walsenders may still be sending it."""
     relay_flush_lsn: Lsn | None = None
     """The position that the other region's relay has confirmed to this server."""
+    last_receive_age_ms: int | None = field(default=None, compare=False)
+    """Time since the walreceiver's last message."""
+    activity_marker: object = field(default=None, compare=False)
+    """A value that changes with the clients' sessions, their writes and each reload; None while one may be active."""
 
 
 ABSENT_SERVER = ServerView(ServerStatus.ABSENT)

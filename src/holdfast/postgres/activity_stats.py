@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 from holdfast.model.errors import PostgresError
 from holdfast.model.node_health import ActivityStats
 from holdfast.postgres.instance import Instance
@@ -30,6 +33,32 @@ INSERT INTO holdfast.heartbeat (id, epoch, at) VALUES ({{row:d}}, {{epoch:d}}, c
 ON CONFLICT (id) DO UPDATE SET epoch = excluded.epoch, at = excluded.at
 """
 _HEARTBEATS_QUERY = "SELECT id, at::text FROM holdfast.heartbeat"
+
+
+class WriteCounter:
+    """Counter of the transaction IDs that the heartbeats, which take one each, do not explain.
+
+    This reveals the writes of sessions that begin and end between two polls.
+    """
+
+    def __init__(self) -> None:
+        self._started_heartbeats = 0
+        self.ended_heartbeats = 0
+        self._other_xids = 0
+
+    @contextlib.contextmanager
+    def count_heartbeat(self) -> Iterator[None]:
+        self._started_heartbeats += 1
+        try:
+            yield
+        finally:
+            self.ended_heartbeats += 1
+
+    def count_other_xids(self, next_xid: int, ended_before: int) -> int:
+        """Return the count. ``ended_before`` is `ended_heartbeats` from before ``next_xid`` was requested."""
+        # A heartbeat that ran meanwhile may or may not be included.
+        self._other_xids = min(max(self._other_xids, next_xid - self._started_heartbeats), next_xid - ended_before)
+        return self._other_xids
 
 
 async def sample_activity(instance: Instance) -> ActivityStats:

@@ -29,6 +29,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.process import Postmaster, read_child_titles
 from holdfast.postgres.startup_errors import ServerLogCursor
 from holdfast.postgres.wal.control_file import read_control
+from holdfast.system import pacing
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.procfs import read_counters, read_kernel_file
 
@@ -36,6 +37,8 @@ _log = structlog.get_logger(__name__)
 
 POLL_S: Final = 0.04
 """Interval between reads of the host's memory use. A backend can allocate 1 GiB per second."""
+IDLE_POLL_S: Final = 0.25
+"""That interval on an idle cluster, until the memory use changes."""
 MAX_SCAN_INTERVAL_S: Final = 2.0
 """Backends are scanned when the host's memory use changes, and at least this often."""
 MAX_SCAN_CPU_SHARE: Final = 0.05
@@ -102,30 +105,47 @@ class CrashMonitor:
                 self._large_backends = large
                 loop.call_soon_threadsafe(self._has_large_backends.set)
 
+        pacer = pacing.current_pacer.get()
+
+        def sleep(is_changing: bool) -> None:
+            if pacer is not None and pacer.is_idle and not is_changing:
+                cancelled.wait(IDLE_POLL_S)
+            else:
+                time.sleep(POLL_S)
+
+        exit_watch = asyncio.create_task(postmaster.exited.wait())
+        exit_watch.add_done_callback(lambda _: cancelled.set())
         try:
             return await instance.disk.call(
-                "memory", partial(_sample_memory, postmaster.pid, is_running, on_scan), None
+                "memory", partial(_sample_memory, postmaster.pid, is_running, on_scan, sleep), None
             )
         finally:
+            exit_watch.cancel()
             cancelled.set()
 
 
 def _sample_memory(
-    postmaster_pid: int, is_running: Callable[[], bool], on_scan: Callable[[Mapping[int, int]], None]
+    postmaster_pid: int,
+    is_running: Callable[[], bool],
+    on_scan: Callable[[Mapping[int, int]], None],
+    sleep: Callable[[bool], None],
 ) -> BackendEvidence | None:
     """Track the memory of the backends while ``is_running``, then return the one that explains a crash, if any."""
     history = MemoryHistory()
     titles: dict[int, str] = {}
     scanned_s, scanned_kib, credit_s = 0.0, 0, 0.0
     oom_kills = _count_oom_kills()
-    shortage_s = -MAX_SCAN_INTERVAL_S
+    shortage_s = changed_s = -MAX_SCAN_INTERVAL_S
     while is_running():
         used_kib, free_kib, total_kib = read_counters("/proc/meminfo", b"AnonPages:", b"MemAvailable:", b"MemTotal:")
         now_s = time.monotonic()
         if 100 * free_kib < LOW_MEMORY_PERCENT * total_kib:
             shortage_s = now_s
         earned_s = min(SCAN_CPU_BURST_S, credit_s + MAX_SCAN_CPU_SHARE * (now_s - scanned_s))
-        is_due = 1024 * abs(used_kib - scanned_kib) >= GROWTH_BYTES or now_s - scanned_s >= MAX_SCAN_INTERVAL_S
+        has_changed = 1024 * abs(used_kib - scanned_kib) >= GROWTH_BYTES
+        if has_changed:
+            changed_s = now_s
+        is_due = has_changed or now_s - scanned_s >= MAX_SCAN_INTERVAL_S
         if is_due and earned_s > 0:
             started_s = time.thread_time()
             titles = read_child_titles(postmaster_pid, known=titles)
@@ -134,7 +154,7 @@ def _sample_memory(
             scanned_s, scanned_kib, credit_s = now_s, used_kib, earned_s - (time.thread_time() - started_s)
             if (counted := _count_oom_kills()) != oom_kills:
                 oom_kills, shortage_s = counted, now_s
-        time.sleep(POLL_S)
+        sleep(now_s - changed_s < IDLE_POLL_S)
     now_s = time.monotonic()
     is_memory_low = now_s - shortage_s < MAX_SCAN_INTERVAL_S or _count_oom_kills() != oom_kills
     return history.find_responsible(1000 * now_s, out_of_memory=is_memory_low)

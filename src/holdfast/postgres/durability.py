@@ -71,6 +71,15 @@ class DurabilityCheck:
         self._previous_subscriptions: list[tuple[Any, ...]] = []
         self._by_database: dict[str, list[HealthFinding]] = {}
         """Findings about functions and tables; the database that was scanned longest ago comes first."""
+        self._current_scans: set[str] = set()
+
+    @property
+    def has_outdated_scans(self) -> bool:
+        """True until every database has been scanned after the last `outdate_scans`."""
+        return not self._current_scans.issuperset(self._by_database)
+
+    def outdate_scans(self) -> None:
+        self._current_scans.clear()
 
     async def inspect(self, *, scan_functions: bool) -> list[HealthFinding]:
         """Return the current findings; ``scan_functions`` rescans one database. Raises PostgresError and OSError."""
@@ -165,6 +174,7 @@ class DurabilityCheck:
             return
         database = min(names - known.keys(), default=None) or next(iter(known))
         known[database] = known.pop(database, [])
+        self._current_scans.add(database)
         session = self._instance.new_session(database=database, is_probe=True)
         try:
             with contextlib.suppress(PostgresError):  # one database must not keep the others from being checked

@@ -19,6 +19,7 @@ from holdfast.postgres.tablespaces import format_missing_hint, list_missing_tabl
 from holdfast.postgres.volumes import record_volumes
 from holdfast.postgres.wal.retention import AGENT_SLOTS
 from holdfast.postgres.wal.timelines import is_placeholder
+from holdfast.system import pacing
 from holdfast.system.files import write_atomically
 
 _IS_NODE_MISSING_QUERY = r"""
@@ -107,6 +108,8 @@ class ServerRepairs:
         if instance.running:
             state = await instance.disk.call("hba", instance.configuration.inspect_hba, None)
         previous, self._hba_state = self._hba_state, state
+        if previous is not state:
+            pacing.resume()
         if previous is state is HbaState.MANAGED_RULES_CHANGED:
             await instance.restore_managed_hba()
         return HbaState.UNCHANGED not in (previous, state)
@@ -116,6 +119,7 @@ class ServerRepairs:
         instance = self._instance
         pid_file = await instance.disk.call("shutdown", partial(PidFile.read, instance.layout.data_dir), None)
         if pid_file is not None and pid_file.status == "stopping":
+            pacing.resume()
             previous, self._stopping_pid = self._stopping_pid, pid_file.pid
             instance.smart_shutdown_pid = pid_file.pid if previous == pid_file.pid else None
 

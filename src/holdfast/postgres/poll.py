@@ -16,11 +16,14 @@ from holdfast.model.region import REGION_APPLICATION_NAME
 from holdfast.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.postgres.config import REPLICATION_ROLE, parse_upstream_address
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
 from holdfast.postgres.wal.timelines import locate_lsn, read_history, truncate_history
 
 _READ_ALL_STATS_OID = 3375
 """Without the privileges of pg_read_all_stats, the statistics functions return nulls instead of an error."""
+_POLLING_APPLICATIONS = (APPLICATION_NAME, "holdfast_probe", "holdfast reads")
+"""The sessions of the local agent, of the other voters and of the proxies that are in use without any client."""
+_IS_CLIENT = f"backend_type = 'client backend' AND application_name NOT IN {_POLLING_APPLICATIONS}"
 # The CTE is evaluated first, so the evidence that replay has reached the end of WAL is older than the LSNs. The views
 # pg_stat_activity and pg_stat_replication are avoided: they wait for locks on pg_authid and pg_database.
 _POLL_QUERY = f"""
@@ -34,7 +37,9 @@ WITH seen AS MATERIALIZED (
          json_object_agg(pid, wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay', 'WalSenderMain'))
            FILTER (WHERE backend_type = 'checkpointer'
                       OR pid IN (SELECT pid FROM pg_stat_get_wal_senders() WHERE state IN ('streaming', 'stopping')))
-           AS releasers
+           AS releasers,
+         bool_or(state IS DISTINCT FROM 'idle') FILTER (WHERE {_IS_CLIENT}) AS has_active_client,
+         concat(count(*) FILTER (WHERE {_IS_CLIENT}), ' ', max(state_change) FILTER (WHERE {_IS_CLIENT})) AS clients
     FROM pg_stat_get_activity(NULL)
 )
 SELECT standby, startup_waits_for, walreceivers,
@@ -55,6 +60,10 @@ SELECT standby, startup_waits_for, walreceivers,
          WHERE usesysid = to_regrole('{REPLICATION_ROLE}')),
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END,
        standby AND coalesce(replay_blocked, false), current_setting('primary_slot_name'), releasers,
+       CASE WHEN has_active_client IS NOT TRUE THEN clients END,
+       CASE WHEN NOT standby THEN pg_snapshot_xmax(pg_current_snapshot())::text::bigint END,
+       (SELECT (1000 * extract(epoch FROM clock_timestamp() - last_msg_receipt_time))::bigint
+          FROM pg_stat_wal_receiver),
        pg_has_role({_READ_ALL_STATS_OID}::oid, 'USAGE')
   FROM seen
 """
@@ -89,6 +98,11 @@ class ServerPoll:
     syncrep_processes: Mapping[int, bool]
     """PIDs of the checkpointer and the walsenders, each with True if the process is idle (see `ReloadTracker`)."""
     relay_flush_lsn: Lsn | None = None
+    idle_clients: str | None = None
+    """The number of client sessions and the time of their last statement; None if one is not idle."""
+    next_xid: int | None = None
+    """On a primary, the ID after that of the newest completed transaction."""
+    last_receive_age_ms: int | None = None
 
     @property
     def is_wal_end_known(self) -> bool:
@@ -141,6 +155,9 @@ async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll
         primary_slot_name=row[16],
         syncrep_processes={int(pid): bool(is_idle) for pid, is_idle in (row[17] or {}).items()},
         relay_flush_lsn=next((_parse_lsn(r[2]) for r in row[13] or () if r[0] == REGION_APPLICATION_NAME), None),
+        idle_clients=row[18],
+        next_xid=row[19],
+        last_receive_age_ms=None if row[20] is None else max(0, row[20]),
     )
 
 
@@ -186,6 +203,7 @@ def build_server_view(
         and instance.reload_tracker.is_applied(poll.conf_load_time, poll.syncrep_processes, pid),
         replicas=poll.replicas,
         relay_flush_lsn=poll.relay_flush_lsn,
+        last_receive_age_ms=poll.last_receive_age_ms,
     )
 
 

@@ -24,6 +24,8 @@ _TABLES: Final[Mapping[str, str]] = {
     "at timestamptz NOT NULL",
     "heartbeat": "id int PRIMARY KEY, epoch bigint NOT NULL, at timestamptz NOT NULL",
 }
+_NO_ANALYZE: Final = "autovacuum_analyze_threshold = 2147483647"
+"""The heartbeats would otherwise cause an ANALYZE each minute, which looks like a client's write."""
 _FUNCTIONS: Final = (
     # pg_rewind (PostgreSQL manual, "pg_rewind", Notes)
     "pg_ls_dir(text, boolean, boolean)", "pg_stat_file(text, boolean)", "pg_read_binary_file(text)",
@@ -49,7 +51,7 @@ _OBJECTS: Final[Mapping[str, tuple[str, str]]] = {
     **{
         f"table holdfast.{name}": (
             f"to_regclass('holdfast.{name}') IS NOT NULL",
-            f"CREATE TABLE holdfast.{name} ({columns}) USING heap",
+            f"CREATE TABLE holdfast.{name} ({columns}) USING heap WITH ({_NO_ANALYZE})",
         )
         for name, columns in _TABLES.items()
     },

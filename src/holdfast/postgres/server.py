@@ -32,7 +32,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.overrides import find_restart_reason
-from holdfast.postgres.poll import build_server_view, find_wal_position, poll_server
+from holdfast.postgres.poll import ServerPoll, build_server_view, find_wal_position, poll_server
 from holdfast.postgres.process import read_idle_startup_process, read_runnable_ms, read_timeslice_counts
 from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
@@ -40,6 +40,7 @@ from holdfast.postgres.unexpected_promotion import record_foreign_wal
 from holdfast.system.cpu_wait import CpuAwareTimeout, CpuWaitMeter
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
 from holdfast.system.files import remove_durably
+from holdfast.system.procfs import read_process_state
 
 _log = structlog.get_logger(__name__)
 _UNREACHABLE_REASON = "the agent cannot connect through postgres.socket_dir or postgres.port"
@@ -66,6 +67,7 @@ class Server:
         self.instance = Instance(settings, node, installation, timeouts, state_dir)
         self._roles = RoleManager(self.instance)
         self._cpu_wait = CpuWaitMeter(self.instance.list_responding_pids)
+        self._writes = activity_stats.WriteCounter()
         self._before_rewind = before_rewind
         self.seed: rejoin.Seed | None = None
         self.crashes = CrashMonitor(self.instance)
@@ -320,11 +322,13 @@ class Server:
 
         There is no timeout by default, because failure detection measures the latency.
         """
-        await replication.write_heartbeat(self.instance, epoch, deadline_ms)
+        with self._writes.count_heartbeat():
+            await replication.write_heartbeat(self.instance, epoch, deadline_ms)
 
     async def write_quorum_heartbeat(self, epoch: int) -> None:
         """Commit a heartbeat row and wait, without a timeout, until the synchronous standbys confirm it."""
-        await activity_stats.write_quorum_heartbeat(self.instance, epoch)
+        with self._writes.count_heartbeat():
+            await activity_stats.write_quorum_heartbeat(self.instance, epoch)
 
     async def sample_activity(self) -> ActivityStats:
         return await activity_stats.sample_activity(self.instance)
@@ -484,7 +488,9 @@ class Server:
 
     async def _poll_running(self, deadline_ms: int) -> ServerView:
         instance = self.instance
+        ended_heartbeats = self._writes.ended_heartbeats
         poll = await poll_server(instance.get_session("poll"), deadline_ms)
+        marker = self._build_activity_marker(poll, ended_heartbeats)
         instance.has_accepted_connection = True
         reason = await find_restart_reason(instance, replay_paused=poll.replay_paused, deadline_ms=deadline_ms)
         if not poll.is_standby and instance.primary_history is None and instance.promoting_to is None:
@@ -501,7 +507,19 @@ class Server:
                 return ServerView(ServerStatus.STARTING, replay_lsn=poll.replay_lsn, restart_reason=reason)
         await instance.prune_logs_if_due()
         position, history = await find_wal_position(poll, instance)
-        return replace(build_server_view(poll, position, history, instance), restart_reason=reason)
+        return replace(
+            build_server_view(poll, position, history, instance), restart_reason=reason, activity_marker=marker
+        )
+
+    def _build_activity_marker(self, poll: ServerPoll, ended_heartbeats: int) -> object:
+        pid = self.instance.postmaster_pid
+        if pid is None or poll.idle_clients is None or poll.replay_paused:
+            return None
+        state = read_process_state(pid)
+        if state is None or state[0] not in "RS":  # stopped or blocked, which only test logins can confirm
+            return None
+        other_xids = None if poll.next_xid is None else self._writes.count_other_xids(poll.next_xid, ended_heartbeats)
+        return pid, poll.conf_load_time, poll.idle_clients, other_xids
 
 
 def _get_boottime_offset_ms() -> int:

@@ -69,3 +69,24 @@ async def test_conflict_stopped_postmaster_and_apply_delay_are_detected(lab: Lab
         postmaster.resume()
     await set_parameter(lab, "b", "recovery_min_apply_delay", "5min")
     await wait_for_codes(standby, "replay_delayed")
+
+
+async def test_activity_marker_changes_with_writes_and_reloads_but_not_with_heartbeats(lab: Lab) -> None:
+    server = await lab.primary(parameters={"autovacuum": "off"})
+
+    async def read_marker(other_than: object = None) -> object:
+        while (marker := (await server.poll()).activity_marker) in (None, other_than):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return marker
+
+    async with asyncio.timeout(60):
+        before = None
+        while before != (before := await read_marker()):  # until the sessions of the set-up have ended
+            await server.write_heartbeat(1)
+        # The agent's sessions are as invisible as one that ends between two polls.
+        for statement in ("CREATE TABLE public.written ()", "SELECT pg_reload_conf()"):
+            await server.instance.get_session("test").fetch(statement)
+            before = await read_marker(other_than=before)
+    async with await lab.connect("a") as client:
+        await client.execute("BEGIN")
+        assert (await server.poll()).activity_marker is None

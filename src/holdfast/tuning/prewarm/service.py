@@ -20,6 +20,7 @@ from holdfast.model.errors import PostgresError
 from holdfast.model.node_report import CacheReport, NodeReport
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import NoResponseError
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.tuning.prewarm.queries import BufferCache, ExtensionMissingError, PrewarmPlan
 
@@ -65,7 +66,7 @@ class PrewarmService:
     async def run(self) -> None:
         try:
             while True:
-                await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+                await pacing.pause(self._timeouts.loop_interval_ms)
                 if not self._rate_mib_per_s():
                     self.hot_blocks, self.report, self._next_refresh_ms = "", None, 0
                     self._reported_reasons.clear()

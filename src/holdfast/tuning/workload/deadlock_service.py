@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import structlog
 
 from holdfast.api.service import AgentContext
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
+from holdfast.system import pacing
 from holdfast.tuning.workload.deadlock_log import DeadlockLogReader
 from holdfast.tuning.workload.session_labels import describe_session, normalize_statement
 from holdfast.tuning.workload.types import Deadlock
@@ -26,7 +25,7 @@ class DeadlockMonitor:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(self._timeouts.deadlock_check_interval_ms / 1000)
+            await pacing.pause(self._timeouts.deadlock_check_interval_ms)
             if not self._agent.serves_writes():
                 continue
             try:

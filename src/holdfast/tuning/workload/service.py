@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +11,7 @@ from holdfast.api.service import AgentContext
 from holdfast.config.policy import Policy
 from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.tuning.workload.queries import list_client_sessions, stop_statement
 from holdfast.tuning.workload.resource_usage import ResourceUsageTracker
@@ -35,7 +35,7 @@ class ClassLimitEnforcer:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(self._timeouts.limit_check_interval_ms / 1000)
+            await pacing.tick(self._timeouts.limit_check_interval_ms)
             policy = self._agent.policy
             if policy.paused or not policy.has_session_limits or not self._agent.enforces_limits():
                 self._cancelled_at_ms.clear()

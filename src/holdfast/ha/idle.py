@@ -1,0 +1,97 @@
+"""Recognition of a healthy cluster without client activity (docs/concepts/failure-detection.md, "Idle clusters").
+
+Safety does not depend on it: it only lengthens the intervals of checks. Anything unknown means "not idle".
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.ha.durability import commits_asynchronously
+from holdfast.ha.observation import Observation, PeerState
+from holdfast.model.cluster_state import EpochPhase
+from holdfast.model.findings import HealthFinding, Severity
+from holdfast.model.node_report import HealthState, HealthStatus
+
+_STEADY_RULES: Final = ("serve.steady", "follow.steady")
+_SETTLE_HEARTBEATS: Final = 2.5
+"""Time without a change before an agent is idle. The peers poll it, and its checks run, at least twice meanwhile."""
+_MAX_PENDING_MS: Final = 100
+"""Duration of a heartbeat commit above which it may be the start of a stall."""
+
+
+class IdleDetector:
+    """Comparison of each observation with the previous one."""
+
+    def __init__(self) -> None:
+        self._local: object = None
+        self._peers: object = None
+        self._lsn = 0
+        self._advanced_ms = 0
+
+    def observe(self, o: Observation, rule: str, findings: tuple[HealthFinding, ...]) -> bool:
+        """Record an iteration of the HA loop. Return whether all is well and only the heartbeats have written WAL."""
+        server = o.server
+        # The heartbeats advance this position unless replication or replay has stalled.
+        lsn = server.replay_lsn or min((replica.flush_lsn or 0 for replica in server.replicas), default=0)
+        if lsn != self._lsn:
+            self._lsn = lsn
+            self._advanced_ms = o.now_ms
+        previous = self._local, self._peers
+        replicas = [(replica.member, replica.state) for replica in server.replicas]
+        self._local = server.activity_marker, server.streaming, replicas, [finding.code for finding in findings]
+        self._peers = _summarize_peers(o)
+        return (
+            previous == (self._local, self._peers)
+            and self._peers is not None
+            and rule in _STEADY_RULES
+            and _is_steady(o)
+            and o.now_ms - self._advanced_ms < 2 * o.timeouts.heartbeat_interval_ms
+            and all(finding.severity is not Severity.ALARM for finding in findings)
+        )
+
+    def are_peers_unchanged(self, o: Observation) -> bool:
+        """Return whether the reports that have arrived since `observe` need no iteration of the HA loop."""
+        return _summarize_peers(o) == self._peers
+
+
+def has_settled(o: Observation, disturbed_ms: int) -> bool:
+    return o.now_ms - disturbed_ms >= _SETTLE_HEARTBEATS * o.timeouts.heartbeat_interval_ms
+
+
+def _is_steady(o: Observation) -> bool:
+    state = o.cluster_state
+    if state is None or state.phase is not EpochPhase.SERVING or state.switchover_target is not None:
+        return False
+    if state.region is not None or commits_asynchronously(o):  # the WAL position of each poll bounds the loss
+        return False
+    if any(name != o.node and name not in o.peers for name in state.voters):
+        return False
+    is_quiet = o.server.activity_marker is not None and o.slowdown == 1
+    return is_quiet and o.is_wal_verified and _is_healthy(o.health_status)
+
+
+def _is_healthy(status: HealthStatus | None) -> bool:
+    return status is not None and status.state is HealthState.HEALTHY
+
+
+def _summarize_peers(o: Observation) -> dict[str, object] | None:
+    """Return what is constant in the peers' reports on an idle cluster; None if a report shows that it is not idle."""
+    leader = o.leader_or_candidate
+    summary: dict[str, object] = {}
+    for name, peer in o.peers.items():
+        report = peer.report
+        if report is None or not (peer.last_poll_succeeded and report.dcs_connected):
+            return None
+        if not _is_healthy(report.health_status) or (leader and name == leader.node and not _is_idle_primary(o, peer)):
+            return None
+        summary[name] = report.status, report.rule, report.promised_epoch, report.streaming, len(report.findings)
+    return summary
+
+
+def _is_idle_primary(o: Observation, peer: PeerState) -> bool:
+    report = peer.report
+    if report is None or report.health is None or not report.is_idle:
+        return False
+    is_punctual = o.now_ms - (peer.responded_ms or 0) <= 1.5 * o.timeouts.heartbeat_interval_ms
+    return is_punctual and (report.health.local_heartbeat.pending_ms or 0) <= _MAX_PENDING_MS
