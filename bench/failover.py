@@ -6,10 +6,10 @@ Each series creates three hosts with TLS and default settings. Twelve verified w
 connection string that `holdfast init` prints, and each fault hits the primary's host. The series are:
 
     hosts        the connection string lists the three proxies, and the clients are spread over them
-    vip          the clients use the virtual IP address
+    vip          the clients use the virtual IP address; as the worst case, its holder is made the primary
     etcd-leader  like hosts, but etcd's leader is moved to the primary's host just before the fault
 
-A failed host returns when every client has written again, or else after 12 s. With --baseline, the drill `power-loss`
+A failed host returns when every client has written again, or else 20 s after the failover. With --baseline, the drill `power-loss`
 of that checkout runs first, and the figures are also shown as ratios to its median stall. Exits with status 1 if a
 drill's check fails, or if a client waits for the host. The exception is a frozen host without a virtual address,
 because its kernel still answers.
@@ -29,6 +29,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+import psycopg
 from rich.console import Console
 from rich.table import Table
 
@@ -51,6 +52,7 @@ from holdfast.drill.options import DrillOptions
 from holdfast.drill.results.result import DrillResult
 from holdfast.drill.runner import run_drill
 from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
+from holdfast.ops.switchover import switch_over
 
 SERIES = ("hosts", "vip", "etcd-leader")
 FAULTS: dict[str, tuple[DrillAction, DrillAction | None]] = {
@@ -66,7 +68,8 @@ LOAD = WorkloadSpec(
     writers=6, rate_per_s=200, long_writers=6, long_transaction_ms=10, readers=0, primary_readers=3, idle=0
 )
 """Half of the writers use transaction blocks, whose interrupted commits the proxy has to look up."""
-MAX_OUTAGE_S = 12.0
+MAX_OUTAGE_S = 17.0
+"""Wait for the clients, which follows the 3 s for which a drill observes the new primary."""
 
 console = Console(stderr=True, soft_wrap=True)
 
@@ -83,7 +86,7 @@ class RecordPlacement(DrillAction):
     async def perform(self, context: DrillContext) -> None:
         cluster = context.host_cluster
         self.has_dcs_leader = await cluster.find_dcs_leader() == context.primary
-        self.has_vip = False  # VIP
+        self.has_vip = await cluster.find_vip_holder() == context.primary
 
 
 @dataclass(slots=True)
@@ -122,11 +125,23 @@ class Sample:
         return reported_ms is not None and abs(reported_ms - self.result.rto_ms) <= max(100, self.result.rto_ms / 10)
 
 
+async def switch_over_to_vip(cluster: HostCluster) -> None:
+    # A holder without clients would give the address away.
+    async with await psycopg.AsyncConnection.connect(cluster.write_dsns[0]):
+        holder = await cluster.find_vip_holder()
+        state = await cluster.read_cluster_state()
+        if state is not None and state.committed.leader.node != holder:
+            await switch_over(cluster, holder)
+            await cluster.wait_until_healthy(60)
+
+
 async def measure_fault(cluster: HostCluster, series: str, name: str, seed: int) -> Sample:
     fault, repair = FAULTS[name]
     placement = RecordPlacement()
     wait = WaitForClients()
     prepare = [DrillStep(placement)]
+    if series == "vip":
+        await switch_over_to_vip(cluster)
     if series == "etcd-leader":
         # The transfer itself prolongs all leases until their next renewal.
         prepare = [DrillStep(MoveDcsLeader(FaultTarget.PRIMARY)), DrillStep(placement, delay_s=0.7)]
@@ -154,7 +169,7 @@ async def measure_fault(cluster: HostCluster, series: str, name: str, seed: int)
 async def measure_series(series: str, options: argparse.Namespace) -> list[Sample]:
     faults = [name for name in options.faults if series != "etcd-leader" or FAULTS[name][1] is not None]
     samples = []
-    async with host_cluster(progress=console.print) as cluster:
+    async with host_cluster(progress=console.print, with_vip=series == "vip") as cluster:
         try:
             for seed, name in enumerate(faults * options.rounds, start=1):
                 samples.append(await measure_fault(cluster, series, name, seed))

@@ -123,7 +123,7 @@ async def run_node(
     statistics, trials = StatisticsService(instance), _create_trial_service(agent, instance, configuration)
     responder = _create_responder(agent, instance, backups.service, warmer)
     services = (
-        *(advisor, responder, slots, statistics, trials, warmer, *backups),
+        *(advisor, configuration, responder, slots, statistics, trials, warmer, *backups),
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         (statement_monitor := statements.StatementMonitor(instance)),
         DeadlockMonitor(agent, instance),
@@ -135,7 +135,6 @@ async def run_node(
         _create_subscription_service(agent, server),
         FenceService(agent, instance),
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
-        configuration,
         RegionConfigCopier(agent, instance, token),
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
