@@ -9,10 +9,10 @@ connection string that `holdfast init` prints, and each fault hits the primary's
     vip          the clients use the virtual IP address; as the worst case, its holder is made the primary
     etcd-leader  like hosts, but etcd's leader is moved to the primary's host just before the fault
 
-A failed host returns when every client has written again, or else 20 s after the failover. With --baseline, the drill `power-loss`
-of that checkout runs first, and the figures are also shown as ratios to its median stall. Exits with status 1 if a
-drill's check fails, or if a client waits for the host. The exception is a frozen host without a virtual address,
-because its kernel still answers.
+A failed host returns when every client has written again, or else 20 s after the failover. With --baseline, the drill
+`power-loss` of that checkout runs first, and the figures are also shown as ratios to its median stall. Exits with
+status 1 if a drill's check fails, or if a client waits for the host. The exception is a frozen host without a virtual
+address, because its kernel still answers.
 """
 
 from __future__ import annotations

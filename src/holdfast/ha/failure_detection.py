@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from holdfast.config.thresholds import Thresholds
-from holdfast.config.timeouts import Timeouts
+from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS, Timeouts
 from holdfast.ha.health_evidence import (
     HealthEvidence,
     SqlProbeState,
@@ -329,9 +329,12 @@ def _check_slow(case: DetectionInput) -> str | None:
             return f"{v.sessions} of {v.max_sessions} connection slots are in use"
     if (sql.persistent_latency_ms or 0) >= t.slow_connect_threshold_ms:
         return f"a probe query took {sql.persistent_latency_ms} ms"
-    if sql.latency_ms is not None and sql.latency_ms >= t.slow_connect_threshold_ms:
-        return f"a new connection took {sql.latency_ms} ms"
-    return None
+    if sql.latency_ms is None or sql.latency_ms < t.slow_connect_threshold_ms:
+        return None
+    # Only a later login replaces the measurement, so it would explain a frozen postmaster forever.
+    if _no_connection_ms(case) >= t.hang_timeout_ms + MAX_TIMEOUT_PERIODS * sql.latency_ms:
+        return None
+    return f"a new connection took {sql.latency_ms} ms"
 
 
 def _check_postmaster_busy(case: DetectionInput) -> str | None:
