@@ -142,6 +142,11 @@ def test_idle_postmaster_that_accepts_no_connections_is_hung() -> None:
     assert assess_state(idle, SqlProbeState(responded_ms=NOW_MS - STUCK_MS)) is HealthState.HUNG
 
 
+@pytest.mark.parametrize(("silence_ms", "state"), [(15_000, HealthState.OVERLOADED), (16_000, HealthState.HUNG)])
+def test_one_slow_login_does_not_explain_a_frozen_postmaster_forever(silence_ms: int, state: HealthState) -> None:
+    assert assess_state(leading(), SqlProbeState(responded_ms=NOW_MS - silence_ms, latency_ms=800)) is state
+
+
 def test_high_latency_means_overload() -> None:
     assert assess_state(leading(), SqlProbeState(responded_ms=NOW_MS, latency_ms=800)) is HealthState.OVERLOADED
     assert assess_state(leading(replace(HEALTHY, local_heartbeat=HeartbeatStats(100, 600)))) is HealthState.OVERLOADED

@@ -114,17 +114,8 @@ class CommitTracker(TokenSource):
 
     async def _query_while_primary(self, target: ServerTarget) -> tuple[TokenResult, ...]:
         """Query the agent of ``target``. Return no results if it ceases to be the primary first."""
-        request_task = asyncio.create_task(self._post(target))
-        try:
-            while not request_task.done() and self.routing.get_primary() == target:
-                change_task = asyncio.create_task(self.routing.wait_changed())
-                try:
-                    await asyncio.wait((request_task, change_task), return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    change_task.cancel()
-            return request_task.result() if request_task.done() else ()
-        finally:
-            request_task.cancel()
+        results = await self.routing.run_while(lambda: self.routing.get_primary() == target, self._post(target))
+        return results or ()
 
     async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
         queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))

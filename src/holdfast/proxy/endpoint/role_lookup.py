@@ -69,6 +69,17 @@ class RoleLookupClient:
             await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
 
     async def _request(self, url: str, name: str, token: str, timeout_s: float) -> tuple[int, bytes]:
+        """Ask one agent. The clients of a lost host log in just before its failover, and must not keep waiting."""
+        primary = self._routing.get_primary()
+        request = self._get(url, name, token, timeout_s)
+        if primary is None or primary.api_url != url:
+            return await request
+        response = await self._routing.run_while(lambda: self._routing.epoch == primary.epoch, request)
+        if response is None:
+            raise ConnectionAbortedError("the primary is being replaced")
+        return response
+
+    async def _get(self, url: str, name: str, token: str, timeout_s: float) -> tuple[int, bytes]:
         if self._http_session is None:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
         query, headers = {"name": name[: NAME_BYTES_MAX + 1]}, {"Authorization": f"Bearer {token}"}

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TypeVar
 
 import structlog
 
@@ -31,6 +32,8 @@ from holdfast.proxy.routing.route_cache import Versioned
 from holdfast.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
 
 _ROUND_TRIP_SAMPLES = 8
 
@@ -139,6 +142,20 @@ class Routing(Versioned):
     async def wait_changed(self) -> None:
         """Wait for the next change. Waiters resume in order of arrival."""
         await self._changed.wait()
+
+    async def run_while(self, is_wanted: Callable[[], bool], request: Coroutine[object, object, T]) -> T | None:
+        """Return the result of ``request``. Cancel it and return None once a change makes ``is_wanted`` false."""
+        request_task = asyncio.create_task(request)
+        try:
+            while not request_task.done() and is_wanted():
+                change_task = asyncio.create_task(self._changed.wait())
+                try:
+                    await asyncio.wait((request_task, change_task), return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    change_task.cancel()
+            return request_task.result() if request_task.done() else None
+        finally:
+            request_task.cancel()
 
     def _apply_put(self, entry: DcsEntry) -> None:
         try:
