@@ -259,7 +259,8 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
 
 
 def _describe_connection(cluster: ClusterClient) -> ConnectionStrings | None:
-    proxies = cluster.topology.proxies
+    # After a major upgrade, the source's proxies have certificates from another CA, and are about to be retired.
+    proxies = [proxy for proxy in cluster.topology.proxies if proxy.home_cluster is None] or cluster.topology.proxies
     if not proxies:
         return None
     addresses = sorted({proxy.virtual_write_address or proxy.write_address for proxy in proxies})

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -12,8 +14,10 @@ from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import find_external_changes
 from holdfast.model.cluster_state import Member, Quorum
 from holdfast.model.server_view import ServerStatus, ServerView
+from holdfast.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ops.status import (
     _build_node_status,
+    _describe_connection,
     describe_durability,
     describe_lost_primary,
     describe_tolerance,
@@ -124,3 +128,14 @@ def test_node_is_in_quorum_only_with_the_data_directory_that_the_quorum_names() 
         (replace(stopped, member=None), False),
     ):
         assert _build_node_status("n2", None, make_state(), {"n2": node_report}, None).in_quorum is in_quorum
+
+
+def test_connection_strings_name_the_proxies_of_an_upgraded_source_only_without_others() -> None:
+    own = ProxyRecord("new", "new:6432", "new:6433", None)
+    guest = ProxyRecord("old", "old:6432", "old:6433", None, home_cluster="main")
+    for proxies in ((own, guest), (guest,)):
+        topology = ClusterTopology("main18", proxies=proxies)
+        cluster: Any = SimpleNamespace(topology=topology, settings=SimpleNamespace(tls=None))
+        strings = _describe_connection(cluster)
+        assert strings is not None
+        assert f"//{proxies[0].write_address}/" in strings.libpq
