@@ -64,7 +64,7 @@ from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory, remove_durably, write_durably
 
 _START_AGENTS = (
-    "Start the agent and the proxy on every host, the primary's first: "
+    "Start the agent and the proxy on every host, the primary's first (omit the proxy where it is not installed): "
     "systemctl enable --now holdfast-agent holdfast-proxy"
 )
 _ANY_ADDRESS = ("0.0.0.0/0", "::/0")
