@@ -38,6 +38,10 @@ PROXY_CLIENT_COUNT_INTERVAL_S = 1
 """Interval at which a proxy compares the number of its clients with the one that it has published."""
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+SERVER_KEEPALIVE_IDLE_S = 5
+"""Idle time after which a server sends a keepalive to a proxy."""
+SERVER_KEEPALIVE_COUNT = 10
+"""Unanswered keepalives, one per second, that end the session. A running proxy has abandoned the connection by then."""
 QUORUM_WAIT_MS = 500
 """Time after which an agent answers a request for the quorum LSN although the quorum is still behind."""
 WORKER_KEEPALIVE_S = 5.0

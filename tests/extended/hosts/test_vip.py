@@ -240,3 +240,26 @@ async def test_packet_loss_stalled_checks_and_a_deaf_backup_do_not_move_the_addr
             backup.restore_network()
             await wait_until_backup(cluster, backup)
         assert await cluster.find_vip_holder() == holder.name
+
+
+async def test_idle_transaction_survives_lost_keepalives_but_not_the_loss_of_the_holder() -> None:
+    async with vip_cluster() as cluster:
+        holder = await get_holder(cluster)
+        assert holder.name != "n1"
+        await cluster.sql("CREATE TABLE locked AS SELECT 1 AS i; GRANT ALL ON locked TO PUBLIC")
+        async with await ClosableConnection.connect(cluster.write_dsns[0], autocommit=True) as connection:
+            await connection.execute("BEGIN; UPDATE locked SET i = 2")
+            ((port,),) = await (await connection.execute("SELECT inet_client_port()")).fetchall()
+            await asyncio.sleep(0.5)  # a delayed acknowledgement must not count as a keepalive
+            rule = f"type filter hook postrouting priority 0; tcp sport {port} numgen inc mod 1000 < 2 drop;"
+            await run_program("nft", "--file=-", stdin=f"table bridge loss {{ chain loss {{ {rule} }}; }}\n")
+            await asyncio.sleep(7)  # the duration of the fault
+            await connection.execute("SELECT")
+            await asyncio.sleep(1)  # the server sends keepalives only after its response has been acknowledged
+            holder.power_off()
+            await connection.close()
+        started_s = time.monotonic()
+        async with await ClosableConnection.connect(cluster.write_dsns[0]) as connection:
+            await connection.execute(f"SET LOCAL lock_timeout = '{TIMEOUT_S}s'")
+            assert await (await connection.execute("SELECT i FROM locked FOR UPDATE")).fetchall() == [(1,)]
+        print(f"the lock was released after {time.monotonic() - started_s:.1f} s")

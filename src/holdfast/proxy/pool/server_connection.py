@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Final, Protocol, cast
 
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.config.timeouts import SERVER_KEEPALIVE_COUNT, SERVER_KEEPALIVE_IDLE_S, ProxyTimeouts
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import ProxyContactResult
@@ -53,6 +53,11 @@ ROLE_CHECK_SQL: Final = (
 """One row for each setting; then the role, WAL file name (which begins with the timeline), LSN and token support."""
 
 DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
+_KEEPALIVE_OPTIONS: Final = (
+    f"-c tcp_keepalives_idle={SERVER_KEEPALIVE_IDLE_S} -c tcp_keepalives_interval=1 "
+    f"-c tcp_keepalives_count={SERVER_KEEPALIVE_COUNT}"
+)
+"""With these, a server releases the locks of a lost proxy. The kernel answers, however slow the proxy or its client."""
 
 EpochCheck = Callable[[ServerTarget], Awaitable[bool]]
 """Function that asks the agent of a target whether its server is the primary of the target's epoch."""
@@ -151,9 +156,10 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         sock: socket.socket = transport.get_extra_info("socket")
         if sock.family in (socket.AF_INET, socket.AF_INET6):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, DEAD_PEER_TIMEOUT_MS // 2000))
+            # As many probes as fit into the timeout, so that packet loss does not end the connection.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, max(1, DEAD_PEER_TIMEOUT_MS // 2000))
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, max(1, DEAD_PEER_TIMEOUT_MS // 1000 - 1))
             self._check_dead_peer(sock)
 
     def _check_dead_peer(self, sock: socket.socket) -> None:
@@ -304,7 +310,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
 
     async def login(self, parameters: dict[str, str], users: UserRegistry) -> None:
         """Log in. Raises `ServerUnavailableError` or `ServerRefusedError`."""
-        self.write(m.startup_message(parameters))
+        options = f"{_KEEPALIVE_OPTIONS} {parameters.get('options', '')}"  # the client's take precedence
+        self.write(m.startup_message({**parameters, "options": options}))
         scram = ScramClient(secrets.token_urlsafe(18), get_channel_binding_data(self._transport))
         while True:
             kind, body = await self._read_message(keep_notices=True)
