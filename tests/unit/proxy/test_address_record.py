@@ -10,7 +10,7 @@ from holdfast.proxy.address_record import AddressPublisher
 
 
 def test_client_count_is_written_only_after_noticeable_change() -> None:
-    proxy = Mock(host="10.0.0.1", write_port=6432, read_port=6433, api_port=None)
+    proxy = Mock(host="10.0.0.1", write_port=6432, read_port=6433, api_port=None, virtual_address=None)
     settings = Mock(proxy=proxy, timeouts=Mock(node_lease_s=5))
     publisher = AddressPublisher(settings, MemoryDcs("main", MemoryBackend()), None, "a")
     publisher.record = record = Mock()
