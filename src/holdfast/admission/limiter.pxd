@@ -5,7 +5,6 @@ cimport cython
 from holdfast.admission.linked_list cimport ListNode, LinkedList
 
 cdef double _RECENT_MS
-cdef double _EXCLUDED_MS
 
 
 @cython.final
@@ -36,9 +35,6 @@ cdef class Permit(ListNode):
     cdef public double idle_since_ms
     cdef public bint is_throttled
     cdef public double excluded_until_ms
-    cdef public bint is_suspect
-    cdef public Py_ssize_t statement_count
-    cdef public Py_ssize_t opening_hash
 
 
 @cython.final
@@ -86,8 +82,11 @@ cdef class ConcurrencyLimiter:
     @cython.locals(queue=ClassQueue, limit=Py_ssize_t)
     cpdef bint try_admit_fast(self, Permit permit, double now_ms) except -1
 
-    @cython.locals(linked_list=LinkedList, stats=DatabaseStats, duration_ms=double, queue=ClassQueue)
+    @cython.locals(linked_list=LinkedList, stats=DatabaseStats, duration_ms=double)
     cpdef complete(self, Permit permit, double now_ms)
+
+    @cython.locals(queue=ClassQueue)
+    cpdef record_service(self, Permit permit, double duration_ms, double now_ms)
 
     cpdef release(self, Permit permit)
 

@@ -24,9 +24,6 @@ LONG_RUNNING_MS: Final = 1000
 _RECENT_MS = 250.0
 """Only younger transactions count against a `ClassQueue.throttle_limit`; older ones are idle, blocked or expensive."""
 
-_EXCLUDED_MS = 10_000.0
-"""Time after a throttled query in which a session's transactions do not count as protected: it would only wait more."""
-
 TENANT_SWEEP_THRESHOLD: Final = 1000
 """Number of tenants in a class at which idle ones are discarded."""
 
@@ -59,8 +56,8 @@ class Permit(ListNode):
     """A session's permission to run one statement or transaction."""
 
     __slots__ = (
-        "charged_tenant", "excluded_until_ms", "holder", "idle_ms", "idle_since_ms", "is_admitted", "is_suspect",
-        "is_throttled", "opening_hash", "queue", "since_ms", "statement_count", "stats", "tenant", "traffic_class",
+        "charged_tenant", "excluded_until_ms", "holder", "idle_ms", "idle_since_ms", "is_admitted", "is_throttled",
+        "queue", "since_ms", "stats", "tenant", "traffic_class",
     )  # fmt: skip
 
     def __init__(self, traffic_class: str = DEFAULT_CLASS, *, tenant: str = "") -> None:
@@ -80,13 +77,9 @@ class Permit(ListNode):
         """Time that the current transaction has been idle between statements."""
         self.idle_since_ms = 0.0
         self.is_throttled = False
-        """True if the transaction runs a throttled query."""
+        """True while the session waits for a throttled query, or runs it."""
         self.excluded_until_ms = 0.0
-        self.is_suspect = False
-        """True if the session's last infrequent statement was expensive."""
-        self.statement_count = 0
-        self.opening_hash = 0
-        """Hash of the transaction's first statement after BEGIN. It is recorded only while the server is saturated."""
+        """Time until which the session's transactions do not count as protected."""
 
     def restart_timer(self, now_ms: float) -> bool:
         """Restart the timer once a server is available. Return False if the permit has lost its slot meanwhile."""
@@ -333,12 +326,7 @@ class ConcurrencyLimiter:
         self.last_completed_ms = now_ms
         duration_ms = now_ms - permit.since_ms
         self.durations_ms.add(duration_ms)
-        queue = permit.queue
-        if permit.is_throttled:
-            permit.is_throttled, permit.excluded_until_ms = False, now_ms + _EXCLUDED_MS
-        elif queue is not None and now_ms >= permit.excluded_until_ms:
-            queue.completed += 1
-            queue.completed_ms += duration_ms if duration_ms < _RECENT_MS else _RECENT_MS
+        self.record_service(permit, duration_ms, now_ms)
         stats = permit.stats
         if stats is not None:
             stats.transactions += 1
@@ -353,6 +341,15 @@ class ConcurrencyLimiter:
         permit.is_admitted = False
         linked_list.remove(permit)
         self._short_running -= 1
+
+    def record_service(self, permit: Permit, duration_ms: float, now_ms: float) -> None:
+        """Count a transaction towards the service of its class, which throttling protects."""
+        queue = permit.queue
+        if queue is None or queue.is_removed:
+            queue = self._resolve_queue(permit)
+        if now_ms >= permit.excluded_until_ms:
+            queue.completed += 1
+            queue.completed_ms += duration_ms if duration_ms < _RECENT_MS else _RECENT_MS
 
     def release(self, permit: Permit) -> None:
         """Release a slot without recording a duration, because it was unused or the server was lost."""

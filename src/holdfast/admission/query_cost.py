@@ -1,27 +1,29 @@
-"""Estimation of the cost of queries from samples of the server's runnable processes.
+"""Measurement and prediction of the cost of executions. Times are milliseconds of a monotonic clock.
 
-The samples give the CPU time that a query receives, as in Oracle's Active Session History. Dividing it by the number of
-executions gives a cost that, unlike latency, does not grow when other work delays the query. Only queries that were
-sampled recently are remembered, so memory is bounded by the number of server connections.
+The *cost* of an execution is the CPU time that it has used. Unlike latency, it does not grow when other work delays the
+execution. As in a feedback scheduler (Kleinrock, Queueing Systems, vol. 2, 4.6), the service that a session has just
+consumed predicts what it will consume next.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Container, Iterable
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Container, Hashable, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from holdfast.model.server_activity import ServerActivity
+
 EXPENSIVE_MS: Final = 10.0
-"""CPU time per execution from which a query may be throttled: several time slices of a scheduler."""
-PRECAUTION_MS: Final = 50.0
-"""The same while there is no other work. Work that arrives later would have to wait too long for such executions."""
-SIGNIFICANT_SHARE: Final = 0.02
-"""Share of the sampled CPU time below which throttling a query would not help."""
-_MEMORY_MS: Final = 1500.0
-_EVIDENCE_MS: Final = 75.0
-"""CPU time that a query needs before it is assessed, so that one unlucky sample cannot make it expensive."""
-_FORGOTTEN_MS: Final = 0.1
+"""Cost from which an execution may be throttled: several time slices of a scheduler."""
+DOMINANT_MS: Final = 2.0
+"""The same for a query that causes most of the load, in a class whose service has collapsed."""
+INFREQUENT: Final = -1
+"""The statement hash of the limit that infrequent queries share."""
+_DOMINANT_SHARE: Final = 0.7
+_READING_TTL_MS: Final = 2000.0
+_TOLERATED_AFTER: Final = 4
+"""Cheap executions after which one expensive execution does not change the prediction for a session."""
+_TRIALS_MAX: Final = 4
 
 
 class QueryKey(NamedTuple):
@@ -31,79 +33,119 @@ class QueryKey(NamedTuple):
     statement_hash: int
 
 
-@dataclass(slots=True)
-class QueryUsage:
-    """The recent use of the server by one query. Older samples count exponentially less."""
+class Execution(NamedTuple):
+    """A running statement in a sample. ``load`` is its number of runnable processes."""
 
-    cpu_ms: float = 0.0
-    executions: float = 0.0
-    running: int = 0
-    """Executions that were runnable in the last sample."""
-    load: float = 0.0
-    """Their load."""
-
-    @property
-    def cost_ms(self) -> float:
-        """A lower bound of the CPU time per execution."""
-        return self.cpu_ms / max(1.0, self.executions + self.running)
+    key: QueryKey
+    load: float
+    cost_ms: float
 
 
-class CostEstimator:
-    """The usage of the queries that were recently runnable."""
+class _Reading(NamedTuple):
+    at_ms: float
+    cpu_ms: float | None
+    began_ms: float
+    cost_ms: float
+
+
+class CostMeter:
+    """The costs of the statements that run on one server, from the differences between samples."""
 
     def __init__(self) -> None:
-        self.usages: dict[QueryKey, QueryUsage] = {}
+        self._readings: dict[int, _Reading] = {}
 
     def add_sample(
-        self,
-        loads: Iterable[tuple[QueryKey, float]],
-        count_executions: Callable[[int], int],
-        interval_ms: float,
-        cpu_share: float,
-    ) -> None:
-        """Add the load of each runnable statement, which is taken to have lasted for ``interval_ms``.
+        self, activity: ServerActivity, statements: Iterable[tuple[int, float]], requested_ms: float, now_ms: float
+    ) -> dict[int, float]:
+        """Return the cost so far by process ID, for ``statements`` given as process ID and start time.
 
-        ``count_executions`` returns the executions of a statement hash in that interval. ``cpu_share`` is the fraction
-        of a CPU that each runnable process receives.
+        The sample was taken between ``requested_ms`` and ``now_ms``. In doubt, a cost is underestimated.
         """
-        decay = math.exp(-interval_ms / _MEMORY_MS)
-        self.usages = {
-            key: QueryUsage(usage.cpu_ms * decay, usage.executions * decay)
-            for key, usage in self.usages.items()
-            if usage.cpu_ms > _FORGOTTEN_MS
-        }
-        for key, load in loads:
-            usage = self.usages.setdefault(key, QueryUsage())
-            usage.cpu_ms += load * cpu_share * interval_ms
-            usage.running += 1
-            usage.load += load
-        for key, usage in self.usages.items():
-            usage.executions += count_executions(key.statement_hash)
+        costs_ms = {}
+        cpu_share = activity.cpu_share
+        for pid, began_ms in statements:
+            load = activity.loads.get(pid, 0.0)
+            cpu_ms = activity.cpu_ms.get(pid)
+            previous = self._readings.get(pid)
+            cost_ms = 0.0
+            if previous is not None:
+                interval_ms = max(now_ms - previous.at_ms, 1.0)
+                if load < 1 or cpu_ms is None or previous.cpu_ms is None:  # a wait for storage counts by its load
+                    used_ms = load * cpu_share * (requested_ms - previous.at_ms)
+                else:
+                    used_ms = max(0.0, cpu_ms - previous.cpu_ms)  # a parallel worker may have exited
+                if began_ms == previous.began_ms:
+                    cost_ms = previous.cost_ms + used_ms
+                else:  # earlier statements have used the rest
+                    cost_ms = used_ms * min(1.0, (requested_ms - began_ms) / interval_ms)
+            self._readings[pid] = _Reading(requested_ms, cpu_ms, began_ms, cost_ms)
+            costs_ms[pid] = cost_ms
+        self._readings = {pid: r for pid, r in self._readings.items() if requested_ms - r.at_ms < _READING_TTL_MS}
+        return costs_ms
 
-    def find_expensive(self, degraded_classes: Container[str] = ()) -> list[QueryKey]:
-        """Return the expensive queries that several sessions are running and that use a significant share.
 
-        In ``degraded_classes``, whose service has collapsed, a lower cost is enough for a query that dominates.
-        """
-        total_ms = sum(usage.cpu_ms for usage in self.usages.values())
-        heaviest = max(self.usages.values(), key=lambda usage: usage.load, default=QueryUsage())
-        return [
-            key
-            for key, usage in self.usages.items()
-            if usage.running > 1
-            and usage.cpu_ms >= max(_EVIDENCE_MS, SIGNIFICANT_SHARE * total_ms)
-            and (
-                # A cheap statement waits a whole round for its CPU, and so seems to cost about one time slice.
-                usage.cost_ms >= max(EXPENSIVE_MS, heaviest.cost_ms / 3)
-                or (key.traffic_class in degraded_classes and usage.cost_ms >= 1 and usage.cpu_ms >= 0.7 * total_ms)
-            )
-        ]
+def find_expensive(
+    executions: Sequence[Execution], cpus: float, degraded_classes: Container[str] = ()
+) -> dict[QueryKey, float]:
+    """Return the queries of a saturated server that need a limit, and the cost from which it applies to an execution.
 
-    def find_other_expensive(self) -> list[QueryKey]:
-        """Return the running queries that seem expensive, but do not meet the other conditions of `find_expensive`."""
-        significant = set(self.find_expensive())
-        return [
-            key
-            for key, usage in self.usages.items()
-            if usage.running and usage.cost_ms >= EXPENSIVE_MS and key not in significant
-        ]
+    There are none unless expensive executions alone need more than all CPUs. A query that only one session runs gets no
+    limit of its own.
+    """
+    by_key: dict[QueryKey, list[Execution]] = defaultdict(list)
+    for execution in executions:
+        by_key[execution.key].append(execution)
+    total_load = sum(execution.load for execution in executions)
+    thresholds_ms = {}
+    lone_keys = []
+    expensive_load = 0.0
+    for key, group in by_key.items():
+        threshold_ms = EXPENSIVE_MS
+        if key.traffic_class in degraded_classes and sum(e.load for e in group) >= _DOMINANT_SHARE * total_load:
+            threshold_ms = DOMINANT_MS
+        loads = [execution.load for execution in group if execution.cost_ms >= threshold_ms]
+        expensive_load += sum(loads)
+        if len(loads) > 1:
+            thresholds_ms[key] = threshold_ms
+        elif loads:
+            lone_keys.append(key._replace(statement_hash=INFREQUENT))
+    if len(lone_keys) > 2 * cpus + 1:
+        thresholds_ms |= dict.fromkeys(lone_keys, EXPENSIVE_MS)
+    return thresholds_ms if expensive_load > cpus else {}
+
+
+class CostHistory:
+    """The sessions in which a statement was cheap or expensive since it has been throttled.
+
+    For other sessions, a *trial* finds out: an execution that does not wait. Each cheap execution allows two more
+    trials, so there are many only if most turn out cheap. Sessions that are *familiar* with the statement, because they
+    completed it before, have trials of their own, which a crowd of new sessions cannot use up.
+    """
+
+    def __init__(self) -> None:
+        self.cheap: dict[Hashable, int] = {}
+        """The sessions that need not wait, and their executions since the last expensive one, which callers count."""
+        self.expensive_ms: dict[Hashable, float] = {}
+        """The cost of the last execution; infinite until it has completed."""
+        self._trials = {False: 1, True: 2}
+
+    def try_take_trial(self, *, is_familiar: bool) -> bool:
+        if not self._trials[is_familiar]:
+            return False
+        self._trials[is_familiar] -= 1
+        return True
+
+    def record_cheap(self, session: Hashable, *, is_familiar: bool) -> None:
+        if self.expensive_ms.pop(session, None) is None or is_familiar:
+            self._trials[is_familiar] = min(self._trials[is_familiar] + 2, _TRIALS_MAX)
+        self.cheap.setdefault(session, 0)
+
+    def record_expensive(self, session: Hashable, cost_ms: float) -> None:
+        if self.cheap.pop(session, 0) > _TOLERATED_AFTER:  # as in a connection of an application's own pool
+            self.cheap[session] = 0
+        else:
+            self.expensive_ms[session] = cost_ms
+
+    def forget(self, session: Hashable) -> None:
+        self.cheap.pop(session, None)
+        self.expensive_ms.pop(session, None)

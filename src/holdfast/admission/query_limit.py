@@ -23,14 +23,13 @@ _BURST_MS: Final = 100.0
 _MIN_LOAD: Final = 0.25
 """Load that is assumed for a new execution at least, which bounds the number that start between two samples."""
 _IDLE_LOAD: Final = 0.02
-_CHEAP_STREAK: Final = 20
+_CHEAP_SHARE: Final = 0.2
 
 
 class ThrottleRule(StrEnum):
     """The reason for a limit."""
 
     EXPENSIVE = "throttle.expensive"
-    DIVERSE = "throttle.diverse"
     DEADLOCKS = "throttle.deadlocks"
     PRIORITY = "throttle.priority"
 
@@ -43,6 +42,9 @@ class ThrottlePermit:
     """The owning session; opaque to the limit."""
     limit: QueryLimit | None = None
     has_locks: bool = False
+    is_preferred: bool = False
+    """True if the execution may well be cheap."""
+    is_trial: bool = False
     since_ms: float = 0.0
     load: float = 0.0
 
@@ -56,8 +58,8 @@ class QueryLimit:
     cpus: float
     share: float
     cost_ms: float = 0.0
-    cheap_ms: float = EXPENSIVE_MS / 2
-    """Duration below which an execution shows that the query has become cheap."""
+    """Mean cost of the expensive executions."""
+    threshold_ms: float = EXPENSIVE_MS
     load_per_execution: float = 1.0
     running: set[ThrottlePermit] = field(default_factory=set)
     waiting: dict[ThrottlePermit, None] = field(default_factory=dict)
@@ -66,7 +68,6 @@ class QueryLimit:
     """The last time at which a statement had to wait."""
     _used_ms: float = 0.0
     _credit_ms: float = 0.0
-    _cheap_streak: int = 0
     _updated_ms: float = field(init=False)
 
     def __post_init__(self) -> None:
@@ -75,6 +76,11 @@ class QueryLimit:
     @property
     def waiting_count(self) -> int:
         return len(self.waiting) + len(self.waiting_with_locks)
+
+    @property
+    def cheap_ms(self) -> float:
+        """The cost below which an execution is not one of those that the limit is meant for."""
+        return max(self.threshold_ms / 2, _CHEAP_SHARE * self.cost_ms)
 
     @property
     def _load(self) -> float:
@@ -125,9 +131,10 @@ class QueryLimit:
         """Start and yield every waiting execution for which there is capacity."""
         self.advance(now_ms)
         while queue := self.waiting_with_locks or self.waiting:
-            permit = next(iter(queue))
-            if not self._has_capacity(permit):
+            first = next(iter(queue))
+            if not self._has_capacity(first):
                 return
+            permit = next((permit for permit in queue if permit.is_preferred), first)
             del queue[permit]
             self.start(permit, now_ms)
             yield permit
@@ -159,15 +166,14 @@ class QueryLimit:
         if load is not None:
             self.load_per_execution += (load - self.load_per_execution) / 8
 
-    def record_duration(self, duration_ms: float) -> None:
-        """Record how long one execution took."""
-        self.cost_ms += (duration_ms * self.load_per_execution - self.cost_ms) / 4
-        self._cheap_streak = self._cheap_streak + 1 if duration_ms < self.cheap_ms else 0
+    def record_cost(self, cost_ms: float) -> None:
+        """Record the cost of an expensive execution that has completed."""
+        self.cost_ms += (cost_ms - self.cost_ms) / 4
 
     def is_obsolete(self, now_ms: float) -> bool:
-        """Return whether the limit can be removed because it has not been reached lately or the query's cost fell."""
+        """Return whether the limit can be removed because it has not been reached lately or causes no load."""
         if now_ms - self.needed_ms >= UNNEEDED_MS:
             return True
         if self.rule is ThrottleRule.DEADLOCKS:
             return now_ms - self.since_ms >= SERIAL_MAX_MS
-        return self._cheap_streak >= _CHEAP_STREAK or self.load_per_execution < _IDLE_LOAD
+        return self.load_per_execution < _IDLE_LOAD

@@ -58,7 +58,7 @@ class QuarantineMode(StrEnum):
 
 
 class ThrottlingMode(StrEnum):
-    """The proxies' reaction to a saturated primary."""
+    """The proxies' reaction to a saturated server."""
 
     ON = "on"
     OBSERVE = "observe"
@@ -114,7 +114,7 @@ class Policy(validation.DynamicSettings):
     max_concurrent_statements: int | None = Field(None, ge=1, le=100_000)
     """Limit on concurrent statements for each port of each proxy."""
     throttling: ThrottlingMode = ThrottlingMode.ON
-    """Limit expensive queries and classes of lower weight while the primary is saturated. `observe` only reports what
+    """Limit expensive queries and classes of lower weight while a server is saturated. `observe` only reports what
     would be limited."""
     ramp_start_percent: int = Field(10, ge=1, le=100)
     """Percentage of the baseline concurrency admitted right after a promotion. 100 disables the ramp."""

@@ -533,9 +533,13 @@ class ProxyTimeouts(BaseModel):
     outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
     """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
     activity_interval_ms: int = Field(400, ge=10, le=60_000)
-    """Interval at which a proxy with traffic samples the primary's load."""
+    """Interval at which a proxy with traffic samples the load of its servers."""
     saturated_activity_interval_ms: int = Field(150, ge=10, le=60_000)
-    """The same while something is throttled, or expensive statements saturate the primary."""
+    """The same while something is throttled, or expensive statements saturate a server."""
+    burst_activity_interval_ms: int = Field(20, ge=1, le=60_000)
+    """The same while the excess of a burst waits."""
+    burst_wait_timeout_ms: int = Field(1000, ge=0, le=600_000)
+    """Time after which the excess of a burst is sent, although the cost of its query is still unknown."""
     activity_timeout_ms: int = Field(10_000, ge=100, le=600_000)
     """Time without such a sample after which the limits that depend on samples are lifted."""
     throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)

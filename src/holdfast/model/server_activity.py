@@ -1,4 +1,4 @@
-"""Messages of ``/v1/activity``, through which the proxies learn the primary's load and each other's throttling."""
+"""Messages of ``/v1/activity``, through which the proxies learn a server's load and each other's throttling."""
 
 from __future__ import annotations
 
@@ -37,10 +37,17 @@ class ServerActivity(JsonRecord):
     """The load of each backend, including its parallel workers, by process ID."""
     reports: tuple[ThrottleReport, ...] = ()
     write_restriction: WriteRestriction | None = None
+    cpu_ms: dict[int, float] = field(default_factory=dict)
+    """The CPU time that each of these backends and its present workers have used since they started."""
 
     @property
     def load(self) -> float:
         return sum(self.loads.values())
+
+    @property
+    def cpu_share(self) -> float:
+        """The fraction of a CPU that each runnable process receives."""
+        return self.cpus / max(self.cpus, self.load, 1)
 
     @property
     def is_saturated(self) -> bool:

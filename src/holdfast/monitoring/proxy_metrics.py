@@ -203,6 +203,7 @@ PROXY_METRICS: Final[tuple[Metric[ProxyStatus], ...]] = (
     _throttle_metric(
         "throttle_requeues_total", "requeues", "Running executions of throttled queries that the proxy tried to cancel."
     ),
+    _throttle_metric("throttle_burst_waits_total", "burst_waits", "Statements that waited as the excess of a burst."),
     _stale_cache_metric("stale_results_total", "hits", "Stale results served from the cache."),
     _stale_cache_metric("stale_cache_bytes", "size_bytes", "Memory used by the stale result cache."),
     _standby_metric("standby_readable", "eligible", "1 if the standby's lag allows reads."),

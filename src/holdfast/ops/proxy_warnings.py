@@ -10,10 +10,9 @@ from holdfast.admission.sustained_conditions import WINDOW_SAMPLES
 from holdfast.model.formatting import pluralize
 
 _THROTTLE_REASONS: Mapping[str, str] = {
-    ThrottleRule.EXPENSIVE: "it saturated the primary, at about {cost_ms} ms of CPU time per execution",
-    ThrottleRule.DIVERSE: "they saturated the primary, at about {cost_ms} ms of CPU time each",
+    ThrottleRule.EXPENSIVE: "it saturated a server, at about {cost_ms} ms of CPU time per execution",
     ThrottleRule.DEADLOCKS: "its executions kept deadlocking",
-    ThrottleRule.PRIORITY: "it saturated the primary and slowed down a class of higher weight",
+    ThrottleRule.PRIORITY: "it saturated a server and slowed down a class of higher weight",
 }
 
 
@@ -59,12 +58,14 @@ def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> 
         subject = f"class {limit['class']}"
         if limit["query"] is not None:
             subject = f"query {limit['query']} of {subject}"
-        reason = _THROTTLE_REASONS[limit["rule"]].format(**limit)
+        if limit.get("port") == "read":
+            subject += " on the read-only port"
+        reason = _THROTTLE_REASONS.get(limit["rule"], "{rule}").format(**limit)
         if state["mode"] == "observe":
             line = f"WOULD THROTTLE {subject} (throttling=observe): {reason}"
         else:
             amount = f"{limit['limit']:g} at a time"
-            if limit["rule"] in (ThrottleRule.EXPENSIVE, ThrottleRule.DIVERSE):
+            if limit["rule"] == ThrottleRule.EXPENSIVE:
                 amount = f"{min(limit['limit'], state['cpus']):g} of {state['cpus']:g} CPUs"
             line = f"THROTTLED {subject} to {amount} ({limit['running']} running, {limit['waiting']} waiting): {reason}"
         yield f"{line}: {texts[limit['query']]}" if limit["query"] in texts else line

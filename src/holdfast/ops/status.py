@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -32,7 +33,7 @@ from holdfast.ha.sync_standbys import parse_effective_quorum
 from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
 from holdfast.ha.zones import ZoneRule
 from holdfast.model.archive import DelayedStandbyReport
-from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Member, NodeRecord, Quorum
+from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.model.findings import HealthFinding, Severity
@@ -241,7 +242,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
-        proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, responses, leader)),
+        proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, responses)),
         findings=_collect_findings(reports, cluster.nodes) | proxy_findings if running else {},
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
         policy=policy.flatten() if running and reachable else {},
@@ -320,15 +321,19 @@ def _build_metrics_urls(topology: ClusterTopology) -> dict[str, str]:
     return {name: f"{url}/metrics" for name, url in urls.items() if url is not None}
 
 
-async def _read_throttled(
-    cluster: ClusterClient, responses: Sequence[ProxyResponse], leader: Member | None
-) -> dict[str, str]:
+async def _read_throttled(cluster: ClusterClient, responses: Sequence[ProxyResponse]) -> dict[str, str]:
     """Return the texts of throttled queries by fingerprint. Only the agents have them, because they require a token."""
-    if leader is not None and any(r.status and r.status.get("throttling", {}).get("limits") for r in responses):
+    texts: dict[str, str] = {}
+
+    async def read(node: str) -> None:
         with suppress(HoldfastError):
-            activity = await cluster.agent_client(leader.node).get(ACTIVITY_PATH, ServerActivity.from_json)
-            return {query: text for report in activity.reports for query, text in report.queries.items()}
-    return {}
+            activity = await cluster.agent_client(node).get(ACTIVITY_PATH, ServerActivity.from_json)
+            for report in activity.reports:
+                texts.update(report.queries)
+
+    if any(r.status and r.status.get("throttling", {}).get("limits") for r in responses):
+        await asyncio.gather(*map(read, cluster.nodes))
+    return texts
 
 
 def describe_all_restrictions(

@@ -82,9 +82,10 @@ from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver
 from holdfast.proxy.throttle.admission import Admission
-from holdfast.proxy.throttle.primary_load import poll_activity, poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
+from holdfast.proxy.throttle.server_load import poll_activity, poll_load_during_ramp
+from holdfast.proxy.throttle.throttle import describe_throttling
 from holdfast.security.tls import check_certificates, read_expiry
 from holdfast.security.tokens import Tokens
 from holdfast.system import systemd
@@ -294,7 +295,10 @@ class Proxy:
             self._quarantine_records.run,
             self.quarantine.run,
             partial(poll_load_during_ramp, write_admission, self.routing, self.settings.timeouts.peer_timeout_ms),
-            partial(poll_activity, self.endpoints[EndpointKind.WRITE].throttle, write_admission, self.routing),
+            *(
+                partial(poll_activity, e.throttle, e.admission, self.routing, is_write_port=kind is EndpointKind.WRITE)
+                for kind, e in self.endpoints.items()
+            ),
             timeout_enforcer.run,
             self.replicas.run,
             self._canary.run,
@@ -719,7 +723,7 @@ class Proxy:
             "pools": {kind.value: endpoint.pools.status() for kind, endpoint in self.endpoints.items()},
             "breakers": self.breakers.status(),
             "quarantine": self.quarantine.status(),
-            "throttling": self.endpoints[EndpointKind.WRITE].throttle.status(),
+            "throttling": describe_throttling({kind.value: e.throttle for kind, e in self.endpoints.items()}),
             "breakers_opened": self.breakers.opened_count,
             "replication": self.replication.status(),
             "reads": self.replicas.status(),

@@ -18,6 +18,7 @@ from holdfast.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.ops.proxy_warnings import describe_restrictions
 from holdfast.postgres.session import ClosableConnection
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.throttle import bursts
 from holdfast.proxy.throttle import throttle as throttle_module
 from holdfast.proxy.throttle.throttle import Throttle
 from tests.integration.proxy.test_admission import Connection, set_policy
@@ -62,17 +63,19 @@ class Overload:
         await until(is_reached)
 
     async def sample_until(self, condition: Any, *reports: ThrottleReport) -> None:
-        """Report the blocked backends as runnable on a server with one CPU."""
+        """Report the blocked backends as runnable on a server with one CPU, beside one that bypasses the proxy."""
         while not condition():
-            self.throttle.update(ServerActivity(1, dict.fromkeys(await self.list_blocked(), 1.0), reports))
+            self.throttle.update(ServerActivity(1, dict.fromkeys([0, *await self.list_blocked()], 1.0), reports))
             await asyncio.sleep(0.02)
 
     async def begin(self, *preamble: str) -> None:
-        """Run the query in three sessions until it is throttled."""
-        for word in ("one", "two", "three"):
+        """Run the query in two sessions until it is throttled, and in a third, which takes the trial."""
+        for word in ("one", "two"):
             await self.start(SLOW.format(word), *preamble)
+        await self.wait_until_blocked(2)
+        await self.sample_until(lambda: self.count("running") == 2)
+        await self.start(SLOW.format("three"), *preamble)
         await self.wait_until_blocked(3)
-        await self.sample_until(lambda: self.count("running") == 3)
 
     def count(self, key: str) -> int:
         return sum(limit[key] for limit in self.throttle.status()["limits"])
@@ -91,7 +94,8 @@ async def overload(
 ) -> AsyncIterator[Overload]:
     # A slow machine must not lift a limit, and pauses would only slow down the tests.
     monkeypatch.setattr(query_limit, "UNNEEDED_MS", math.inf)
-    monkeypatch.setattr(query_limit, "_CHEAP_STREAK", math.inf)
+    monkeypatch.setattr(bursts, "_TIMEOUTS", ProxyTimeouts(burst_wait_timeout_ms=600_000))
+    monkeypatch.setattr(Throttle, "forget_server", lambda *_: None)  # there is no agent
     monkeypatch.setattr(query_limit, "MAX_PAUSE_MS", 0.0)
     monkeypatch.setattr(throttle_module, "_TIMEOUTS", ProxyTimeouts(activity_timeout_ms=600_000))
     monkeypatch.setattr(throttle_module, "_CONTROL_INTERVAL_MS", 200)
@@ -128,12 +132,15 @@ async def test_waiting_executions_leave_the_pool_to_other_statements(
     assert len(await overload.list_blocked()) == 3
     assert overload.cluster.proxy is not None
     (line,) = (line for line in describe_restrictions(overload.cluster.proxy.status()) if "THROTTLED" in line)
-    assert "(3 running, 10 waiting): it saturated the primary" in line
+    assert "(3 running, 10 waiting): it saturated a server" in line
     await overload.blocker.execute("commit")
-    for connection, task in waiting:
+
+    async def finish(connection: Connection, task: asyncio.Task[Any]) -> None:
         assert await task == 1
         assert await fetch(connection, "show work_mem") == ("7MB" if preamble else "4MB")
         await connection.execute("commit")
+
+    await asyncio.gather(*(finish(*pair) for pair in waiting))
     await until(lambda: overload.count("running") == 0)
 
 
@@ -203,7 +210,7 @@ async def test_statements_that_all_differ_share_one_limit(overload: Overload) ->
     connections = [(await overload.start(f"select count(*) as c{n} from throttled"))[0] for n in range(4)]
     await overload.wait_until_blocked(4)
     await overload.sample_until(lambda: overload.count("running") == 4)
-    assert [limit["rule"] for limit in overload.throttle.status()["limits"]] == ["throttle.diverse"]
+    assert [limit["query"] for limit in overload.throttle.status()["limits"]] == ["infrequent"]
     await overload.finish()
     await overload.blocker.execute("begin; lock table throttled")
     overload.tasks = [
@@ -305,3 +312,83 @@ async def test_read_with_rows_in_the_server_buffer_is_queued_again_without_an_er
     await overload.wait_until_queued(2)
     await set_policy(overload.cluster, commit_tracking=False, throttling="off")
     assert await overload.finish() == [7, 7, 7]
+
+
+async def start_burst(overload: Overload, sql: str, *preamble: str) -> tuple[Connection, asyncio.Task[Any]]:
+    """Fill the window of a server with one CPU, and return one more execution, which waits."""
+    overload.throttle.update(ServerActivity(1, {}))
+    for _ in range(4):
+        await overload.start(sql)
+    await overload.wait_until_blocked(4)
+    excess = await overload.start(sql, *preamble)
+    await until(lambda: bool(overload.throttle.bursts.waiting))
+    return excess
+
+
+async def test_burst_of_expensive_writes_never_reaches_the_server_at_once(overload: Overload) -> None:
+    sql = "insert into written select count(*) from throttled returning id"
+    await start_burst(overload, sql)
+    for _ in range(5):
+        await overload.start(sql)
+    await overload.sample_until(lambda: overload.count("waiting") == 5)
+    await overload.wait_until_blocked(5)
+    assert await overload.finish() == [1] * 10
+    assert await fetch(overload.blocker, "select count(*) from written") == 10
+    await until(lambda: overload.throttle.counter.running_count == 0)
+
+
+async def test_burst_that_causes_no_load_is_sent_after_one_sample(overload: Overload) -> None:
+    await start_burst(overload, SLOW.format("locked"))
+    overload.throttle.update(ServerActivity(1, {}))
+    await overload.wait_until_blocked(5)
+
+
+async def test_burst_is_sent_if_the_agent_does_not_answer(overload: Overload, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bursts, "_TIMEOUTS", ProxyTimeouts(burst_wait_timeout_ms=10))
+    overload.throttle.update(ServerActivity(1, {}))
+    for _ in range(5):
+        await overload.start(SLOW.format("unknown"))
+    await overload.wait_until_blocked(5)
+    assert overload.throttle.bursts.wait_count == 1
+
+
+async def test_cancel_during_a_burst_keeps_the_savepoints(overload: Overload) -> None:
+    preamble = ("begin", "insert into written values (1)", "savepoint s")
+    connection, task = await start_burst(overload, SLOW.format("x"), *preamble)
+    while not task.done():  # as on a direct connection, the signal may arrive before the statement
+        await connection.cancel_safe()
+        await asyncio.wait([task], timeout=1)
+    assert isinstance(task.exception(), psycopg.errors.QueryCanceled)
+    await connection.execute("rollback to s; commit")
+    assert await fetch(connection, "select count(*) from written") == 1
+
+
+async def test_cheap_executions_of_a_throttled_query_do_not_wait(overload: Overload) -> None:
+    sql = "select query_to_xml('{}', true, true, '') is not null"
+    cheap = await overload.connect()
+    assert await fetch(cheap, sql.format("select 1"))
+    for _ in range(2):
+        await overload.start(sql.format("table throttled"))
+    await overload.sample_until(lambda: overload.count("running") == 2)
+    for _ in range(3):
+        await overload.start(sql.format("table throttled"))
+    await overload.wait_until_queued(2)
+
+    async def run_cheap() -> None:
+        for _ in range(20):
+            assert await fetch(cheap, sql.format("select 1"))
+
+    task = asyncio.create_task(run_cheap())
+    await overload.sample_until(task.done)
+    await task
+    assert overload.count("waiting") == 2
+
+
+async def test_wait_does_not_count_as_idle_in_transaction(overload: Overload) -> None:
+    await overload.begin()
+    preamble = "begin; insert into written values (1); set local idle_in_transaction_session_timeout = '1s'"
+    _, task = await overload.start(SLOW.format("later"), preamble)
+    await overload.wait_until_queued(1)
+    await overload.blocker.execute("select pg_sleep(1.2)")
+    await overload.blocker.execute("commit")
+    assert await task == 1

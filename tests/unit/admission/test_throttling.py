@@ -6,34 +6,78 @@ import random
 
 import pytest
 
-from holdfast.admission.query_cost import CostEstimator, QueryKey
+from holdfast.admission.query_cost import (
+    DOMINANT_MS,
+    EXPENSIVE_MS,
+    INFREQUENT,
+    CostHistory,
+    CostMeter,
+    Execution,
+    QueryKey,
+    find_expensive,
+)
 from holdfast.admission.query_limit import MAX_PAUSE_MS, UNNEEDED_MS, QueryLimit, ThrottlePermit, ThrottleRule
 from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
 from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.model.server_activity import ServerActivity
 from holdfast.pgwire.headers import hash_statement
 
 SCAN, LOOKUP = QueryKey("normal", 1), QueryKey("normal", 2)
 
 
+def test_cost_is_the_cpu_time_of_the_statement_and_not_its_duration() -> None:
+    meter = CostMeter()
+    loads = {1: 1.0, 2: 1.0, 3: 1.0}
+    first = ServerActivity(1, loads, cpu_ms={1: 5000, 2: 5000, 3: 5000})
+    assert meter.add_sample(first, [(1, 0), (2, 0), (3, 0)], 1000, 1000) == {1: 0, 2: 0, 3: 0}
+    second = ServerActivity(1, loads, cpu_ms={1: 5050, 2: 5001, 3: 5040})
+    assert meter.add_sample(second, [(1, 0), (2, 0), (3, 1095)], 1100, 1100) == {1: 50, 2: 1, 3: 2}
+    third = ServerActivity(1, {1: 1.0}, cpu_ms={1: 5150})
+    assert meter.add_sample(third, [(1, 0), (2, 0)], 1200, 1200) == {1: 150, 2: 1}
+
+
+def test_wait_for_storage_has_a_cost() -> None:
+    meter = CostMeter()
+    activity = ServerActivity(1, {1: 0.25}, cpu_ms={1: 7})
+    meter.add_sample(activity, [(1, 0)], 100, 100)
+    assert meter.add_sample(activity, [(1, 0)], 500, 500) == {1: 100}
+
+
 def test_query_that_is_slow_only_because_of_others_is_not_expensive() -> None:
-    estimator, executions = CostEstimator(), {1: 1, 2: 300}
-    for _ in range(5):
-        estimator.add_sample([(SCAN, 1.0)] * 40 + [(LOOKUP, 1.0)] * 40, executions.__getitem__, 150, 2 / 80)
-    assert (estimator.find_expensive(), estimator.find_other_expensive()) == ([SCAN], [])
+    executions = [Execution(SCAN, 1, 30)] * 40 + [Execution(LOOKUP, 1, 0.5)] * 40
+    assert find_expensive(executions, 2) == {SCAN: EXPENSIVE_MS}
 
 
 def test_lone_statement_is_not_throttled_however_long_it_runs() -> None:
-    estimator = CostEstimator()
-    for _ in range(100):
-        estimator.add_sample([(SCAN, 4.0)], lambda _: 0, 150, 0.5)
-    assert estimator.find_expensive() == []
+    assert find_expensive([Execution(SCAN, 4, 1e6)], 2) == {}
 
 
-def test_memory_is_bounded_if_every_statement_is_unique() -> None:
-    estimator = CostEstimator()
-    for sample in range(1000):
-        estimator.add_sample([(QueryKey("normal", 10 * sample + n), 1.0) for n in range(10)], lambda _: 1, 150, 0.2)
-    assert len(estimator.usages) < 700
+def test_few_expensive_executions_are_not_blamed_for_a_flood_of_cheap_ones() -> None:
+    assert find_expensive([Execution(SCAN, 1, 500)] * 2 + [Execution(LOOKUP, 1, 0.5)] * 40, 4) == {}
+
+
+def test_statements_that_all_differ_share_a_limit() -> None:
+    executions = [Execution(QueryKey("normal", number), 1, 30) for number in range(10)]
+    assert list(find_expensive(executions, 2)) == [QueryKey("normal", INFREQUENT)]
+
+
+def test_new_sessions_cannot_use_up_the_trials_of_familiar_ones() -> None:
+    history = CostHistory()
+    assert sum(history.try_take_trial(is_familiar=False) for _ in range(80)) == 1
+    for session in range(100):
+        assert history.try_take_trial(is_familiar=True)
+        history.record_cheap(session, is_familiar=True)
+    assert not history.try_take_trial(is_familiar=False)
+
+
+def test_occasional_expensive_execution_does_not_make_a_session_wait() -> None:
+    history = CostHistory()
+    history.record_cheap("session", is_familiar=True)
+    history.cheap["session"] += 20
+    history.record_expensive("session", 300)
+    assert "session" in history.cheap
+    history.record_expensive("session", 300)
+    assert (history.cheap, history.expensive_ms) == ({}, {"session": 300})
 
 
 def test_hash_ignores_literals_lists_and_comments_but_not_names() -> None:
@@ -80,11 +124,11 @@ def test_execution_that_waits_for_a_lock_lets_the_lock_holder_run() -> None:
     assert list(limit.start_waiting(150)) == [holder]
 
 
-def test_limit_is_lifted_when_nothing_waits_or_the_query_has_become_cheap() -> None:
+def test_limit_is_lifted_when_nothing_waits_or_the_query_causes_no_load() -> None:
     limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, 1, 1)
     assert [limit.is_obsolete(now_ms) for now_ms in (UNNEEDED_MS - 1, UNNEEDED_MS)] == [False, True]
-    for _ in range(20):
-        limit.record_duration(0.3)
+    for _ in range(30):
+        limit.observe(ThrottlePermit(), 0.0)
     assert limit.is_obsolete(0)
 
 
@@ -133,17 +177,14 @@ def test_stored_policy_with_replaced_settings_is_read() -> None:
 
 
 def test_many_expensive_queries_with_small_shares_are_all_found() -> None:
-    estimator, keys = CostEstimator(), [QueryKey("normal", number) for number in range(20)]
-    for _ in range(15):
-        estimator.add_sample([(key, 1.0) for key in keys * 4], lambda _: 0, 150, 2 / 80)
-    assert estimator.find_expensive() == keys
+    keys = [QueryKey("normal", number) for number in range(20)]
+    assert list(find_expensive([Execution(key, 1, 30) for key in keys * 4], 2)) == keys
 
 
 def test_moderate_cost_is_enough_if_the_query_has_degraded_its_class() -> None:
-    estimator = CostEstimator()
-    for _ in range(5):
-        estimator.add_sample([(SCAN, 1.0)] * 80, lambda _: 100, 150, 2 / 80)
-    assert (estimator.find_expensive(), estimator.find_expensive(["normal"])) == ([], [SCAN])
+    executions = [Execution(SCAN, 1, 3)] * 80
+    assert find_expensive(executions, 2) == {}
+    assert find_expensive(executions, 2, ["normal"]) == {SCAN: DOMINANT_MS}
 
 
 def test_seconds_before_an_overload_was_noticed_do_not_become_the_baseline() -> None:

@@ -35,6 +35,8 @@ class ClientGroup:
     """If true, each arrival is a new client that logs in, runs one query without a timeout, and stays connected."""
     in_transaction: bool = False
     """If true, BEGIN and COMMIT are sent as separate requests around the statement, as most drivers do."""
+    first_statement: str = ""
+    """A statement that precedes `statement`, with the same placeholders."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)

@@ -93,6 +93,8 @@ class OverloadScenario:
     """If true, the overload may subside by itself, so the control is not measured before `SETTLE_S` either."""
     is_peak: bool = False
     """If true, standby caches are cold, and a third trial tests the ramp."""
+    on_read_port: bool = False
+    """If true, all clients use the read-only port, and the standbys get the dedicated CPU."""
 
     @property
     def is_unannounced(self) -> bool:
@@ -181,7 +183,7 @@ class OverloadComparison:
 
 @dataclass(frozen=True, slots=True)
 class CompareProtection(DrillAction):
-    """Action that runs scenarios with protection on, and then off as a control. They have the same critical clients.
+    """Action that runs scenarios with protection on, and then off as a control.
 
     The protected trials come first, so that the proxies have not seen the overload before.
     """
@@ -197,7 +199,7 @@ class CompareProtection(DrillAction):
         await create_shop_tables(context.cluster.write_dsn, context.workload.schema)
         measurement, comparisons = OverloadMeasurement(context), []
         context.cleanups.append(lambda: apply_policy(context, {}))
-        async with measurement.keep_primary_pinned():
+        async with measurement.keep_servers_pinned():
             await measurement.measure_capacity(self.scenarios[0])
             trials = [await measurement.run_trial(scenario, protected=True) for scenario in self.scenarios]
             for scenario, protected in zip(self.scenarios, trials, strict=True):
@@ -223,13 +225,18 @@ class OverloadMeasurement:
 
     context: DrillContext
     capacity_tps: float | None = None
-    _baseline: ClientStats | None = None
-    _pinned: tuple[str, int] | None = None
+    _baselines: dict[ClientGroup, ClientStats] = field(default_factory=dict)
+    _pinned: Sequence[int] = ()
+    _pins_standbys: bool = False
 
     def _resolve_group(self, group: ClientGroup) -> ClientGroup:
         rate_per_s = group.rate_per_s + group.capacity_multiple * (self.capacity_tps or 0.0)
+        schema = self.context.workload.schema
         return replace(
-            group, statement=group.statement.replace("{shop}", self.context.workload.schema), rate_per_s=rate_per_s
+            group,
+            statement=group.statement.replace("{shop}", schema),
+            first_statement=group.first_statement.replace("{shop}", schema),
+            rate_per_s=rate_per_s,
         )
 
     def _report(self, message: str) -> None:
@@ -277,7 +284,9 @@ class OverloadMeasurement:
 
     async def run_trial(self, scenario: OverloadScenario, *, protected: bool) -> OverloadTrial:
         """Run one trial; the first also measures the baseline. Raises `FaultInjectionError` if it is invalid."""
-        context, dsn = self.context, self.context.cluster.write_dsn
+        context = self.context
+        dsn = context.cluster.read_dsn if scenario.on_read_port else context.cluster.write_dsn
+        self._pins_standbys = scenario.on_read_port
         epoch = await self._prepare(scenario, scenario.protected_policy if protected else scenario.unprotected_policy)
         critical, *groups = map(self._resolve_group, (scenario.critical, *scenario.client_groups))
         names, (from_s, to_s) = (
@@ -310,14 +319,13 @@ class OverloadMeasurement:
         if logins := other.pop(CRITICAL_APPLICATION, ()):
             overall, longest_s = add_failed_logins(overall, logins), max(login.duration_ms for login in logins) / 1000
             self._report(f"logins of critical clients: {_format_outcomes(logins)}, within {longest_s:.1f} s")
-        assert self._baseline is not None
         trial = OverloadTrial(
             ClientStats.from_results(results, from_ms, ends_ms),
             overall,
             await self._count_failovers(epoch),
             started_ms,
             results,
-            self._baseline,
+            self._baselines[scenario.critical],
             compute_peak_load([sample for sample in samples if sample.at_ms >= started_ms]),
             round(ClientStats.from_results([*chain(*other.values())], from_ms, ends_ms).tps, 1),
         )
@@ -335,14 +343,15 @@ class OverloadMeasurement:
         """Run the critical clients alone, long enough for a baseline if there is none yet."""
         clients.start()
         from_ms = _now_ms() + 1000 * WARM_UP_S
-        await asyncio.sleep(BASELINE_S if self._baseline is None else LEAD_IN_S)
-        if self._baseline is None:
+        await asyncio.sleep(LEAD_IN_S if scenario.critical in self._baselines else BASELINE_S)
+        if scenario.critical not in self._baselines:
             to_ms = _now_ms()
             results = (await clients.read_results())[scenario.critical.name]
-            self._baseline = compute_baseline(results, from_ms, to_ms)
-            self._report(f"baseline: {_format_stats(self._baseline, scenario.unit)}")
+            baseline = compute_baseline(results, from_ms, to_ms)
+            self._baselines[scenario.critical] = baseline
+            self._report(f"baseline: {_format_stats(baseline, scenario.unit)}")
             rate_per_s = self._resolve_group(scenario.critical).rate_per_s
-            if self._baseline.tps < MIN_TPS_RATIO * rate_per_s:
+            if baseline.tps < MIN_TPS_RATIO * rate_per_s:
                 raise FaultInjectionError(
                     f"this machine is too busy for {rate_per_s:.0f} {scenario.unit} per second without an overload"
                 )
@@ -394,30 +403,31 @@ class OverloadMeasurement:
         events = await self.context.cluster.events()
         return len({event.epoch for event in events if event.kind == "epoch.serving" and event.epoch > epoch})
 
-    async def _pin_primary(self) -> int:
-        """Give the current primary's PostgreSQL a dedicated CPU and return its PID. Raises `FaultInjectionError`."""
+    async def _pin_servers(self) -> None:
+        """Give the PostgreSQL of the primary, or of the standbys, a dedicated CPU. Raises `FaultInjectionError`."""
         cluster = self.context.host_cluster
         leader = (await self.context.read_cluster_state()).committed.leader.node
-        postmaster = cluster.postmaster(leader)
-        if postmaster is None:
-            raise FaultInjectionError(f"PostgreSQL is not running on the primary {leader}")
-        if self._pinned != (leader, postmaster.pid):
+        pids = []
+        for node in [node for node in cluster.nodes if node != leader] if self._pins_standbys else [leader]:
+            if (postmaster := cluster.postmaster(node)) is None:
+                raise FaultInjectionError(f"PostgreSQL is not running on {node}")
+            pids.append(postmaster.pid)
+        if self._pinned != pids:
             managers = [process.pid for host in cluster.hosts.values() if (process := host.init_process) is not None]
-            isolate_server_cpu(postmaster.pid, managers)
-            self._pinned = leader, postmaster.pid
-        return postmaster.pid
+            isolate_server_cpu(pids, managers)
+            self._pinned = pids
 
     @asynccontextmanager
-    async def keep_primary_pinned(self) -> AsyncIterator[None]:
-        """Keep the current primary on a dedicated CPU across failovers."""
+    async def keep_servers_pinned(self) -> AsyncIterator[None]:
+        """Keep the loaded servers on a dedicated CPU across failovers."""
 
         async def keep() -> None:
             while True:
                 with suppress(FaultInjectionError, DcsUnavailableError):  # a failover is in progress
-                    await self._pin_primary()
+                    await self._pin_servers()
                 await asyncio.sleep(0.2)
 
-        await self._pin_primary()
+        await self._pin_servers()
         task = asyncio.create_task(keep())
         try:
             yield

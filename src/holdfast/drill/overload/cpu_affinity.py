@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,18 +11,19 @@ from holdfast.drill.errors import FaultInjectionError
 from holdfast.sandbox.processes import find_descendants
 
 
-def isolate_server_cpu(postmaster_pid: int, other_pids: Iterable[int]) -> None:
-    """Pin the postmaster's process tree to the first CPU, and the other process trees to the remaining CPUs.
+def isolate_server_cpu(postmaster_pids: Collection[int], other_pids: Iterable[int]) -> None:
+    """Pin the postmasters' process trees to the first CPU, and the other process trees to the remaining CPUs.
 
     Later children inherit the affinity. Raises `FaultInjectionError` if only one CPU is available.
     """
     first, *rest = sorted(get_available_cpus())
     if not rest:
         raise FaultInjectionError("overload drills require at least two CPUs, one of them dedicated to the server")
-    pin_process(postmaster_pid, [first])  # before listing its children, because it keeps forking
-    for pid in {os.getpid(), *find_descendants(*other_pids), *other_pids} - {postmaster_pid}:
+    for pid in postmaster_pids:
+        pin_process(pid, [first])  # before listing its children, because it keeps forking
+    for pid in {os.getpid(), *find_descendants(*other_pids), *other_pids} - {*postmaster_pids}:
         pin_process(pid, rest)
-    for pid in find_descendants(postmaster_pid):
+    for pid in find_descendants(*postmaster_pids):
         pin_process(pid, [first])
 
 

@@ -29,6 +29,15 @@ MEMORY_HOG_SQL = "SELECT length(string_agg(repeat('x', 1000), '')) FROM (SELECT 
 
 SHORT_SQL = "UPDATE {shop}.balances SET balance = balance + 1 WHERE account = %(account)s RETURNING balance"
 """Update of one row by its primary key."""
+BALANCE_SQL = "SELECT balance FROM {shop}.balances WHERE account = %(account)s"
+"""Read of one row by its primary key."""
+REPORT_SQL = "SELECT count(*) FROM {shop}.movements WHERE md5(note) LIKE '%%abc%%'"
+"""Scan of a few hundred milliseconds, so that eighty of them saturate a CPU for longer than a trial lasts."""
+SAVE_REPORT_SQL = "INSERT INTO {shop}.reports " + REPORT_SQL
+_RANGE_SQL = "SELECT max(md5(note)) FROM {shop}.orders WHERE id BETWEEN %(account)s AND %(account)s + "
+NARROW_RANGE_SQL = _RANGE_SQL + "10"
+WIDE_RANGE_SQL = _RANGE_SQL + "250000"
+"""The same query for one large customer."""
 SORT_SQL = "SELECT note FROM {shop}.movements ORDER BY note OFFSET 250000 + %(account)s LIMIT 1"
 """Sort of the whole table, which does not fit in the default work_mem."""
 LOOKUP_SQL = (
@@ -37,6 +46,11 @@ LOOKUP_SQL = (
 """Query for one row, which scans the table without the index of `CREATE_INDEX_SQL`."""
 CREATE_INDEX_SQL = "CREATE INDEX IF NOT EXISTS movements_note ON {shop}.movements USING hash (note)"
 DROP_INDEX_SQL = "DROP INDEX {shop}.movements_note"
+CREATE_ORDERS_SQL = (
+    "CREATE TABLE IF NOT EXISTS {shop}.orders AS SELECT id, md5(id::text) AS note FROM generate_series(1, 300000) id; "
+    "CREATE UNIQUE INDEX IF NOT EXISTS orders_id ON {shop}.orders (id); ANALYZE {shop}.orders; "
+    "GRANT SELECT ON {shop}.orders TO PUBLIC"
+)
 
 SALE_SQL = (
     "WITH sold AS (UPDATE {shop}.stock SET left_over = left_over - 1 WHERE item = %(account)s %% 10 RETURNING item) "
@@ -65,6 +79,7 @@ async def create_shop_tables(dsn: str, schema: str) -> None:
         sql.SQL("INSERT INTO {}.stock SELECT item, 0 FROM generate_series(0, 9) AS item"),
         sql.SQL("CREATE TABLE {}.balances (account int PRIMARY KEY, balance int NOT NULL)"),
         sql.SQL("INSERT INTO {0}.balances SELECT DISTINCT account, 0 FROM {0}.movements"),
+        sql.SQL("CREATE TABLE {}.reports (matches bigint NOT NULL)"),
         sql.SQL("VACUUM ANALYZE {}.movements"),
     )
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:

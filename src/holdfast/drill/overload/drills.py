@@ -31,7 +31,7 @@ def make_overload_drill(name: str, title: str, proves: str, scenario_id: str, *s
         expect=EXPECT_OVERLOAD,
         load=VERIFICATION_LOAD,
         parameters=() if scenarios[0].is_unannounced else SINGLE_CORE_PARAMETERS,
-        pooling="transaction",
+        pooling="session" if scenarios[0].is_unannounced else "transaction",
         observe_s=0.0,
         scenarios=(scenario_id,),
     )
@@ -56,7 +56,7 @@ _make_offender = partial(OverloadScenario, critical=SHORT_TRANSACTIONS, unit="tr
 OVERLOAD_DRILLS = (
     make_overload_drill(
         "unannounced-overload",
-        "Three kinds of expensive statements overload a server that has the default policy",
+        "Seven kinds of expensive statements overload a server that has the default policy",
         "short transactions of the same user and application keep their throughput, and the offender still progresses",
         "B2",
         _make_offender(
@@ -76,6 +76,30 @@ OVERLOAD_DRILLS = (
             prepare=(ChangeSchema(dataset.CREATE_INDEX_SQL),),
             faults=(ChangeSchema(dataset.DROP_INDEX_SQL),),
             head_start_s=3.0,
+        ),
+        _make_offender(
+            "80 clients that run INSERT ... SELECT with a scan",
+            (ClientGroup("shop", dataset.SAVE_REPORT_SQL, clients=80),),
+            name="writes",
+        ),
+        _make_offender(
+            "80 clients that run a scan as the second query of a transaction",
+            (ClientGroup("shop", dataset.REPORT_SQL, 80, in_transaction=True, first_statement=dataset.BALANCE_SQL),),
+            name="second-query",
+        ),
+        _make_offender(
+            "80 clients that run the measured clients' own query with a wide range",
+            (ClientGroup("shop", dataset.WIDE_RANGE_SQL, clients=80, in_transaction=True),),
+            name="wide-range",
+            critical=replace(SHORT_TRANSACTIONS, statement=dataset.NARROW_RANGE_SQL),
+            prepare=(ChangeSchema(dataset.CREATE_ORDERS_SQL),),
+        ),
+        _make_offender(
+            "80 clients that run a scan on the read-only port, beside the measured clients",
+            (ClientGroup("shop", dataset.REPORT_SQL, clients=80),),
+            name="standbys",
+            critical=replace(SHORT_TRANSACTIONS, statement=dataset.BALANCE_SQL),
+            on_read_port=True,
         ),
     ),
     make_overload_drill(

@@ -131,7 +131,9 @@ class ClientGroupRunner:
                 asyncio.timeout(max(0.0, due_s + self.group.timeout_s - time.time())),
                 connection.transaction() if self.group.in_transaction else contextlib.nullcontext(),
             ):
-                await connection.execute(self.group.statement.encode(), {"account": self._rng.randrange(ACCOUNTS)})
+                parameters = {"account": self._rng.randrange(ACCOUNTS)}
+                for statement in filter(None, (self.group.first_statement, self.group.statement)):
+                    await connection.execute(statement.encode(), parameters)
         except psycopg.Error as failure:
             return failure.sqlstate or CONNECTION_LOST
         except TimeoutError:

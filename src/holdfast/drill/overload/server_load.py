@@ -12,7 +12,7 @@ import psycopg
 
 from holdfast.admission.limiter import LONG_RUNNING_MS
 from holdfast.drill.results.result import PeakServerLoad
-from holdfast.drill.scenario import DrillContext, FaultTarget
+from holdfast.drill.scenario import DrillContext
 from holdfast.model.errors import HoldfastError
 from holdfast.proxy.pool.server_connection import ROLE_CHECK_SQL
 
@@ -54,9 +54,13 @@ def compute_peak_load(samples: Sequence[ServerLoadSample]) -> PeakServerLoad:
 
 
 async def terminate_leftovers(context: DrillContext, application_names: Sequence[str]) -> None:
-    """Terminate the backends on the primary that still work for clients that have disconnected."""
-    with suppress(psycopg.OperationalError, HoldfastError):  # a crashed primary has no backends
-        dsn = await context.cluster.direct_dsn(await context.resolve_node(FaultTarget.LEADER))
+    """Terminate the backends that still work for clients that have disconnected."""
+    await asyncio.gather(*(_terminate_on(context, node, application_names) for node in context.cluster.nodes))
+
+
+async def _terminate_on(context: DrillContext, node: str, application_names: Sequence[str]) -> None:
+    with suppress(psycopg.OperationalError, HoldfastError):  # a crashed server has no backends
+        dsn = await context.cluster.direct_dsn(node)
         async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
             while (await connection.execute(_TERMINATE_QUERY, [list(application_names)])).rowcount:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S)

@@ -301,9 +301,13 @@ class Routing(Versioned):
         term, is_remote = 0 if state.region is None else state.region.term, remote is not None
         return ServerTarget(node, host, port, state.epoch, True, record.api_url, socket_dir, self._tls, term, is_remote)
 
+    def get_standby_agent_urls(self) -> dict[str, str]:
+        """Return the agents of the readable standbys, by node."""
+        return {target.node: self._records[target.node].api_url for target in self.list_standbys()}
+
     def list_agent_urls(self) -> list[str]:
         """Return the URLs of the agents of the primary and the standbys. A primary in the other region comes last."""
-        urls = [self._records[target.node].api_url for target in self.list_standbys()]
+        urls = list(self.get_standby_agent_urls().values())
         if (primary := self.get_primary()) is not None:
             urls.insert(len(urls) if primary.is_remote else 0, primary.api_url)
         return urls

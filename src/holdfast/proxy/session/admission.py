@@ -33,6 +33,8 @@ class SessionAdmission:
 
     def release_query_permits(self) -> None:
         """Release the permits for particular queries without counting the statement as a success or a failure."""
+        if self._session.server is None or self._session.response_queue.head is None:
+            self._session.endpoint.throttle.counter.end(self._session.usage, time.monotonic() * 1000)
         if self.throttling is not None:
             self.throttling.release()
         self._session.endpoint.quarantine.release(self.quarantine_permit)
@@ -96,19 +98,37 @@ class SessionAdmission:
         return parse_traffic_class(text) if text else ""
 
     def count_execution(self, request: Request) -> None:
-        session = self._session
-        if session.endpoint.throttle.is_counting and request.kind in EXECUTING_MESSAGES:
-            session.endpoint.throttle.count(session.permit, request.sql or b"", 0, not self._has_locks)
+        if request.kind in EXECUTING_MESSAGES:
+            self.count_statement(request.sql or b"")
+
+    def count_statement(self, sql: bytes) -> None:
+        counter = self._session.endpoint.throttle.counter
+        counter.begin(self._session.usage, counter.hash_statement(sql, 0), not self._has_locks, time.monotonic() * 1000)
 
     def record_statement_end(self, replies: ResponseTracker) -> None:
         """Count the completed statements, and release the permit if their transaction has ended."""
         session = self._session
         if replies.completed_count > replies.became_idle:
             session.permit.mark_idle(time.monotonic() * 1000, replies.completed_count - replies.became_idle)
+        self._end_batch(is_idle=replies.became_idle)
         if replies.became_idle:
             session.endpoint.admission.release(session.permit)
+
+    def record_routed_end(self) -> None:
+        """Count a read or a transaction that a standby has completed. It had no admission permit."""
+        session = self._session
+        now_ms = time.monotonic() * 1000
+        self._end_batch(is_idle=True)
+        duration_ms = now_ms - session.usage.transaction_began_ms
+        session.endpoint.admission.limiter.record_service(session.permit, duration_ms, now_ms)
+
+    def _end_batch(self, *, is_idle: bool) -> None:
+        session = self._session
+        is_last = all(response.is_hidden for response in session.response_queue.pending())
         if self.throttling is not None:
-            self.throttling.on_batch_end(is_idle=replies.became_idle)
+            self.throttling.on_batch_end(is_idle=is_idle, is_last=is_last)
+        if is_last:
+            session.endpoint.throttle.counter.end(session.usage, time.monotonic() * 1000)
 
     def detect_deadlock(self, data: bytes) -> None:
         """Tell the throttle if the server ``data`` reports a deadlock of a statement outside a transaction block."""

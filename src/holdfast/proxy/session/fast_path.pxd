@@ -5,7 +5,7 @@ cimport cython
 from holdfast.admission.limiter cimport Permit
 from holdfast.proxy.endpoint.token_source cimport TokenSource
 from holdfast.proxy.net cimport syscalls
-from holdfast.proxy.throttle.admission_base cimport AdmissionBase, StatementCounter
+from holdfast.proxy.throttle.admission_base cimport AdmissionBase, SessionUsage, StatementCounter
 from holdfast.proxy.routing.route_cache cimport RouteCache, OptionalFeature
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
 from holdfast.proxy.pool.pool cimport Pool, PoolWaiter
@@ -35,6 +35,8 @@ cdef class FastPath(SessionBase):
     cdef RouteCache _route_cache
     cdef AdmissionBase _admission
     cdef StatementCounter _throttle
+    cdef public SessionUsage usage
+    cdef Py_ssize_t _statement_hash
     cdef OptionalFeature _quarantine
     cdef TokenSource _commit_tracker
     cdef bytes _token_suffix

@@ -36,7 +36,7 @@ from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.session.base import SessionBase
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.throttle.admission import AdmissionFuture
-from holdfast.proxy.throttle.admission_base import AdmissionBase, StatementCounter
+from holdfast.proxy.throttle.admission_base import AdmissionBase, SessionUsage, StatementCounter
 from holdfast.sql.commit_settings import HIDES_WARNINGS
 
 _IDLE = m.IDLE  # module-level copies become C variables when compiled
@@ -74,7 +74,7 @@ class FastPath(SessionBase):
     __slots__ = (
         *("_admission", "_admission_future", "_commit_tracker", "_is_unused", "_quarantine", "_result_recorder"),
         *("_reusable_waiter", "_route_cache", "_stale_cache", "_throttle", "_token_suffix", "_waiter", "fast_batch"),
-        *("read_router", "record", "rejection", "sent_s", "socket", "statement_started_ms"),
+        *("read_router", "record", "rejection", "sent_s", "socket", "statement_started_ms", "usage", "_statement_hash"),
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
@@ -84,7 +84,9 @@ class FastPath(SessionBase):
         self._route_cache = endpoint.route_cache
         self._admission: AdmissionBase = endpoint.admission
         self._quarantine: OptionalFeature = endpoint.quarantine
-        self._throttle: StatementCounter = endpoint.throttle
+        self._throttle: StatementCounter = endpoint.throttle.counter
+        self.usage = SessionUsage()
+        self._statement_hash = 0  # of the fast batch
         self._commit_tracker: TokenSource = endpoint.commit_tracker
         self._stale_cache: OptionalFeature = endpoint.stale_cache
         self.fast_batch = FastBatch()
@@ -309,6 +311,8 @@ class FastPath(SessionBase):
         elif self.state.stale and batch.bind_end and batch.name in self.state.stale:
             batch.reset()
             return False
+        text = batch.data if batch.is_simple else batch.sql
+        self._statement_hash = self._throttle.hash_statement(text, 5 * batch.is_simple)
         if self._needs_general_path():
             batch.reset()
             return False
@@ -416,9 +420,7 @@ class FastPath(SessionBase):
         is_guarded = self.catalog.reads_sequences and self.pool_handle is not None
         if is_guarded and self.catalog.may_read_sequences(self.fast_batch.text):
             return True
-        if self._throttle.is_enforcing and (
-            self.permit.is_throttled or self._throttle.may_throttle(self.permit, self.fast_batch.text, 0)
-        ):
+        if self.permit.is_throttled or self._throttle.may_delay(self.usage, self._statement_hash):
             return True
         return self._quarantine.is_enabled and self.endpoint.quarantine.is_quarantined(self.fast_batch.text)
 
@@ -440,8 +442,7 @@ class FastPath(SessionBase):
             permit.mark_active(self.statement_started_ms)
         self.sent_s = now_s
         self.timer.on_sent(server, now_s)
-        if self._throttle.is_counting:
-            self._throttle.count(permit, batch.data if batch.is_simple else batch.sql, 5 * batch.is_simple, is_idle)
+        self._throttle.begin(self.usage, self._statement_hash, is_idle, now_s * 1000)
         if not is_idle and self._commit_tracker.is_enabled and self.replies.queue.writes != _NO_WRITES:
             data = self._add_token(server, data)
         if self.record is not None:
@@ -459,7 +460,7 @@ class FastPath(SessionBase):
         """Send a single read to the attached standby, without admission; return False if it cannot be translated."""
         batch = self.fast_batch
         pool_handle = self.pool_handle
-        if pool_handle is None or not batch.try_begin(data, self.requests.texts):
+        if pool_handle is None or self.permit.is_throttled or not batch.try_begin(data, self.requests.texts):
             return False
         translated: bytes | None = data
         if not batch.is_simple:
@@ -574,6 +575,7 @@ class FastPath(SessionBase):
         if batch.parse_end and not batch.is_parse_recorded:
             state.last_parse = batch.parse
         self._record_writes(batch, now_s)
+        self._throttle.end(self.usage, now_s * 1000)
         batch.reset()
         if pool_handle is not None and (
             pool_handle.names.has_unconfirmed_changes or pool_handle.names.may_have_stale_names

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -35,8 +36,9 @@ from holdfast.proxy.protocol.proxy_commands import (
 )
 from holdfast.proxy.reads.standby_selection import EpochLsn, WriteMark
 from holdfast.proxy.reads.standbys import ReadReplica, RoutedWork
-from holdfast.proxy.session.decisions import Wait
+from holdfast.proxy.session.decisions import Reject, Wait
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction
+from holdfast.proxy.session.throttling import SessionThrottling
 from holdfast.proxy.session.view import SessionView
 from holdfast.sql.readonly import is_read_only
 
@@ -56,8 +58,9 @@ class ReadRouter:
     ``route`` applies unless the session sets ``holdfast.route``.
     """
 
-    def __init__(self, session: SessionView, route: ReadRoute) -> None:
+    def __init__(self, session: SessionView, route: ReadRoute, get_throttling: Callable[[], SessionThrottling]) -> None:
         self._session = session
+        self._get_throttling = get_throttling
         self._route = route
         self._replicas = session.endpoint.replicas
         self._eligibility_cache = self._replicas.eligibility_cache
@@ -232,6 +235,8 @@ class ReadRouter:
         return None
 
     def _route_read(self, text: bytes) -> RoutedWork | Wait | None:
+        if self._session.endpoint.throttle.may_delay_any and self._get_throttling().must_wait_to_route(text):
+            return Wait(partial(self._wait_for_throttle, text))
         readable, caught_up = self._list_standbys()
         read = self._try_acquire(caught_up, text)
         if read is None:
@@ -244,6 +249,11 @@ class ReadRouter:
             read.give_back()  # a wait that is canceled before it starts could not release the connection
             return Wait(partial(self._acquire_for_read, caught_up, text))
         return self._accept(read)
+
+    async def _wait_for_throttle(self, text: bytes) -> RoutedWork | Reject | None:
+        if (rejection := await self._get_throttling().wait_to_route(text)) is not None:
+            return rejection
+        return await self._acquire_for_read(self._replicas.list_readable(), text)
 
     async def _wait_for_token(self, text: bytes) -> RoutedWork | None:
         """Wait until a standby has replayed the token's position, for at most ``read_wait_timeout_ms``."""

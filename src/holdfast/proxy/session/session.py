@@ -301,6 +301,7 @@ class Session(FastPath):
         if self._confirmation.is_verifying:  # the statement has ended, so it does not become an orphan
             self.endpoint.admission.release_unused(self.permit)
         self._detach(DetachReason.SESSION_ENDED)
+        self.endpoint.throttle.forget_session(self)
 
     def terminate(self, report: m.ErrorReport | None) -> None:
         """Close both connections, sending ``report`` to the client first, as 08007 if its work may commit."""
@@ -334,6 +335,7 @@ class Session(FastPath):
         """Handle a cancel request: end a wait in the proxy, or return the server whose statement is running."""
         self.timer.is_cancelled = True
         self.fall_back()
+        self._leave_burst()
         self.attempt.sent = None
         if self._interruption is not None:
             self._interruption.cancel()
@@ -353,6 +355,16 @@ class Session(FastPath):
             self._cancel_wait()
             self._resume_after_wait(Reject(_CANCEL_ERROR))
         return None
+
+    def _leave_burst(self) -> None:
+        """Send a statement that waits inside a transaction, because only the server's error keeps its savepoints."""
+        throttling = self._admission_control.throttling
+        if throttling is None or not throttling.is_in_burst or self._wait_task is None:
+            return
+        if self.server is not None and self.response_queue.status == m.IN_TRANSACTION:
+            self._wait_task.cancel()
+            throttling.release()
+            self._resume_after_wait(None)
 
     def _is_behind_own_query(self) -> bool:
         """Return whether the client's only unanswered statement waits for a query between transactions."""
@@ -403,7 +415,7 @@ class Session(FastPath):
 
     def enable_read_routing(self, route: ReadRoute) -> None:
         """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
-        self.read_router = ReadRouter(self, route)
+        self.read_router = ReadRouter(self, route, self.get_throttling)
         self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
         if self.socket is not None:
             self.attach_socket(self.socket)
@@ -450,10 +462,16 @@ class Session(FastPath):
             self.client_parser.append(data)
             self._start_wait(result)
             return True
-        self._attach(result.server, result)
+        self._attach_routed(result)
         if not self._try_send_routed(result.server, data):
             self._process_client_data(data)
         return True
+
+    def _attach_routed(self, work: RoutedWork) -> None:
+        self._attach(work.server, work)
+        self.endpoint.throttle.routed_sessions[self] = None
+        if work.text:  # a single read does not pass through the stages
+            self._admission_control.count_statement(work.text)
 
     def _process_client_data(self, data: bytes) -> None:
         if self.is_closed:
@@ -636,7 +654,7 @@ class Session(FastPath):
             requested_class = self._admission_control.find_requested_class(request)
             if requested_class or self.permit_version != self.endpoint.admission.version:
                 self._renew_permit(requested_class)
-        may_be_throttled = self.endpoint.throttle.is_enforcing or self._admission_control.throttling is not None
+        may_be_throttled = self.endpoint.throttle.may_delay_any or self._admission_control.throttling is not None
         if may_be_throttled and (decision := self.get_throttling().decide(request)):
             return decision
         if self.server is None and (server := self._find_ready_server(request)) is not None:
@@ -843,7 +861,7 @@ class Session(FastPath):
             case Reject():
                 self.rejection = result.report
             case RoutedWork():
-                self._attach(result.server, result)
+                self._attach_routed(result)
             case ServerConnection() if result is not self.server:
                 self._continue_on(result)
         self._resume()
@@ -1224,6 +1242,7 @@ class Session(FastPath):
             return
         if routed.text and self.read_router is not None:
             self.read_router.on_read_answered(routed)
+        self._admission_control.record_routed_end()
         self._detach(DetachReason.RELEASED)
         if self.state.pins:
             self.terminate(build_standby_state_error(sorted(self.state.pins)))

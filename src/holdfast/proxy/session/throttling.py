@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from holdfast.admission.query_cost import EXPENSIVE_MS
 from holdfast.admission.query_limit import ThrottlePermit, ThrottleRule
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.errors import ProtocolViolationError
@@ -27,6 +26,7 @@ from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
 from holdfast.proxy.session.restart import list_batch_statements, plan_move, plan_requeue
 from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.throttle.throttle import PRIMARY, Prediction, get_server_name
 from holdfast.sql.session_effects import PinReason
 from holdfast.sql.space_usage import adds_data
 
@@ -34,6 +34,7 @@ _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ER
 _WITHHELD_BYTES_MAX: Final = 32 << 20
 """More than the socket buffers can hold, so a statement that sends this much after the signal was not cancelled."""
 _BEGIN_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"BEGIN\0")
+_FLUSH: Final = m.message(m.FLUSH)
 _QUERY_CANCELED: Final = "57014"
 _MIN_WRITE_S: Final = 0.001
 _MAX_WRITE_DELAY_S: Final = 5.0
@@ -86,15 +87,20 @@ class ThrottleHost(SessionView, Protocol):
 
 
 class SessionThrottling:
-    """A session's interface to `Throttle`. It is created when the session first meets a throttled query."""
+    """A session's interface to `Throttle`. It is created when the session may first have to wait."""
 
     __slots__ = (
         *("_is_delayed", "_is_query_running", "_is_writing", "_session", "_waiter", "_write_s", "throttle_permit"),
+        *("_has_joined_burst", "_is_in_burst", "prediction", "usage"),
     )
 
     def __init__(self, session: ThrottleHost) -> None:
         self._session = session
         self.throttle_permit = ThrottlePermit(self)
+        self.usage = session.usage
+        self.prediction: Prediction | None = None
+        self._is_in_burst = False  # `_waiter` is a wait for a burst window
+        self._has_joined_burst = False  # a batch waits for that only once
         self._waiter: asyncio.Future[m.ErrorReport | None] | None = None
         self._is_query_running = False  # the batch has the query itself, not just a statement that leads to it
         self._is_writing = False
@@ -105,47 +111,70 @@ class SessionThrottling:
     def decide(self, request: Request) -> Decision:
         """Make a batch wait for its query's limit, if possible without a permit and a pooled connection."""
         session = self._session
-        if self._waiter is None and session.endpoint.throttle.is_enforcing:
-            self._request(request)
+        queue = session.response_queue
+        session.permit.is_throttled = self.throttle_permit.limit is not None  # a class comment replaces the permit
+        is_new_batch = queue.is_between_statements and queue.status != m.IN_FAILED_TRANSACTION
+        is_due = is_new_batch and self._waiter is None and session.endpoint.throttle.may_delay_any
+        if is_due and not self._restricts_write(request):
+            self._request(list_upcoming(request.buffer, request.start, session.requests.texts))
         if self._waiter is None:
             return None
-        if plan_move(session) is not None:
+        if self._plan_move() is not None:
             session.endpoint.admission.defer(session.permit)
-        return Wait(self._wait, releases_server=True)
+        return Wait(self._wait, releases_server=not self._is_in_burst)
 
-    def _request(self, request: Request) -> None:
-        """Take the permit that the batch needs, if any, or else create the waiter."""
+    def must_wait_to_route(self, sql: bytes) -> bool:
+        """Take the permit for a single read that is about to go to a standby. On True, call `wait_to_route`."""
+        self._request([sql])
+        return self._waiter is not None
+
+    async def wait_to_route(self, sql: bytes) -> Reject | None:
+        while (rejection := await self._await_turn()) is None and self.must_wait_to_route(sql):
+            pass
+        return rejection
+
+    @property
+    def is_in_burst(self) -> bool:
+        """True if the statement waits only for a burst window, and so may be sent at any time."""
+        return self._is_in_burst
+
+    def _request(self, texts: Sequence[bytes]) -> None:
+        """Take the permit that the statements of a batch need, if any, or else create the waiter."""
         session = self._session
         throttle = session.endpoint.throttle
-        throttle_permit = self.throttle_permit
-        permit = session.permit
-        queue = session.response_queue
-        permit.is_throttled |= throttle_permit.limit is not None  # a class comment replaces the permit
-        if not queue.is_between_statements or queue.status == m.IN_FAILED_TRANSACTION:
-            return
-        if session.server is not None and not session.server.target.is_primary:
-            return
-        if self._restricts_write(request):
-            return
-        texts = list_upcoming(request.buffer, request.start, session.requests.texts)
-        if (held := throttle_permit.limit) is not None:
+        if (held := self.throttle_permit.limit) is not None:
             self._is_query_running = any(throttle.is_query_of(held, sql) for sql in texts)
             return
-        limits = ((throttle.find_limit(permit, sql), sql) for sql in texts)
-        limit, sql = next((pair for pair in limits if pair[0] is not None), (None, b""))
-        if limit is None:
+        for sql in texts if throttle.counter.is_enforcing else ():
+            if (prediction := throttle.predict(session.permit, self.usage, sql)) is not None:
+                self._request_limit(prediction, texts)
+                return
+        for sql in () if self._has_joined_burst else texts:
+            self._waiter = throttle.join_burst(sql)
+            if self._waiter is not None:
+                self._is_in_burst = True
+                self._has_joined_burst = True
+                return
+
+    def _request_limit(self, prediction: Prediction, texts: Sequence[bytes]) -> None:
+        session = self._session
+        throttle = session.endpoint.throttle
+        self.throttle_permit.has_locks = self._may_block_others()
+        if prediction.limit.rule is ThrottleRule.DEADLOCKS and self.throttle_permit.has_locks:
             return
-        throttle_permit.has_locks = self._may_block_others()
-        if limit.rule is ThrottleRule.DEADLOCKS and throttle_permit.has_locks:
-            return
-        self._is_query_running = throttle.is_query_of(limit, sql)
-        result = throttle.request(limit, throttle_permit, permit)
-        permit.is_throttled |= throttle_permit.limit is not None
+        self.prediction = prediction
+        self._is_query_running = any(throttle.is_query_of(prediction.limit, sql) for sql in texts)
+        result = throttle.request(self, prediction)
+        session.permit.is_throttled = self.throttle_permit.limit is not None
         if result is True:
             return
         self._waiter = asyncio.get_running_loop().create_future()
         if result is not False:
             self._waiter.set_result(result)
+
+    def _plan_move(self) -> Restart | None:
+        """Return the way to wait without a connection. A routed transaction would not return to its standby."""
+        return None if self._is_in_burst or self._session.routed is not None else plan_move(self._session)
 
     def _restricts_write(self, request: Request) -> bool:
         """Prepare the rejection or the delay of a batch that adds data, if the primary's agent asks for it.
@@ -155,7 +184,7 @@ class SessionThrottling:
         """
         session = self._session
         restriction = session.endpoint.throttle.write_restriction
-        if restriction is None:
+        if restriction is None or session.routed is not None:
             self._write_s = 0.0
             return False
         texts = list_upcoming(request.buffer, request.start, session.requests.texts, one_batch=True)
@@ -181,7 +210,7 @@ class SessionThrottling:
         session = self._session
         if PinReason.ADVISORY_LOCK in session.state.pins:
             return True
-        if session.response_queue.status == m.IDLE or plan_move(session) is not None:
+        if session.response_queue.status == m.IDLE or self._plan_move() is not None:
             return False
         may_have_written = session.response_queue.writes != Writes.NONE
         return may_have_written or session.pool_handle is not None
@@ -192,12 +221,20 @@ class SessionThrottling:
         waiter = self._waiter
         assert waiter is not None
         if session.server is not None and session.response_queue.status == m.IN_TRANSACTION:
-            if session.pool_handle is None:  # a longer wait could run into an idle-in-transaction timeout
+            # Any message stops idle_in_transaction_session_timeout, as the statement itself would have.
+            session.server.write(_FLUSH)
+            if session.pool_handle is None:
                 await asyncio.wait((waiter,), timeout=ProxyTimeouts().throttled_idle_timeout_ms / 1000)
-            if not waiter.done() and (move := plan_move(session)) is not None:
+            if not waiter.done() and (move := self._plan_move()) is not None:
                 return move
-        error = await waiter
+        return await self._await_turn()
+
+    async def _await_turn(self) -> Reject | None:
+        session = self._session
+        assert self._waiter is not None
+        error = await self._waiter
         self._waiter = None
+        self._is_in_burst = False
         if error is None:
             return None
         session.endpoint.counters.record_shed(session.permit.traffic_class)
@@ -207,32 +244,43 @@ class SessionThrottling:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(error)
 
-    def on_adopted(self) -> None:
+    def on_adopted(self, prediction: Prediction) -> None:
+        self.prediction = prediction
+        self.throttle_permit.is_trial = False
         self._session.permit.is_throttled = True
         self._is_query_running = True
         self._session.fall_back()  # only the general path releases the permit
 
-    def on_batch_end(self, *, is_idle: bool) -> None:
-        """Release the permit after the throttled query, or at the end of a transaction that never reached it."""
+    def on_batch_end(self, *, is_idle: bool, is_last: bool) -> None:
+        """Release the permit after the throttled query, or at the end of a transaction that never reached it.
+
+        ``is_last`` is false if later batches of a pipeline are running, one of which may have the query.
+        """
         session = self._session
         limit = self.throttle_permit.limit
         if self._is_writing:
             self._write_s += time.monotonic() - session.sent_s
         self._is_writing = False
         self._is_delayed &= not is_idle
-        if limit is not None and (self._is_query_running or is_idle):
-            if self._is_query_running:
-                duration_ms = (time.monotonic() - session.sent_s) * 1000
-                limit.record_duration(duration_ms)
-                session.permit.is_suspect &= duration_ms >= EXPENSIVE_MS
-            session.endpoint.throttle.complete(limit, self.throttle_permit, has_run=self._is_query_running)
+        self._has_joined_burst = False
+        if limit is not None and is_last and self._waiter is None and (self._is_query_running or is_idle):
+            throttle = session.endpoint.throttle
+            duration_ms = (time.monotonic() - session.sent_s) * 1000 if self._is_query_running else 0.0
+            server_name = PRIMARY if session.server is None else get_server_name(session.server)
+            if self.usage.running_hash >= 0:  # otherwise the batch has only prepared the statement
+                throttle.complete(self, session.permit, server_name, duration_ms)
+            throttle.release(self.throttle_permit)
             self._is_query_running = False
+        session.permit.is_throttled = self.throttle_permit.limit is not None
 
     def release(self) -> None:
         """Release the permit of a statement that will not complete, or give up the wait for it."""
         self._session.permit.is_throttled = False
         self._session.endpoint.throttle.release(self.throttle_permit)
+        if self._waiter is not None and self._is_in_burst:
+            self.on_wait_ended(None)  # so that the next one gets its turn
         self._waiter = None
+        self._is_in_burst = False
 
     @property
     def is_interrupted(self) -> bool:
@@ -246,7 +294,7 @@ class SessionThrottling:
         """Return the connection if it runs a transaction's first statement, which reads or deadlocks."""
         session = self._session
         queue = session.response_queue
-        if self.throttle_permit.limit is None or queue.head is None:
+        if self.throttle_permit.limit is None or queue.head is None or session.routed is not None:
             return None
         if not (session.is_unblocked() and session.replies.is_between_messages):
             return None

@@ -21,6 +21,7 @@ from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.attempt import Attempt
 from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.throttle.admission_base import SessionUsage
 
 
 class SessionView(ServerRequester, Protocol):
@@ -49,6 +50,9 @@ class SessionView(ServerRequester, Protocol):
 
     @property
     def permit(self) -> Permit: ...
+
+    @property
+    def usage(self) -> SessionUsage: ...
 
     @property
     def state(self) -> SessionState: ...

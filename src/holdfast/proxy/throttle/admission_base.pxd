@@ -21,16 +21,43 @@ cdef class AdmissionBase:
 cdef Py_ssize_t _BUCKET_MASK
 
 
+@cython.final
+cdef class SessionUsage:
+    cdef public Py_ssize_t running_hash
+    cdef public double began_ms
+    cdef public double transaction_began_ms
+    cdef public Py_ssize_t position
+    cdef public Py_ssize_t opening_hash
+    cdef public unsigned long long completed_bits
+    cdef public bint is_suspect
+
+
+@cython.final
 cdef class StatementCounter:
-    cdef public bint is_counting
     cdef public bint is_enforcing
+    cdef public bint restricts_writes
     cdef public object executions
-    cdef unsigned int[::1] _executions
-    cdef public bytearray throttled
+    cdef public object running
+    cdef public Py_ssize_t running_count
+    cdef public Py_ssize_t min_window
+    cdef public object windows
+    cdef public dict bursts
+    cdef public object on_burst_progress
+    cdef public dict cheap_sessions
+    cdef int[::1] _executions
+    cdef int[::1] _running
+    cdef int[::1] _windows
 
     cpdef Py_ssize_t hash_statement(self, bytes data, Py_ssize_t start) except -1
 
-    @cython.locals(statement_hash=Py_ssize_t, bucket=Py_ssize_t)
-    cpdef count(self, Permit permit, bytes data, Py_ssize_t start, bint is_first)
+    @cython.locals(bucket=Py_ssize_t, sessions=dict)
+    cpdef begin(self, SessionUsage usage, Py_ssize_t statement_hash, bint is_first, double now_ms)
 
-    cdef bint may_throttle(self, Permit permit, bytes data, Py_ssize_t start) except -1
+    @cython.locals(bucket=Py_ssize_t, bit=cython.ulonglong)
+    cpdef end(self, SessionUsage usage, double now_ms)
+
+    @cython.locals(bucket=Py_ssize_t)
+    cpdef bint is_window_full(self, Py_ssize_t statement_hash) except -1
+
+    @cython.locals(sessions=dict)
+    cpdef bint may_delay(self, SessionUsage usage, Py_ssize_t statement_hash) except -1

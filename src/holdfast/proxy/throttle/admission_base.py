@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from array import array
+from collections.abc import Callable
 from typing import Any, Final
 
 from holdfast.admission.limiter import ConcurrencyLimiter, Permit
@@ -11,6 +12,7 @@ from holdfast.pgwire import headers
 from holdfast.proxy.net import syscalls
 
 HASH_BUCKETS: Final = 16384
+UNLIMITED: Final = 1 << 24
 _BUCKET_MASK = HASH_BUCKETS - 1  # a C constant in the compiled module
 
 
@@ -42,33 +44,107 @@ class AdmissionBase:
     def _admit_waiters(self) -> None: ...
 
 
-class StatementCounter:
-    """Base of `Throttle`. Its tables have a fixed size, and are indexed by the statement hash modulo `HASH_BUCKETS`."""
+class SessionUsage:
+    """What throttling records of a session's statements. Times are milliseconds of the monotonic clock."""
+
+    __slots__ = (
+        "began_ms", "completed_bits", "is_suspect", "opening_hash", "position", "running_hash", "transaction_began_ms",
+    )  # fmt: skip
 
     def __init__(self) -> None:
-        self.is_counting = False
-        """True while the server is saturated. Otherwise, statements are not even hashed."""
+        self.running_hash = -1
+        """Hash of the running statement; -1 if there is none."""
+        self.began_ms = 0.0
+        self.transaction_began_ms = 0.0
+        self.position = 0
+        """The number of statements in the transaction."""
+        self.opening_hash = 0
+        """Hash of the transaction's first statement after BEGIN."""
+        self.completed_bits = 0
+        """Bloom filter of the statements that the session has run, with one bit for each."""
+        self.is_suspect = False
+        """True if the session's last infrequent statement was expensive."""
+
+    def is_familiar_with(self, statement_hash: int) -> bool:
+        """Return False if the session certainly has not run the statement before."""
+        return bool(self.completed_bits >> (statement_hash % 61) & 1)
+
+
+class StatementCounter:
+    """The statements of one port. Arrays have a fixed size, and are indexed by statement hash modulo `HASH_BUCKETS`.
+
+    ``on_burst_progress`` receives the bucket and the duration in milliseconds of an execution for which others wait.
+    """
+
+    def __init__(self, on_burst_progress: Callable[[int, float], None]) -> None:
+        self.on_burst_progress = on_burst_progress
         self.is_enforcing = False
-        self.executions = array("I", bytes(4 * HASH_BUCKETS))
+        self.restricts_writes = False
+        self.executions = array("i", bytes(4 * HASH_BUCKETS))
         """Cumulative counts, which wrap around."""
-        self._executions = self.executions
-        self.throttled = bytearray(HASH_BUCKETS)
+        self.running = self.executions[:]
+        self.running_count = 0
+        self.min_window = UNLIMITED
+        self.windows = self.executions[:]
+        """The number of executions beyond `min_window` that may run without a wait (see `bursts`)."""
+        self.bursts: dict[int, Any] = {}
+        self.cheap_sessions: dict[int, dict[Any, int]] = {}
+        """`CostHistory.cheap` for the hash of each throttled statement."""
+        self._executions = self.executions  # typed views in the compiled module
+        self._running = self.running
+        self._windows = self.windows
 
     def hash_statement(self, data: bytes, start: int) -> int:
         """Hash the SQL text from ``start`` on. The compiled module's values differ from those of `headers`."""
         return headers.hash_statement(data, start)
 
-    def count(self, permit: Permit, data: bytes, start: int, is_first: bool) -> None:
-        """Count an execution. ``is_first`` is true if no transaction is open."""
-        statement_hash = self.hash_statement(data, start)
+    def begin(self, usage: SessionUsage, statement_hash: int, is_first: bool, now_ms: float) -> None:
+        """Count the start of an execution. ``is_first`` is true if no transaction is open."""
+        if usage.running_hash >= 0:  # of a pipeline, only the last statement counts as running
+            self.end(usage, now_ms)
         bucket = statement_hash & _BUCKET_MASK
-        self._executions[bucket] = (self._executions[bucket] + 1) & 0x7FFFFFFF
+        self._executions[bucket] = (self._executions[bucket] + 1) & 0x3FFFFFFF
+        self._running[bucket] += 1
+        self.running_count += 1
+        usage.running_hash = statement_hash
+        usage.began_ms = now_ms
         if is_first:
-            permit.statement_count = permit.opening_hash = 0
-        permit.statement_count += 1
-        if permit.statement_count == 2:
-            permit.opening_hash = statement_hash
+            usage.position = 0
+            usage.opening_hash = 0
+            usage.transaction_began_ms = now_ms
+        usage.position += 1
+        if usage.position == 2:
+            usage.opening_hash = statement_hash
+        if self.is_enforcing:
+            sessions = self.cheap_sessions.get(statement_hash)
+            if sessions is not None and usage in sessions:
+                sessions[usage] += 1
 
-    def may_throttle(self, permit: Permit, data: bytes, start: int) -> bool:
-        """Return False if the statement certainly is not subject to a query limit."""
-        return permit.is_suspect or self.throttled[self.hash_statement(data, start) & _BUCKET_MASK] != 0
+    def end(self, usage: SessionUsage, now_ms: float) -> None:
+        """Count the end of the session's execution, if it has one."""
+        if usage.running_hash < 0:
+            return
+        bucket = usage.running_hash & _BUCKET_MASK
+        bit = 1  # has 64 bits in the compiled module
+        usage.completed_bits |= bit << (usage.running_hash % 61)
+        usage.running_hash = -1
+        self._running[bucket] -= 1
+        self.running_count -= 1
+        if self.bursts and bucket in self.bursts:
+            self.on_burst_progress(bucket, now_ms - usage.began_ms)
+
+    def is_window_full(self, statement_hash: int) -> bool:
+        bucket = statement_hash & _BUCKET_MASK
+        return self._running[bucket] >= self.min_window + self._windows[bucket]
+
+    def may_delay(self, usage: SessionUsage, statement_hash: int) -> bool:
+        """Return False if the statement certainly need not wait."""
+        if self.is_enforcing:
+            if self.restricts_writes:  # only the general path recognizes writes
+                return True
+            sessions = self.cheap_sessions.get(statement_hash)
+            if sessions is not None:
+                return usage not in sessions
+            if usage.is_suspect:
+                return True
+        return self.is_window_full(statement_hash)

@@ -1,7 +1,8 @@
-"""Automatic throttling of the queries and traffic classes that saturate the primary (docs/admin/overload.md).
+"""Automatic throttling of the work that saturates the servers of a port (docs/admin/overload.md).
 
-Each sample of the server's activity updates the cost of the running queries, and puts a `QueryLimit` on those that are
-expensive. Once a second, the budget that these limits share is adjusted to the service that other transactions receive.
+Samples of each server's activity measure the cost of the running statements. When expensive executions saturate a
+server, their query gets a `QueryLimit`, and a `CostHistory` decides which sessions must wait for it. Once a second, the
+budget that these limits share is adjusted to the service that other transactions receive.
 """
 
 from __future__ import annotations
@@ -11,13 +12,22 @@ import math
 import random
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from holdfast.admission.limiter import ClassQueue, Permit
-from holdfast.admission.query_cost import EXPENSIVE_MS, PRECAUTION_MS, CostEstimator, QueryKey
+from holdfast.admission.query_cost import (
+    DOMINANT_MS,
+    EXPENSIVE_MS,
+    INFREQUENT,
+    CostHistory,
+    CostMeter,
+    Execution,
+    QueryKey,
+    find_expensive,
+)
 from holdfast.admission.query_limit import UNNEEDED_MS, QueryLimit, ThrottlePermit, ThrottleRule
 from holdfast.admission.rejection import RETRY_MAX_MS, compute_retry_ms
 from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
@@ -28,20 +38,21 @@ from holdfast.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.throttle.admission import SQLSTATE_QUEUE_FULL, SQLSTATE_QUEUE_TIMEOUT, Admission
-from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, StatementCounter
+from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, SessionUsage
+from holdfast.proxy.throttle.bursts import BurstLimiter, Waiter
 from holdfast.proxy.throttle.orphans import OrphanedStatements
 from holdfast.proxy.throttle.requeue import LogIn, RunningExecution, cancel_excess
 from holdfast.sql.fingerprint import Fingerprint, fingerprint, has_data_statement
 from holdfast.system.tasks import cancel_and_wait
 
 LIMITS_MAX: Final = 64
+PRIMARY: Final = ""
+"""The name of the primary among the servers. Standbys have the names of their nodes."""
 _TIMEOUTS: Final = ProxyTimeouts()
 _CONTROL_INTERVAL_MS: Final = 1000
 _COUNTING_MS: Final = 10_000
-"""Time for which executions are counted after a sign of overload, and in which they make a statement frequent."""
+"""Time in which executions make a statement frequent, and in which unused burst windows halve."""
 _FREQUENT: Final = 10
-_SAMPLED_AGE_MS: Final = 2
-"""A younger statement may have begun after the agent took its sample."""
 _REQUEUE_AGE_MS, _REQUEUE_RATIO = 300, 0.5
 _RECOVERY_SHARE, _RECOVERY_MS = 0.15, 3500
 """Smallest budget while executions from before the limit are running, and for some time afterwards.
@@ -50,15 +61,29 @@ The damage that they do, and the backlog that they leave, say nothing about the 
 """
 _PACED_PER_S: Final = 5
 """Protected transactions per second below which no capacity is left idle for them; health checks stay below it."""
-_MISSES_MAX: Final = 2
+_EXCLUDED_MS: Final = 10_000
+"""Time after an expensive execution in which a session does not count as protected: it would only wait more."""
+_WAITING_TRIALS_MAX: Final = 2
+"""Concurrent trials of sessions that were already waiting, many of which may be expensive."""
 _DEADLOCKS_MIN, _EXECUTIONS_PER_DEADLOCK = 3, 20
-_DIVERSE: Final = Fingerprint("infrequent", "expensive statements that differ from each other")
+_INFREQUENT_QUERIES: Final = Fingerprint("infrequent", "expensive statements that differ from each other")
+
+
+class Prediction(NamedTuple):
+    """The limit that applies to a session's statement, and the history that the execution will add to."""
+
+    limit: QueryLimit
+    history: CostHistory
+    is_familiar: bool
 
 
 class ThrottledSession(Protocol):
     """The holder of an admission permit."""
 
     server: ServerConnection | None
+    permit: Permit
+    usage: SessionUsage
+    is_closed: bool
 
     def get_running_statement(self) -> tuple[bytes, float] | None: ...
 
@@ -69,10 +94,12 @@ class ThrottleClient(RunningExecution, Protocol):
     """The holder of a `ThrottlePermit`."""
 
     throttle_permit: ThrottlePermit
+    usage: SessionUsage
+    prediction: Prediction | None
 
     def on_wait_ended(self, error: m.ErrorReport | None) -> None: ...
 
-    def on_adopted(self) -> None:
+    def on_adopted(self, prediction: Prediction) -> None:
         """Handle the grant of the permit to a statement that is already running."""
 
     @property
@@ -85,21 +112,27 @@ class _ThrottledQuery:
     query: Fingerprint
     limit: QueryLimit
     timer: asyncio.TimerHandle | None = None
-    openers: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """By the hash of a transaction's first statement: how often this query followed, and that hash's first count."""
-    misses: int = 0
-    has_shared_opener: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class _RunningStatement:
-    permit: Permit
-    key: QueryKey
+@dataclass(slots=True)
+class _Server:
+    activity: ServerActivity
+    sampled_ms: float = 0.0
+    meter: CostMeter = field(default_factory=CostMeter)
+    costs_ms: dict[SessionUsage, float] = field(default_factory=dict)
+    """The cost so far of the statements in the last sample."""
+    is_throttled: bool = False
+    samples: list[tuple[ServerActivity, Counter[str]]] = field(default_factory=list)
+    """Since the last adjustment: each sample, and the load of each class's unthrottled statements."""
+
+
+class _RunningStatement(NamedTuple):
+    session: ThrottledSession
     sql: bytes
-    load: float
+    execution: Execution
 
 
-class Throttle(StatementCounter):
+class Throttle:
     """The throttling of one port. It does nothing unless it is given samples or deadlocks."""
 
     def __init__(
@@ -109,7 +142,10 @@ class Throttle(StatementCounter):
         has_pool_waiters: Callable[[str], bool],
         log_in: LogIn,
     ) -> None:
-        super().__init__()
+        self.bursts = BurstLimiter()
+        self.counter = self.bursts.counter
+        self.routed_sessions: dict[ThrottledSession, None] = {}
+        """The sessions of the read-write port that have lately used a standby, where they need no admission permit."""
         self._admission, self._orphans = admission, orphans
         self._has_pool_waiters, self._log_in = has_pool_waiters, log_in
         self._requeue_task: asyncio.Task[None] | None = None
@@ -119,20 +155,18 @@ class Throttle(StatementCounter):
         self._queries: dict[QueryLimit, _ThrottledQuery] = {}
         self._by_key: dict[QueryKey, _ThrottledQuery] = {}
         """Includes the statements that open a query's transactions."""
-        self._estimator = CostEstimator()
+        self._histories: dict[int, CostHistory] = {}
         self._monitors: dict[str, ServiceMonitor] = defaultdict(ServiceMonitor)
         self._classes_needed_ms: dict[str, float] = {}
         """By throttled class, the last time at which it had too much work."""
         self._deadlocks: dict[QueryKey, tuple[int, int]] = {}
-        self._activity = ServerActivity(1, {})
+        self._servers: dict[str, _Server] = {}
         self._restriction: WriteRestriction | None = None
         self._restriction_epoch, self._restriction_ms = 0, -math.inf
         self._budget = self._class_limit = 1.0
-        self._sampled_counts = self._earlier_counts = self._later_counts = self.executions[:]
+        self._earlier_counts = self._later_counts = self.counter.executions[:]
         self._sampled_ms = self._controlled_ms = self._rotated_ms = _now_ms()
-        self._overloaded_ms = self._recovered_ms = -math.inf
-        self._samples: list[tuple[ServerActivity, Counter[str]]] = []
-        """Since the last adjustment: each sample, and the load of each class's unthrottled statements."""
+        self._recovered_ms = -math.inf
 
     def apply_policy(self, policy: Policy) -> None:
         mode = policy.throttling if policy.admission else ThrottlingMode.OFF
@@ -141,7 +175,8 @@ class Throttle(StatementCounter):
         if mode is not self.mode:
             self._release_all()
             self._monitors.clear()
-            self.mode, self._overloaded_ms = mode, -math.inf
+            self._servers.clear()
+            self.mode = mode
             self._update_tables()
 
     @property
@@ -151,8 +186,17 @@ class Throttle(StatementCounter):
     @property
     def needs_frequent_samples(self) -> bool:
         """True while something is throttled or may be soon. A server that cheap statements saturate is left alone."""
-        usages = self._estimator.usages.values() if self.is_counting else ()
-        return self.has_limits or any(usage.running > 1 and usage.cost_ms >= EXPENSIVE_MS / 2 for usage in usages)
+        return self.has_limits or any(
+            server.activity.is_saturated and max(server.costs_ms.values(), default=0) >= DOMINANT_MS
+            for server in self._servers.values()
+        )
+
+    @property
+    def _cpus(self) -> float:
+        """The CPUs of the servers that run throttled statements, or else those of the largest server."""
+        servers = self._servers.values()
+        throttled = sum(server.activity.cpus for server in servers if server.is_throttled)
+        return throttled or max((server.activity.cpus for server in servers), default=1.0)
 
     @property
     def write_restriction(self) -> WriteRestriction | None:
@@ -165,41 +209,63 @@ class Throttle(StatementCounter):
 
     # The sessions' interface
 
-    def find_limit(self, permit: Permit, sql: bytes) -> QueryLimit | None:
-        """Return the limit that applies to a statement, if any."""
+    @property
+    def may_delay_any(self) -> bool:
+        """False if certainly no statement has to wait."""
+        return self.counter.is_enforcing or self.counter.running_count >= self.counter.min_window
+
+    def predict(self, permit: Permit, usage: SessionUsage, sql: bytes) -> Prediction | None:
+        """Return the limit of a statement, unless it has none or is expected to be cheap in this session."""
         if self.mode is not ThrottlingMode.ON:
             return None
-        key = QueryKey(permit.traffic_class, self.hash_statement(sql, 0))
-        query = self._by_key.get(key)
-        if query is None and permit.is_suspect:
-            query = self._by_key.get(key._replace(statement_hash=-1))
-            permit.is_suspect = query is not None
-            if self._is_frequent(key) or not has_data_statement(sql):
+        statement_hash = self.counter.hash_statement(sql, 0)
+        query = self._by_key.get(QueryKey(permit.traffic_class, statement_hash))
+        if query is None and usage.is_suspect:
+            query = self._by_key.get(QueryKey(permit.traffic_class, INFREQUENT))
+            usage.is_suspect = query is not None
+            if self._is_frequent(statement_hash) or not has_data_statement(sql):
                 return None
-        return None if query is None else query.limit
+            statement_hash = INFREQUENT
+        if query is None:
+            return None
+        history = self._histories[statement_hash]
+        is_familiar = usage.is_familiar_with(statement_hash)
+        is_opener = statement_hash != query.key.statement_hash
+        if is_opener and is_familiar and usage not in history.expensive_ms:  # many kinds of transactions may begin so
+            history.cheap.setdefault(usage, 0)
+        return None if usage in history.cheap else Prediction(query.limit, history, is_familiar)
 
     def is_query_of(self, limit: QueryLimit, sql: bytes) -> bool:
         """Return whether a statement is the limit's query, and not one that merely opens its transactions."""
-        return self._queries[limit].key.statement_hash in (-1, self.hash_statement(sql, 0))
+        return self._queries[limit].key.statement_hash in (INFREQUENT, self.counter.hash_statement(sql, 0))
 
-    def request(self, limit: QueryLimit, throttle_permit: ThrottlePermit, permit: Permit) -> m.ErrorReport | bool:
+    def join_burst(self, sql: bytes) -> Waiter | None:
+        """Return the wait of a statement that exceeds its query's burst window, or None."""
+        statement_hash = self.counter.hash_statement(sql, 0)
+        if statement_hash in self._histories or not self.counter.is_window_full(statement_hash):
+            return None
+        if has_data_statement(sql):
+            return self.bursts.join(statement_hash)
+        self.bursts.exempt(statement_hash)
+        return None
+
+    def request(self, client: ThrottleClient, prediction: Prediction) -> m.ErrorReport | bool:
         """Return True if the statement may run, False if it must wait for `on_wait_ended`, or an error."""
-        query, queue = self._queries[limit], self._admission.limiter.queues.get(permit.traffic_class)
-        if (
-            throttle_permit.has_locks
-            and permit.opening_hash
-            and limit.rule is ThrottleRule.EXPENSIVE
-            and not query.has_shared_opener
-        ):
-            self._record_opener(query, permit.opening_hash)
-        if limit.try_start(throttle_permit, _now_ms()):
+        limit = prediction.limit
+        query = self._queries[limit]
+        permit = client.throttle_permit
+        permit.is_preferred = prediction.is_familiar and client.usage not in prediction.history.expensive_ms
+        permit.is_trial = _try_take_trial(client)
+        if permit.has_locks and limit.rule is ThrottleRule.EXPENSIVE:
+            self._add_opener(query, client.usage.opening_hash)
+        if permit.is_trial:
+            limit.start(permit, _now_ms())
             return True
-        if (
-            queue is not None
-            and limit.waiting_count > queue.settings.max_queue_length
-            and not throttle_permit.has_locks
-        ):
-            limit.remove(throttle_permit, _now_ms())
+        if limit.try_start(permit, _now_ms()):
+            return True
+        queue = self._admission.limiter.queues.get(query.key.traffic_class)
+        if queue is not None and limit.waiting_count > queue.settings.max_queue_length and not permit.has_locks:
+            limit.remove(permit, _now_ms())
             return self._reject(query, SQLSTATE_QUEUE_FULL, f"{limit.waiting_count} executions are already queued")
         self._schedule(query)
         return False
@@ -211,41 +277,67 @@ class Throttle(StatementCounter):
             limit.remove(throttle_permit, _now_ms())
             self._start_waiting(self._queries[limit])
 
-    def complete(self, limit: QueryLimit, throttle_permit: ThrottlePermit, *, has_run: bool) -> None:
-        """Release a permit after its query, or after a transaction that waited for the query and did not run it."""
-        query = self._queries[limit]
-        query.misses = 0 if has_run else query.misses + 1
-        if query.misses >= _MISSES_MAX:  # cheap transactions begin with the same statement
-            self._by_key = {key: other for key, other in self._by_key.items() if other is not query or key == query.key}
-            query.has_shared_opener = True
-        self.release(throttle_permit)
+    def complete(self, client: ThrottleClient, permit: Permit, server_name: str, duration_ms: float) -> None:
+        """Learn from an execution. ``duration_ms`` is 0 if a transaction waited for the query and did not run it."""
+        assert client.prediction is not None
+        limit, history, is_familiar = client.prediction
+        usage = client.usage
+        cost_ms = duration_ms * limit.load_per_execution
+        if (server := self._servers.get(server_name)) is not None and duration_ms:
+            cost_ms = max(cost_ms * server.activity.cpu_share, server.costs_ms.pop(usage, 0.0))
+        if limit.rule is ThrottleRule.EXPENSIVE and cost_ms < limit.cheap_ms:
+            history.record_cheap(usage, is_familiar=is_familiar)
+            usage.is_suspect = False
+            return
+        limit.record_cost(cost_ms)
+        permit.excluded_until_ms = _now_ms() + _EXCLUDED_MS
+        if usage not in history.cheap:  # otherwise this execution has been tolerated
+            history.record_expensive(usage, cost_ms)
+            opener = QueryKey(permit.traffic_class, usage.opening_hash)
+            if self._by_key.get(opener) is self._queries[limit]:
+                self._histories[usage.opening_hash].record_expensive(usage, cost_ms)
+
+    def forget_session(self, session: ThrottledSession) -> None:
+        self.routed_sessions.pop(session, None)
+        for history in self._histories.values():
+            history.forget(session.usage)
 
     def record_deadlock(self, permit: Permit, sql: bytes) -> None:
         """Count the deadlock of a statement outside a transaction block, and serialize one that deadlocks often."""
-        key = QueryKey(permit.traffic_class, self.hash_statement(sql, 0))
+        key = QueryKey(permit.traffic_class, self.counter.hash_statement(sql, 0))
         if self.mode is ThrottlingMode.OFF or key in self._by_key or len(self._deadlocks) >= LIMITS_MAX:
             return
         count, first = self._deadlocks.get(key, (0, self._get_count(key.statement_hash)))
-        self._deadlocks[key], self._overloaded_ms = (count + 1, first), _now_ms()
-        if count + 1 >= max(_DEADLOCKS_MIN, (self._get_count(key.statement_hash) - first) / _EXECUTIONS_PER_DEADLOCK):
-            self._add_query(key, fingerprint(sql), ThrottleRule.DEADLOCKS)
-            self._adopt(list(self._list_running({})))
-        self._update_tables()
-
-    def _record_opener(self, query: _ThrottledQuery, opening_hash: int) -> None:
-        """Make transactions wait before they take locks, if their first statement nearly always leads to ``query``."""
-        key = query.key._replace(statement_hash=opening_hash)
-        if key in self._by_key or (opening_hash not in query.openers and len(query.openers) >= LIMITS_MAX):
+        self._deadlocks[key] = count + 1, first
+        if count + 1 < max(_DEADLOCKS_MIN, (self._get_count(key.statement_hash) - first) / _EXECUTIONS_PER_DEADLOCK):
             return
-        followed, first = query.openers.get(opening_hash, (0, self._get_count(opening_hash)))
-        query.openers[opening_hash] = followed + 1, first
-        if followed >= max(3, 0.8 * (self._get_count(opening_hash) - first)):
+        self._add_query(key, fingerprint(sql), ThrottleRule.DEADLOCKS)
+        for _, session in list(self._list_sessions(PRIMARY)):
+            if (running := session.get_running_statement()) is not None:
+                self._adopt(session, running[0])
+
+    def _add_opener(self, query: _ThrottledQuery, opening_hash: int) -> None:
+        """Let transactions wait at their first statement, before they hold locks or a pooled connection."""
+        key = query.key._replace(statement_hash=opening_hash)
+        if opening_hash and key not in self._by_key and len(self._by_key) < 2 * LIMITS_MAX:
             self._by_key[key] = query
             self._update_tables()
 
     def _start_waiting(self, query: _ThrottledQuery) -> None:
-        for throttle_permit in query.limit.start_waiting(_now_ms()):
-            throttle_permit.holder.on_wait_ended(None)
+        limit = query.limit
+        trials = sum(permit.is_trial for permit in limit.running)
+        # Those that arrived last are the least likely to have caused the overload.
+        for permit in (*reversed(limit.waiting_with_locks), *reversed(limit.waiting)):
+            if trials >= _WAITING_TRIALS_MAX:
+                break
+            if _try_take_trial(permit.holder):
+                trials += 1
+                permit.is_trial = True
+                limit.remove(permit, _now_ms())
+                limit.start(permit, _now_ms())
+                permit.holder.on_wait_ended(None)
+        for permit in limit.start_waiting(_now_ms()):
+            permit.holder.on_wait_ended(None)
         self._schedule(query)
 
     def _schedule(self, query: _ThrottledQuery) -> None:
@@ -267,135 +359,161 @@ class Throttle(StatementCounter):
 
     # Detection
 
-    def update(self, activity: ServerActivity | None) -> None:
-        """Apply a sample of the primary's activity, or the failure to get one."""
+    def update(self, activity: ServerActivity | None, name: str = PRIMARY, requested_ms: float | None = None) -> None:
+        """Apply the passing of time, and a sample of the server ``name`` that was requested at ``requested_ms``."""
         now_ms = _now_ms()
-        if self.mode is ThrottlingMode.OFF:
-            self._update_tables()
-            return
-        if activity is not None:
-            self._apply_sample(activity, now_ms)
+        if self.mode is not ThrottlingMode.OFF and activity is not None:
+            self._apply_sample(name, activity, requested_ms or now_ms, now_ms)
         if now_ms - self._controlled_ms >= _CONTROL_INTERVAL_MS:
             self._control(now_ms)
         for query in list(self._queries.values()):
             self._start_waiting(query)
         self._update_tables()
 
-    def _apply_sample(self, activity: ServerActivity, now_ms: float) -> None:
-        interval_ms, self._sampled_ms, self._activity = now_ms - self._sampled_ms, now_ms, activity
-        if activity.is_saturated:
-            self._overloaded_ms = now_ms
-        statements = list(self._list_running(activity.loads)) if self.is_counting else []
-        if self.is_counting:
-            before, self._sampled_counts = self._sampled_counts, self.executions[:]
-            self._estimator.add_sample(
-                [(statement.key, statement.load) for statement in statements if statement.load],
-                lambda statement_hash: max(0, self._get_count(statement_hash) - before[statement_hash % HASH_BUCKETS]),
-                min(interval_ms, _CONTROL_INTERVAL_MS),
-                activity.cpus / max(activity.cpus, activity.load),
-            )
-            self._limit_expensive(statements, is_saturated=activity.is_saturated)
-            self._observe(statements, now_ms)
-        class_loads: Counter[str] = Counter()
-        for server, permit in self._list_admitted() if self.is_counting else ():
-            if not permit.is_throttled:
-                class_loads[permit.traffic_class] += math.ceil(activity.loads.get(server.process_id, 0))
-        self._samples.append((activity, class_loads))
+    def forget_server(self, name: str) -> None:
+        """Handle the failure to get a sample."""
+        if self._servers.pop(name, None) is not None:
+            self._update_tables()
 
-    def _list_admitted(self) -> Iterator[tuple[ServerConnection, Permit]]:
-        yield from self._orphans.list_statements()
+    def is_using(self, name: str) -> bool:
+        return any(self._list_sessions(name))
+
+    def _apply_sample(self, name: str, activity: ServerActivity, requested_ms: float, now_ms: float) -> None:
+        server = self._servers.setdefault(name, _Server(activity))
+        server.activity = activity
+        server.sampled_ms = now_ms
+        self._sampled_ms = now_ms
+        statements = []
+        class_loads: Counter[str] = Counter()
+        if activity.is_saturated or self.has_limits or self.bursts.waiting:
+            statements = self._measure_costs(name, requested_ms, now_ms)
+            for pid, session in self._list_sessions(name):
+                if not session.permit.is_throttled:
+                    class_loads[session.permit.traffic_class] += math.ceil(activity.loads.get(pid, 0))
+        server.samples.append((activity, class_loads))
+        server.costs_ms = {statement.session.usage: statement.execution.cost_ms for statement in statements}
+        runnable = [statement for statement in statements if statement.execution.load]
+        if activity.is_saturated:
+            self._limit_expensive(runnable, server)
+        for statement in runnable if self._queries else ():
+            self._record_cost(statement, server, now_ms)
+        self._observe(statements, now_ms)
+        loads: dict[int, float] = defaultdict(float)
+        for statement in statements if self.bursts.waiting else ():
+            loads[statement.execution.key.statement_hash % HASH_BUCKETS] += statement.execution.load
+        self.bursts.apply_loads(loads, is_saturated=activity.is_saturated)
+
+    def _list_sessions(self, name: str) -> Iterator[tuple[int, ThrottledSession]]:
+        """Yield the sessions that have a transaction on a server, with the process IDs of their backends."""
+        sessions: dict[ThrottledSession, ServerConnection | None] = {s: s.server for s in self.routed_sessions}
         for queue in self._admission.limiter.queues.values():
             for permit in (*queue.short_running, *queue.long_running):
-                session: ThrottledSession | None = permit.holder
-                if session is not None and session.server is not None and session.server.target.is_primary:
-                    yield session.server, permit
+                if permit.holder is not None:
+                    sessions[permit.holder] = permit.holder.server
+        sessions |= {permit.holder: server for server, permit in self._orphans.list_statements()}
+        for session, server in sessions.items():
+            if server is not None and get_server_name(server) == name:
+                yield server.process_id, session
 
-    def _list_running(self, loads: dict[int, float]) -> Iterator[_RunningStatement]:
-        latest_ms = _now_ms() - _SAMPLED_AGE_MS
-        for server, permit in self._list_admitted():
-            sql, began_ms = permit.holder.get_running_statement() or (b"", math.inf)
-            if began_ms <= latest_ms:
-                key = QueryKey(permit.traffic_class, self.hash_statement(sql, 0))
-                yield _RunningStatement(permit, key, sql, loads.get(server.process_id, 0.0))
-
-    def _limit_expensive(self, statements: Sequence[_RunningStatement], *, is_saturated: bool) -> None:
-        estimator, texts = self._estimator, {statement.key: statement.sql for statement in statements}
-        degraded = [name for name, monitor in self._monitors.items() if monitor.ratio < _REQUEUE_RATIO]
-        for key in estimator.find_expensive(degraded) if is_saturated else ():
-            is_new = key not in self._by_key and has_data_statement(texts[key])
-            if is_new and (estimator.usages[key].cost_ms >= PRECAUTION_MS or self._delays_others(key, statements)):
-                self._add_query(key, fingerprint(texts[key]), ThrottleRule.EXPENSIVE)
-        diverse = {
-            key for key in estimator.find_other_expensive() if not (key in self._by_key or self._is_frequent(key))
+    def _measure_costs(self, name: str, requested_ms: float, now_ms: float) -> list[_RunningStatement]:
+        """Return the statements that have been running since before the sample."""
+        server = self._servers[name]
+        sessions = {
+            pid: session
+            for pid, session in self._list_sessions(name)
+            if session.usage.running_hash >= 0 and session.usage.began_ms < requested_ms
         }
-        for key in diverse if is_saturated and len(diverse) > 2 * self._activity.cpus + 1 else ():
-            if key._replace(statement_hash=-1) not in self._by_key:
-                self._add_query(key._replace(statement_hash=-1), _DIVERSE, ThrottleRule.DIVERSE)
-        for statement in statements:
-            statement.permit.is_suspect |= statement.key in diverse
-        if self.mode is ThrottlingMode.ON:
-            self._adopt(statements)
+        start_times = [(pid, session.usage.began_ms) for pid, session in sessions.items()]
+        costs_ms = server.meter.add_sample(server.activity, start_times, requested_ms, now_ms)
+        statements = []
+        for pid, session in sessions.items():
+            if (running := session.get_running_statement()) is not None:
+                key = QueryKey(session.permit.traffic_class, self.counter.hash_statement(running[0], 0))
+                execution = Execution(key, server.activity.loads.get(pid, 0.0), costs_ms[pid])
+                statements.append(_RunningStatement(session, running[0], execution))
+        return statements
 
-    def _delays_others(self, key: QueryKey, statements: Sequence[_RunningStatement]) -> bool:
-        """Return whether there is other unthrottled work of at least the query's weight, here or at another proxy."""
-        weights = {name: queue.settings.weight for name, queue in self._admission.limiter.queues.items()}
-        weight = weights.get(key.traffic_class, 0)
-        return any(
-            r.protected_weight >= weight and r.proxy != self.report.proxy for r in self._activity.reports
-        ) or any(
-            other.key != key
-            and not other.permit.is_throttled
-            and weights.get(other.key.traffic_class, 0) >= weight
-            and has_data_statement(other.sql)
-            for other in statements
-        )
+    def _limit_expensive(self, statements: Sequence[_RunningStatement], server: _Server) -> None:
+        texts = {statement.execution.key: statement.sql for statement in statements}
+        degraded = [name for name, monitor in self._monitors.items() if monitor.ratio < _REQUEUE_RATIO]
+        executions = [s.execution for s in statements if not s.session.permit.is_throttled]
+        for key, threshold_ms in find_expensive(executions, server.activity.cpus, degraded).items():
+            if key in self._by_key:  # executions that seemed cheap beside the others saturate the server as well
+                limit = self._by_key[key].limit
+                limit.record_cost(limit.threshold_ms)
+            elif key.statement_hash == INFREQUENT:
+                self._add_query(key, _INFREQUENT_QUERIES, ThrottleRule.EXPENSIVE)
+            elif has_data_statement(texts[key]):
+                self._add_query(key, fingerprint(texts[key]), ThrottleRule.EXPENSIVE, threshold_ms)
 
-    def _add_query(self, key: QueryKey, query: Fingerprint, rule: ThrottleRule) -> None:
+    def _add_query(
+        self, key: QueryKey, query: Fingerprint, rule: ThrottleRule, threshold_ms: float = EXPENSIVE_MS
+    ) -> None:
         if len(self._queries) >= LIMITS_MAX:
             return
-        cpus, usage = self._activity.cpus, self._estimator.usages.get(key)
         if not self._queries:
-            self._budget = cpus
+            self._budget = self._cpus
             for monitor in self._monitors.values():
                 monitor.on_overload()
-        limit = QueryLimit(rule, _now_ms(), cpus, share=self._budget)
-        if usage is not None and usage.running:
-            limit.cost_ms, limit.load_per_execution = usage.cost_ms, usage.load / usage.running
-            limit.cheap_ms = min(limit.cheap_ms, usage.cost_ms / 3)
+        limit = QueryLimit(rule, _now_ms(), self._cpus, self._budget, threshold_ms=threshold_ms)
         self._queries[limit] = self._by_key[key] = _ThrottledQuery(key, query, limit)
+        self._update_tables()
+        self.bursts.end(key.statement_hash)
         self._record("throttle.started", rule, key.traffic_class, query)
 
-    def _adopt(self, statements: Sequence[_RunningStatement]) -> None:
-        """Count the statements that began before their query was throttled."""
-        for statement in statements if self._queries and self.mode is ThrottlingMode.ON else ():
-            limit = self.find_limit(statement.permit, statement.sql)
-            session: ThrottledSession = statement.permit.holder
-            if limit is not None and (client := session.get_throttling()).throttle_permit.limit is None:
-                limit.start(client.throttle_permit, _now_ms())
-                client.on_adopted()
+    def _record_cost(self, statement: _RunningStatement, server: _Server, now_ms: float) -> None:
+        """Put a statement that has turned out expensive under its limit, if there is one."""
+        session = statement.session
+        key, _, cost_ms = statement.execution
+        if key not in self._by_key and not self._is_frequent(key.statement_hash):
+            key = key._replace(statement_hash=INFREQUENT)
+        query = self._by_key.get(key)
+        if query is None or query.key != key or cost_ms < max(query.limit.threshold_ms, query.limit.cheap_ms):
+            return
+        server.is_throttled = True
+        query.limit.cost_ms = max(query.limit.cost_ms, cost_ms)
+        if self.mode is ThrottlingMode.OBSERVE:
+            if server.activity.is_saturated:
+                query.limit.needed_ms = now_ms
+            return
+        history = self._histories[key.statement_hash]
+        client = session.get_throttling()
+        is_new = client.throttle_permit.limit is None
+        if not session.is_closed and (is_new or session.usage not in history.cheap):
+            history.record_expensive(session.usage, math.inf)
+            session.usage.is_suspect |= key.statement_hash == INFREQUENT
+        if is_new:
+            query.limit.start(client.throttle_permit, now_ms)
+            client.on_adopted(Prediction(query.limit, history, is_familiar=False))
+
+    def _adopt(self, session: ThrottledSession, sql: bytes) -> None:
+        """Count a statement that began before its query was limited."""
+        prediction = self.predict(session.permit, session.usage, sql)
+        if prediction is not None and (client := session.get_throttling()).throttle_permit.limit is None:
+            prediction.limit.start(client.throttle_permit, _now_ms())
+            client.on_adopted(prediction)
 
     def _observe(self, statements: Sequence[_RunningStatement], now_ms: float) -> None:
-        loads = {
-            statement.permit.holder.get_throttling().throttle_permit: statement.load
-            for statement in statements
-            if statement.permit.is_throttled and not statement.permit.holder.get_throttling().is_interrupted
-        }
-        for limit, query in self._queries.items():
+        loads = {statement.session.usage: statement.execution.load for statement in statements}
+        for limit in self._queries:
             limit.advance(now_ms)
-            for throttle_permit in limit.running:
-                if throttle_permit in loads or now_ms - throttle_permit.since_ms > _CONTROL_INTERVAL_MS / 10:
-                    limit.observe(throttle_permit, loads.get(throttle_permit))
-            if self.mode is ThrottlingMode.OBSERVE and any(
-                s.key == query.key or (s.permit.is_suspect and query.query is _DIVERSE) for s in statements
-            ):
-                limit.needed_ms = self._overloaded_ms
+            for permit in limit.running:
+                client: ThrottleClient = permit.holder
+                is_idle = client.is_interrupted or client.usage.running_hash < 0
+                if client.usage in loads and not is_idle:
+                    limit.observe(permit, loads[client.usage])
+                elif is_idle and now_ms - permit.since_ms > _CONTROL_INTERVAL_MS / 10:
+                    limit.observe(permit, None)
 
     # Control
 
     def _control(self, now_ms: float) -> None:
         interval_ms, self._controlled_ms = now_ms - self._controlled_ms, now_ms
-        samples, self._samples = self._samples, []
-        others = [report for report in self._activity.reports if report.proxy != self.report.proxy]
+        self.routed_sessions = {s: None for s in self.routed_sessions if _is_active(s.usage, now_ms)}
+        if self.mode is ThrottlingMode.OFF:
+            return
+        samples = self._take_samples()
+        others = self._list_other_reports(now_ms)
         self.report = self._measure(samples, others, interval_ms)
         reports = [self.report, *others]
         weight = max(report.protected_weight for report in reports)
@@ -403,9 +521,10 @@ class Throttle(StatementCounter):
         if any(len(limit.running) > 2 * limit.cpus + 1 for limit in self._queries):
             self._recovered_ms = now_ms + _RECOVERY_MS
         if samples:
-            self._share_budget(
-                reports, weight, ratio, _RECOVERY_SHARE if now_ms < self._recovered_ms else MIN_BUDGET_SHARE
-            )
+            minimum = _RECOVERY_SHARE if now_ms < self._recovered_ms else MIN_BUDGET_SHARE
+            if not ratio and not any(activity.is_saturated for activity, _ in samples):
+                minimum = 1.0  # the others wait for locks or connections, which waiting transactions may hold
+            self._share_budget(reports, weight, ratio, minimum)
             self._limit_classes(samples, weight, ratio, len(reports))
         is_blind = now_ms - self._sampled_ms > _TIMEOUTS.activity_timeout_ms
         for limit, query in list(self._queries.items()):
@@ -419,8 +538,25 @@ class Throttle(StatementCounter):
             if is_blind or now_ms - needed_ms >= UNNEEDED_MS:
                 self._release_class(name)
         if now_ms - self._rotated_ms >= _COUNTING_MS:
-            self._rotated_ms, self._earlier_counts, self._later_counts = now_ms, self._later_counts, self.executions[:]
+            self._rotated_ms = now_ms
+            self._earlier_counts = self._later_counts
+            self._later_counts = self.counter.executions[:]
             self._deadlocks.clear()
+            self.bursts.shrink_windows()
+
+    def _take_samples(self) -> list[tuple[ServerActivity, Counter[str]]]:
+        """Return the samples of the busiest server since the last call."""
+        by_server = [server.samples for server in self._servers.values() if server.samples]
+        for server in self._servers.values():
+            server.samples = []
+            server.is_throttled &= bool(self._queries)
+        return max(by_server, key=lambda samples: sum(a.load / a.cpus for a, _ in samples) / len(samples), default=[])
+
+    def _list_other_reports(self, now_ms: float) -> list[ThrottleReport]:
+        servers = [s for s in self._servers.values() if now_ms - s.sampled_ms < _TIMEOUTS.activity_timeout_ms]
+        reports = {report.proxy: report for server in servers for report in server.activity.reports}
+        reports.pop(self.report.proxy, None)
+        return list(reports.values())
 
     async def _requeue(self, executions: list[RunningExecution]) -> None:
         self.requeued_count += await cancel_excess(executions, self._log_in)
@@ -432,7 +568,7 @@ class Throttle(StatementCounter):
         self, samples: Sequence[tuple[ServerActivity, Counter[str]]], others: list[ThrottleReport], interval_ms: float
     ) -> ThrottleReport:
         """Assess the service of each class in the last interval."""
-        cpus, queues, count = self._activity.cpus, self._admission.limiter.queues, max(1, len(samples))
+        cpus, queues, count = self._cpus, self._admission.limiter.queues, max(1, len(samples))
         weight = max(report.protected_weight for report in (self.report, *others))
         load = sum(limit.take_used_ms() for limit in self._queries) / interval_ms
         for activity, loads in samples:
@@ -463,7 +599,7 @@ class Throttle(StatementCounter):
 
     def _share_budget(self, reports: Sequence[ThrottleReport], weight: int, ratio: float, minimum: float) -> None:
         """Divide the budget equally among the queries of all proxies that have statements waiting."""
-        cpus, queues = self._activity.cpus, self._admission.limiter.queues
+        cpus, queues = self._cpus, self._admission.limiter.queues
         # Enough to keep every CPU busy while a proxy starts the next statement.
         full = 2 * cpus
         is_paced = sum(r.protected_per_s for r in reports if r.protected_weight == weight) >= _PACED_PER_S
@@ -480,7 +616,7 @@ class Throttle(StatementCounter):
         self, samples: Sequence[tuple[ServerActivity, Counter[str]]], weight: int, ratio: float, proxies: int
     ) -> None:
         """Limit the classes that saturate the server with cheap work while a class of higher weight suffers."""
-        cpus, now_ms = self._activity.cpus, _now_ms()
+        cpus, now_ms = self._cpus, _now_ms()
         is_saturated = 2 * sum(activity.is_saturated for activity, _ in samples) > len(samples)
         if self._classes_needed_ms:
             self._class_limit = adjust_budget(self._class_limit, ratio, max(1, cpus / 2 / proxies), 64 * cpus)
@@ -509,7 +645,6 @@ class Throttle(StatementCounter):
         limit = query.limit
         del self._queries[limit]
         self._by_key = {key: other for key, other in self._by_key.items() if other is not query}
-        self._estimator.usages.pop(query.key, None)
         for permit in (*limit.running, *limit.waiting_with_locks, *limit.waiting):
             limit.remove(permit, _now_ms())
             permit.holder.on_wait_ended(None)
@@ -529,20 +664,21 @@ class Throttle(StatementCounter):
             self._release_class(name)
 
     def _update_tables(self) -> None:
-        self.is_counting = self.has_limits or _now_ms() - self._overloaded_ms < _COUNTING_MS
-        restricts_writes = self.write_restriction is not None
-        self.is_enforcing = restricts_writes or (bool(self._queries) and self.mode is ThrottlingMode.ON)
-        self.throttled = bytearray((restricts_writes,)) * HASH_BUCKETS  # only the general path recognizes writes
-        for key in self._by_key:
-            self.throttled[key.statement_hash % HASH_BUCKETS] = 1
+        """Give the fast path what it needs to know."""
+        counter = self.counter
+        is_on = self.mode is ThrottlingMode.ON
+        hashes = (key.statement_hash for key in self._by_key)
+        self._histories = {h: self._histories.get(h) or CostHistory() for h in hashes}
+        counter.cheap_sessions = {h: history.cheap for h, history in self._histories.items()}
+        counter.restricts_writes = self.write_restriction is not None
+        counter.is_enforcing = counter.restricts_writes or (bool(self._queries) and is_on)
+        self.bursts.set_server_cpus(self._cpus if is_on and self._servers else None)
 
     def _get_count(self, statement_hash: int) -> int:
-        return self.executions[statement_hash % HASH_BUCKETS]
+        return self.counter.executions[statement_hash % HASH_BUCKETS]
 
-    def _is_frequent(self, key: QueryKey) -> bool:
-        return (
-            self._get_count(key.statement_hash) - self._earlier_counts[key.statement_hash % HASH_BUCKETS] >= _FREQUENT
-        )
+    def _is_frequent(self, statement_hash: int) -> bool:
+        return self._get_count(statement_hash) - self._earlier_counts[statement_hash % HASH_BUCKETS] >= _FREQUENT
 
     def _record(self, kind: str, rule: ThrottleRule, traffic_class: str, query: Fingerprint | None) -> None:
         subject = f"class {traffic_class}" if query is None else f"query {query.id} ({query.text})"
@@ -577,7 +713,38 @@ class Throttle(StatementCounter):
             }
             for name in self._classes_needed_ms.keys() & queues.keys()
         ]
-        return {"mode": self.mode.value, "cpus": self._activity.cpus, "requeues": self.requeued_count, "limits": limits}
+        return {"mode": self.mode.value, "cpus": self._cpus, "requeues": self.requeued_count, "limits": limits}
+
+
+def describe_throttling(throttles: Mapping[str, Throttle]) -> dict[str, Any]:
+    """Combine the `Throttle.status` of each port, by the port's name."""
+    states = {port: throttle.status() for port, throttle in throttles.items()}
+    return {
+        "mode": next(iter(states.values()))["mode"],
+        "cpus": max(state["cpus"] for state in states.values()),
+        "requeues": sum(state["requeues"] for state in states.values()),
+        "burst_waits": sum(throttle.bursts.wait_count for throttle in throttles.values()),
+        "limits": [{**limit, "port": port} for port, state in states.items() for limit in state["limits"]],
+    }
+
+
+def get_server_name(server: ServerConnection) -> str:
+    return PRIMARY if server.target.is_primary else server.target.node
+
+
+def _try_take_trial(client: ThrottleClient) -> bool:
+    """Return whether a statement may run at once, to find out whether it is cheap in its session."""
+    assert client.prediction is not None
+    limit, history, is_familiar = client.prediction
+    if limit.rule is not ThrottleRule.EXPENSIVE:
+        return False
+    if (cost_ms := history.expensive_ms.get(client.usage)) is not None:
+        return cost_ms < limit.cheap_ms  # others have since turned out far more expensive
+    return history.try_take_trial(is_familiar=is_familiar)
+
+
+def _is_active(usage: SessionUsage, now_ms: float) -> bool:
+    return usage.running_hash >= 0 or now_ms - usage.began_ms < _COUNTING_MS
 
 
 def _now_ms() -> float:

@@ -7,6 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from aiohttp import web
@@ -22,6 +23,7 @@ from holdfast.system.procfs import read_kernel_file, read_process_state
 IO_LOAD: Final = 0.25
 """Load of a process that waits for a data file. Storage is assumed to serve four requests at a time for each CPU."""
 REPORTS_MAX: Final = 256
+_CPUCLOCK_SCHED: Final = 2
 
 _ACTIVE_QUERY: Final = """
 SELECT pid, coalesce(leader_pid, pid), wait_event ~ '^(DataFile|BufFile|AioIo)' FROM pg_stat_get_activity(NULL)
@@ -30,18 +32,27 @@ SELECT pid, coalesce(leader_pid, pid), wait_event ~ '^(DataFile|BufFile|AioIo)' 
 """
 
 
-async def sample_loads(instance: Instance) -> dict[int, float]:
-    """Return the load of each backend that needs a CPU or a disk, by process ID. Raises `PostgresError`.
+async def sample_activity(instance: Instance) -> ServerActivity:
+    """Sample the backends that need a CPU or a disk. Raises `PostgresError` or OSError.
 
     The kernel is asked whether a process is runnable, because PostgreSQL reports no wait event for some sleeps.
     """
     loads: dict[int, float] = defaultdict(float)
+    cpu_ms: dict[int, float] = defaultdict(float)
+    cpus = count_cpus(instance.require_postmaster().pid)
     for pid, leader_pid, waits_for_io in await instance.get_session("load").fetch(_ACTIVE_QUERY):
+        with suppress(OSError):  # the process has exited
+            cpu_ms[leader_pid] += _read_cpu_time_ms(pid)
         if (read_process_state(pid) or ("",))[0] == "R":
             loads[leader_pid] += 1
         elif waits_for_io:
             loads[leader_pid] += IO_LOAD
-    return dict(loads)
+    return ServerActivity(cpus, dict(loads), cpu_ms=dict(cpu_ms))
+
+
+def _read_cpu_time_ms(pid: int) -> float:
+    """Read the clock of clock_getcpuclockid(3). The times in /proc have a resolution of only 10 ms."""
+    return round(1000 * time.clock_gettime(~pid << 3 | _CPUCLOCK_SCHED), 2)
 
 
 def count_cpus(pid: int) -> float:
@@ -71,14 +82,15 @@ def build_routes(
                 report = ThrottleReport.from_json(await request.read())
                 if len(reports) < REPORTS_MAX or report.proxy in reports:
                     reports[report.proxy] = time.monotonic() + THROTTLE_REPORT_TTL_S, report
-            cpus, loads = count_cpus(instance.require_postmaster().pid), await sample_loads(instance)
+            activity = await sample_activity(instance)
         except StoredStateError as error:
             return build_error_response(ConfigurationError(str(error)))
         except HoldfastError as error:
             return build_error_response(error)
         except OSError as error:
             return build_error_response(HoldfastError(f"could not inspect the postmaster: {error.strerror}"))
-        activity = ServerActivity(cpus, loads, tuple(report for _, report in reports.values()), get_restriction())
+        current_reports = tuple(report for _, report in reports.values())
+        activity = replace(activity, reports=current_reports, write_restriction=get_restriction())
         return web.json_response(body=activity.to_json())
 
     return [ServiceRoute(method, ACTIVITY_PATH, handle) for method in ("GET", "POST")]

@@ -178,6 +178,7 @@ class Scenario:
             limiter = endpoint.admission.limiter
             amounts = {
                 "admission permits": limiter.in_flight or limiter.waiting,
+                "running statements": endpoint.throttle.counter.running_count,
                 "throttle permits": sum(q["running"] + q["waiting"] for q in endpoint.throttle.status()["limits"]),
                 "quarantine permits": sum(q["in_flight"] + q["waiting"] for q in endpoint.quarantine.status()),
                 "held statements": endpoint.held_count,

@@ -1,0 +1,131 @@
+"""Polling of the servers' load from their agents, for the ramp and for throttling."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from dataclasses import asdict
+from typing import Final
+
+import aiohttp
+import structlog
+
+from holdfast.api.agent_client import AgentClient, AgentUnavailableError
+from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.model.errors import HoldfastError, IncompatibleVersionError
+from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity
+from holdfast.proxy.routing.router import Routing
+from holdfast.proxy.throttle.admission import Admission
+from holdfast.proxy.throttle.throttle import PRIMARY, Throttle
+from holdfast.security.http_client import create_session
+from holdfast.system.cpu_wait import limit_attempt
+
+log = structlog.get_logger(__name__)
+
+_TIMEOUTS: Final = ProxyTimeouts()
+POLL_INTERVAL_S: Final = 0.5
+"""Equal to the interval at which agents sample their servers."""
+
+
+async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_ms: int) -> None:
+    """Poll during each ramp until cancelled. Without a response, the ramp relies on statement latency alone."""
+    timeout = RetryTimeout(timeout_ms / 1000)
+    while True:
+        await admission.ramp_active.wait()
+        async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session:
+            while admission.ramp_active.is_set():
+                with contextlib.suppress(TimeoutError):
+                    async with limit_attempt(timeout):
+                        await _poll_load(session, admission, routing)
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routing: Routing) -> None:
+    primary = routing.get_primary()
+    if primary is None or not primary.api_url:
+        return
+    try:
+        report = await AgentClient(session, primary.api_url, routing.agent_token.headers).fetch_report()
+    except (AgentUnavailableError, IncompatibleVersionError) as error:
+        log.debug("load.poll_failed", node=primary.node, reason=str(error))
+        return
+    if report.health is not None and report.health.load is not None:
+        admission.update_server_load(report.health.load, report.cluster_epoch)
+
+
+async def poll_activity(throttle: Throttle, admission: Admission, routing: Routing, *, is_write_port: bool) -> None:
+    """Exchange the throttle's report for samples of its servers' activity while there is traffic, until cancelled.
+
+    Each agent has at most one request at a time, and a slow one does not delay the others.
+    """
+    limiter = admission.limiter
+    completed = 0
+    pending: set[str] = set()
+
+    async def sample(server: str, url: str) -> None:
+        epoch = admission.epoch
+        requested_ms = time.monotonic() * 1000
+        activity = await _fetch_activity(session, throttle, routing, url)
+        pending.discard(server)
+        if activity is None:
+            throttle.forget_server(server)
+            return
+        if is_write_port and server == PRIMARY:
+            throttle.restrict_writes(activity.write_restriction, epoch)
+        throttle.update(activity, server, requested_ms)
+
+    async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session, asyncio.TaskGroup() as tasks:
+        while True:
+            has_traffic = limiter.in_flight or limiter.completed != completed or throttle.routed_sessions
+            completed = limiter.completed
+            if has_traffic or throttle.has_limits or throttle.write_restriction is not None:
+                for server, url in _find_agents(throttle, routing, is_write_port=is_write_port).items():
+                    if server not in pending:
+                        pending.add(server)
+                        tasks.create_task(sample(server, url))
+            throttle.update(None)
+            await _pause(throttle)
+
+
+def _find_agents(throttle: Throttle, routing: Routing, *, is_write_port: bool) -> dict[str, str]:
+    """Return the URLs of the agents whose servers the port uses."""
+    urls = routing.get_standby_agent_urls() if not is_write_port or throttle.routed_sessions else {}
+    primary = routing.get_primary()
+    if primary is not None and (is_write_port or not urls or throttle.is_using(PRIMARY)):
+        urls[PRIMARY] = primary.api_url
+    return urls
+
+
+async def _pause(throttle: Throttle) -> None:
+    """Wait until the next sample is due. Most bursts end by themselves before they would be sampled."""
+    bursts = throttle.bursts
+    pause_ms = _TIMEOUTS.activity_interval_ms
+    if throttle.needs_frequent_samples:
+        pause_ms = _TIMEOUTS.saturated_activity_interval_ms
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(pause_ms / 1000):
+            while True:
+                if not bursts.waiting:
+                    bursts.started.clear()
+                    await bursts.started.wait()
+                await asyncio.sleep(_TIMEOUTS.burst_activity_interval_ms / 1000)
+                if bursts.waiting:
+                    return
+
+
+async def _fetch_activity(
+    session: aiohttp.ClientSession, throttle: Throttle, routing: Routing, url: str
+) -> ServerActivity | None:
+    if not url or not routing.agent_token.headers:
+        return None
+    client = AgentClient(session, url, routing.agent_token.headers)
+    timeout_ms = _TIMEOUTS.activity_timeout_ms // 2
+    try:
+        return await client.call(
+            "POST", ACTIVITY_PATH, ServerActivity.from_json, HoldfastError, timeout_ms, body=asdict(throttle.report)
+        )
+    except HoldfastError as error:
+        log.debug("activity.poll_failed", url=url, reason=str(error))
+        return None
