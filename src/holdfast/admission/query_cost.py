@@ -119,7 +119,7 @@ class CostHistory:
 
     For other sessions, a *trial* finds out: an execution that does not wait. Each cheap execution allows two more
     trials, so there are many only if most turn out cheap. Sessions that are *familiar* with the statement, because they
-    completed it before, have trials of their own, which a crowd of new sessions cannot use up.
+    completed it before, have trials of their own, which a burst of new sessions cannot use up.
     """
 
     def __init__(self) -> None:

@@ -65,7 +65,7 @@ class QueryLimit:
     waiting: dict[ThrottlePermit, None] = field(default_factory=dict)
     waiting_with_locks: dict[ThrottlePermit, None] = field(default_factory=dict)
     needed_ms: float = field(init=False)
-    """The last time at which a statement had to wait."""
+    """The last time at which a statement had to wait, or too many were running."""
     _used_ms: float = 0.0
     _credit_ms: float = 0.0
     _updated_ms: float = field(init=False)
@@ -94,7 +94,7 @@ class QueryLimit:
         credit_ms = self._credit_ms + (self.share - load) * elapsed_ms
         max_pause_ms = MAX_PAUSE_MS * min(max(1, self.cost_ms / max(1, self.load_per_execution) / 2000), 10)
         self._credit_ms = min(max(credit_ms, -max_pause_ms * self.share), _BURST_MS * self.share)
-        if self.waiting_count:
+        if self.waiting_count or self._load > 2 * self.cpus:
             self.needed_ms = now_ms
 
     def take_used_ms(self) -> float:

@@ -539,7 +539,7 @@ class ProxyTimeouts(BaseModel):
     burst_activity_interval_ms: int = Field(20, ge=1, le=60_000)
     """The same while the excess of a burst waits."""
     burst_wait_timeout_ms: int = Field(1000, ge=0, le=600_000)
-    """Time after which the excess of a burst is sent, although the cost of its query is still unknown."""
+    """Time after which a burst window is reviewed. After five without a measurement, the excess is sent."""
     activity_timeout_ms: int = Field(10_000, ge=100, le=600_000)
     """Time without such a sample after which the limits that depend on samples are lifted."""
     throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)

@@ -317,9 +317,9 @@ async def test_read_with_rows_in_the_server_buffer_is_queued_again_without_an_er
 async def start_burst(overload: Overload, sql: str, *preamble: str) -> tuple[Connection, asyncio.Task[Any]]:
     """Fill the window of a server with one CPU, and return one more execution, which waits."""
     overload.throttle.update(ServerActivity(1, {}))
-    for _ in range(4):
+    for _ in range(3):
         await overload.start(sql)
-    await overload.wait_until_blocked(4)
+    await overload.wait_until_blocked(3)
     excess = await overload.start(sql, *preamble)
     await until(lambda: bool(overload.throttle.bursts.waiting))
     return excess
@@ -331,24 +331,24 @@ async def test_burst_of_expensive_writes_never_reaches_the_server_at_once(overlo
     for _ in range(5):
         await overload.start(sql)
     await overload.sample_until(lambda: overload.count("waiting") == 5)
-    await overload.wait_until_blocked(5)
-    assert await overload.finish() == [1] * 10
-    assert await fetch(overload.blocker, "select count(*) from written") == 10
+    await overload.wait_until_blocked(4)
+    assert await overload.finish() == [1] * 9
+    assert await fetch(overload.blocker, "select count(*) from written") == 9
     await until(lambda: overload.throttle.counter.running_count == 0)
 
 
 async def test_burst_that_causes_no_load_is_sent_after_one_sample(overload: Overload) -> None:
     await start_burst(overload, SLOW.format("locked"))
     overload.throttle.update(ServerActivity(1, {}))
-    await overload.wait_until_blocked(5)
+    await overload.wait_until_blocked(4)
 
 
 async def test_burst_is_sent_if_the_agent_does_not_answer(overload: Overload, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bursts, "_TIMEOUTS", ProxyTimeouts(burst_wait_timeout_ms=10))
     overload.throttle.update(ServerActivity(1, {}))
-    for _ in range(5):
+    for _ in range(4):
         await overload.start(SLOW.format("unknown"))
-    await overload.wait_until_blocked(5)
+    await overload.wait_until_blocked(4)
     assert overload.throttle.bursts.wait_count == 1
 
 
@@ -392,3 +392,13 @@ async def test_wait_does_not_count_as_idle_in_transaction(overload: Overload) ->
     await overload.blocker.execute("select pg_sleep(1.2)")
     await overload.blocker.execute("commit")
     assert await task == 1
+
+
+async def test_burst_of_expensive_writes_that_all_differ_is_limited(overload: Overload) -> None:
+    overload.throttle.update(ServerActivity(1, {}))
+    for number in range(9):
+        await overload.start(f"insert into written select count(*) as c{number} from throttled returning id")
+    await until(lambda: overload.throttle.bursts.wait_count == 6)
+    await overload.sample_until(lambda: overload.count("waiting") == 5)
+    await overload.wait_until_blocked(4)
+    assert await overload.finish() == [1] * 9

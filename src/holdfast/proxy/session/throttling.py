@@ -149,8 +149,10 @@ class SessionThrottling:
             if (prediction := throttle.predict(session.permit, self.usage, sql)) is not None:
                 self._request_limit(prediction, texts)
                 return
-        for sql in () if self._has_joined_burst else texts:
-            self._waiter = throttle.join_burst(sql)
+        if self._has_joined_burst or session.permit.traffic_class == _UNDELAYED_CLASS:
+            return
+        for sql in texts:
+            self._waiter = throttle.join_burst(self.usage, sql)
             if self._waiter is not None:
                 self._is_in_burst = True
                 self._has_joined_burst = True

@@ -19,11 +19,13 @@ cdef class AdmissionBase:
 
 
 cdef Py_ssize_t _BUCKET_MASK
+cdef double _QUICK_MS
 
 
 @cython.final
 cdef class SessionUsage:
     cdef public Py_ssize_t running_hash
+    cdef public Py_ssize_t bucket
     cdef public double began_ms
     cdef public double transaction_began_ms
     cdef public Py_ssize_t position
@@ -47,6 +49,10 @@ cdef class StatementCounter:
     cdef int[::1] _executions
     cdef int[::1] _running
     cdef int[::1] _windows
+    cdef int[::1] _quick_hashes
+
+    @cython.locals(bucket=Py_ssize_t)
+    cpdef Py_ssize_t get_bucket(self, Py_ssize_t statement_hash) except -1
 
     cpdef Py_ssize_t hash_statement(self, bytes data, Py_ssize_t start) except -1
 

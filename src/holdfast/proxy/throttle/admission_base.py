@@ -13,7 +13,10 @@ from holdfast.proxy.net import syscalls
 
 HASH_BUCKETS: Final = 16384
 UNLIMITED: Final = 1 << 24
-_BUCKET_MASK = HASH_BUCKETS - 1  # a C constant in the compiled module
+SHARED_BUCKET: Final = HASH_BUCKETS
+"""The bucket of all queries that have never been quick. They share one burst window."""
+_BUCKET_MASK = HASH_BUCKETS - 1  # these are C variables in the compiled module
+_QUICK_MS = 25.0
 
 
 class AdmissionBase:
@@ -45,15 +48,17 @@ class AdmissionBase:
 
 
 class SessionUsage:
-    """What throttling records of a session's statements. Times are milliseconds of the monotonic clock."""
+    """A session's recent statements, for throttling. Times are milliseconds of the monotonic clock."""
 
     __slots__ = (
-        "began_ms", "completed_bits", "is_suspect", "opening_hash", "position", "running_hash", "transaction_began_ms",
+        "began_ms", "bucket", "completed_bits", "is_suspect", "opening_hash", "position", "running_hash",
+        "transaction_began_ms",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.running_hash = -1
         """Hash of the running statement; -1 if there is none."""
+        self.bucket = 0
         self.began_ms = 0.0
         self.transaction_began_ms = 0.0
         self.position = 0
@@ -63,7 +68,7 @@ class SessionUsage:
         self.completed_bits = 0
         """Bloom filter of the statements that the session has run, with one bit for each."""
         self.is_suspect = False
-        """True if the session's last infrequent statement was expensive."""
+        """True if the session's next statement in the `SHARED_BUCKET` is expected to be expensive."""
 
     def is_familiar_with(self, statement_hash: int) -> bool:
         """Return False if the session certainly has not run the statement before."""
@@ -80,7 +85,7 @@ class StatementCounter:
         self.on_burst_progress = on_burst_progress
         self.is_enforcing = False
         self.restricts_writes = False
-        self.executions = array("i", bytes(4 * HASH_BUCKETS))
+        self.executions = array("i", bytes(4 * (HASH_BUCKETS + 1)))
         """Cumulative counts, which wrap around."""
         self.running = self.executions[:]
         self.running_count = 0
@@ -93,18 +98,26 @@ class StatementCounter:
         self._executions = self.executions  # typed views in the compiled module
         self._running = self.running
         self._windows = self.windows
+        self._quick_hashes = self.executions[:]
 
     def hash_statement(self, data: bytes, start: int) -> int:
         """Hash the SQL text from ``start`` on. The compiled module's values differ from those of `headers`."""
         return headers.hash_statement(data, start)
 
+    def get_bucket(self, statement_hash: int) -> int:
+        """Return the index of a statement in `running` and `windows`."""
+        bucket = statement_hash & _BUCKET_MASK
+        return bucket if self._quick_hashes[bucket] == statement_hash else _BUCKET_MASK + 1
+
     def begin(self, usage: SessionUsage, statement_hash: int, is_first: bool, now_ms: float) -> None:
         """Count the start of an execution. ``is_first`` is true if no transaction is open."""
         if usage.running_hash >= 0:  # of a pipeline, only the last statement counts as running
-            self.end(usage, now_ms)
+            self._running[usage.bucket] -= 1
+            self.running_count -= 1
         bucket = statement_hash & _BUCKET_MASK
         self._executions[bucket] = (self._executions[bucket] + 1) & 0x3FFFFFFF
-        self._running[bucket] += 1
+        usage.bucket = self.get_bucket(statement_hash)
+        self._running[usage.bucket] += 1
         self.running_count += 1
         usage.running_hash = statement_hash
         usage.began_ms = now_ms
@@ -124,7 +137,9 @@ class StatementCounter:
         """Count the end of the session's execution, if it has one."""
         if usage.running_hash < 0:
             return
-        bucket = usage.running_hash & _BUCKET_MASK
+        bucket = usage.bucket
+        if now_ms - usage.began_ms < _QUICK_MS:
+            self._quick_hashes[usage.running_hash & _BUCKET_MASK] = usage.running_hash
         bit = 1  # has 64 bits in the compiled module
         usage.completed_bits |= bit << (usage.running_hash % 61)
         usage.running_hash = -1
@@ -134,7 +149,7 @@ class StatementCounter:
             self.on_burst_progress(bucket, now_ms - usage.began_ms)
 
     def is_window_full(self, statement_hash: int) -> bool:
-        bucket = statement_hash & _BUCKET_MASK
+        bucket = self.get_bucket(statement_hash)
         return self._running[bucket] >= self.min_window + self._windows[bucket]
 
     def may_delay(self, usage: SessionUsage, statement_hash: int) -> bool:

@@ -1,25 +1,56 @@
-"""The limit on bursts: a query's concurrency rises only as its executions prove harmless, as in TCP's slow start.
+"""The limit on bursts: a query's concurrency rises only while that is useful, as in TCP's slow start.
 
 A write, or a statement in the middle of a transaction, cannot be canceled and repeated. If eighty expensive ones were
-sent at once, nothing could protect the server until they end. The excess of a burst therefore waits until the first
-executions have been measured. It is never rejected, and waits for ``burst_wait_timeout_ms`` at most.
+sent at once, nothing could protect the server until they end. The executions beyond a query's *window* therefore wait
+until the first ones have been measured. They are never rejected, and wait for more than a few ``burst_wait_timeout_ms``
+only while the query keeps the CPUs busy and its queue moves.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
-from holdfast.admission.query_cost import EXPENSIVE_MS
+from holdfast.admission.query_cost import DOMINANT_MS, EXPENSIVE_MS
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.pgwire import messages as m
-from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, UNLIMITED, StatementCounter
+from holdfast.proxy.throttle.admission_base import SHARED_BUCKET, UNLIMITED, SessionUsage, StatementCounter
 
 _TIMEOUTS: Final = ProxyTimeouts()
+_OBSERVATIONS_MIN: Final = 3
+_EXTENSIONS_MAX: Final = 4
+_UNSATURATED_SAMPLES_MIN: Final = 3
 
 Waiter = asyncio.Future[m.ErrorReport | None]
+
+
+class _WaitingStatement(NamedTuple):
+    waiter: Waiter
+    statement_hash: int
+    usage: SessionUsage
+
+
+@dataclass(slots=True)
+class _Evidence:
+    """What the executions within a window have done since it was last doubled or confirmed."""
+
+    completed: int = 0
+    samples: int = 0
+    has_saturated: bool = False
+    observations: int = 0
+    load: float = 0.0
+
+
+@dataclass(slots=True)
+class _Burst:
+    timer: asyncio.TimerHandle
+    queue: deque[_WaitingStatement] = field(default_factory=deque)
+    evidence: _Evidence = field(default_factory=_Evidence)
+    is_confirmed: bool = False
+    extensions: int = 0
 
 
 class BurstLimiter:
@@ -27,54 +58,81 @@ class BurstLimiter:
 
     def __init__(self) -> None:
         self.counter = StatementCounter(self._on_progress)
-        self.waiting: dict[int, deque[Waiter]] = self.counter.bursts
+        self.waiting: dict[int, _Burst] = self.counter.bursts
         self.started = asyncio.Event()
         self.wait_count = 0
-        self._timers: dict[int, asyncio.TimerHandle] = {}
+        self._cpus = 1.0
         self._widened: set[int] = set()
+
+    @property
+    def needs_sample(self) -> bool:
+        """True if statements wait only because the cost of their query is unknown."""
+        return any(not burst.is_confirmed for burst in self.waiting.values())
 
     def set_server_cpus(self, cpus: float | None) -> None:
         """Set the smallest window, which is enough to saturate the server. None, if it is unknown, lifts the limit."""
-        self.counter.min_window = UNLIMITED if cpus is None else int(2 * cpus) + 2
+        self._cpus = cpus or 1.0
+        self.counter.min_window = UNLIMITED if cpus is None else int(1.25 * cpus) + 2
         for bucket in list(self.waiting) if cpus is None else ():
-            self.end(bucket)
+            self._wake(bucket, UNLIMITED)
 
-    def join(self, statement_hash: int) -> Waiter:
+    def join(self, statement_hash: int, usage: SessionUsage) -> Waiter:
         """Queue a statement whose window is full. The caller may cancel the result."""
-        bucket = statement_hash % HASH_BUCKETS
-        loop = asyncio.get_running_loop()
+        bucket = self.counter.get_bucket(statement_hash)
         if bucket not in self.waiting:
-            self.waiting[bucket] = deque()
-            self._timers[bucket] = loop.call_later(_TIMEOUTS.burst_wait_timeout_ms / 1000, self._admit_all, bucket)
+            self.waiting[bucket] = _Burst(self._start_timer(bucket))
             self.started.set()
-        waiter: Waiter = loop.create_future()
-        self.waiting[bucket].append(waiter)
+        statement = _WaitingStatement(asyncio.get_running_loop().create_future(), statement_hash, usage)
+        self.waiting[bucket].queue.append(statement)
         self.wait_count += 1
-        return waiter
+        return statement.waiter
 
     def exempt(self, statement_hash: int) -> None:
         """Double the window of a statement that needs no limit, so that it seldom leaves the fast path."""
-        bucket = statement_hash % HASH_BUCKETS
-        self._widen(bucket, self.counter.running[bucket])
+        bucket = self.counter.get_bucket(statement_hash)
+        if bucket != SHARED_BUCKET:
+            self._widen(bucket, self.counter.running[bucket])
 
-    def end(self, statement_hash: int) -> None:
-        """Wake the waiting statements. The latest go first, because they are the least likely to have caused it."""
-        bucket = statement_hash % HASH_BUCKETS
-        if bucket in self.waiting:
-            self._timers.pop(bucket).cancel()
-            for waiter in reversed(self.waiting.pop(bucket)):
-                if not waiter.done():
-                    waiter.set_result(None)
+    def list_sharing(self) -> list[SessionUsage]:
+        """Return the sessions that wait for the shared window."""
+        burst = self.waiting.get(SHARED_BUCKET)
+        return [] if burst is None else [statement.usage for statement in burst.queue if not statement.waiter.done()]
 
-    def apply_loads(self, loads: Mapping[int, float], *, is_saturated: bool) -> None:
-        """Widen windows after a sample. ``loads`` is by hash bucket, for the statements that the sample covers."""
-        for bucket in self.waiting.keys() & loads.keys():
-            if not loads[bucket]:  # they sleep, or wait for a lock, which a waiting session may hold
-                self._admit_all(bucket)
-            elif not is_saturated:
-                count = self.counter.running[bucket]
-                self._widen(bucket, count)
-                self._wake(bucket, count)
+    def hand_over(self, statement_hash: int | None) -> None:
+        """Wake the statements of a query that now has a limit, or with None, those of the shared window.
+
+        The latest go first, because they are the least likely to have caused the overload.
+        """
+        for bucket, burst in list(self.waiting.items()):
+            takes_all = statement_hash is None and bucket == SHARED_BUCKET
+            for statement in reversed(burst.queue):
+                if (takes_all or statement.statement_hash == statement_hash) and not statement.waiter.done():
+                    statement.waiter.set_result(None)
+            burst.queue = deque(statement for statement in burst.queue if not statement.waiter.done())
+            self._wake(bucket, 0)
+
+    def apply_sample(self, loads: Iterable[tuple[int, float]], *, is_saturated: bool) -> None:
+        """Widen the windows that leave capacity unused. ``loads`` has the bucket and the load of each statement."""
+        sampled = {}
+        for bucket, load in loads:
+            if (burst := self.waiting.get(bucket)) is not None:
+                burst.evidence.observations += 1
+                burst.evidence.load += load
+                sampled[bucket] = burst
+        for burst in self.waiting.values():
+            burst.evidence.has_saturated |= is_saturated
+        for bucket, burst in sampled.items():
+            evidence = burst.evidence
+            evidence.samples += 1
+            if evidence.observations < _OBSERVATIONS_MIN:
+                continue
+            running = self.counter.running[bucket]
+            is_light = running * evidence.load / evidence.observations < self._cpus
+            if not evidence.load and not evidence.completed:  # they sleep, or wait for a lock that a waiter may hold
+                self._admit(bucket, len(burst.queue))
+            elif is_light or (evidence.samples >= _UNSATURATED_SAMPLES_MIN and not evidence.has_saturated):
+                burst.evidence = _Evidence()
+                self._admit(bucket, min(len(burst.queue), max(running, self.counter.min_window)))
 
     def shrink_windows(self) -> None:
         """Halve what the windows have gained, so that they follow the concurrency that is still needed."""
@@ -82,15 +140,44 @@ class BurstLimiter:
             self.counter.windows[bucket] //= 2
         self._widened = {bucket for bucket in self._widened if self.counter.windows[bucket]}
 
-    def _on_progress(self, bucket: int, duration_ms: float) -> None:
-        is_cheap = duration_ms < EXPENSIVE_MS
-        self._widen(bucket, is_cheap)
-        self._wake(bucket, 1 + is_cheap)
+    def shrink_shared_window(self) -> None:
+        """Forget soon what other statements have needed, because it says nothing about the next unknown query."""
+        window = self.counter.windows[SHARED_BUCKET]
+        self.counter.windows[SHARED_BUCKET] = min(window, max(window // 2, self.counter.running[SHARED_BUCKET]))
 
-    def _admit_all(self, bucket: int) -> None:
-        count = len(self.waiting[bucket])
-        needed = self.counter.running[bucket] + count - self.counter.min_window - self.counter.windows[bucket]
-        self._widen(bucket, max(count, needed))
+    def _start_timer(self, bucket: int) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(_TIMEOUTS.burst_wait_timeout_ms / 1000, self._on_timeout, bucket)
+
+    def _on_timeout(self, bucket: int) -> None:
+        """Keep the window only if more concurrency would gain nothing, and a wait costs little beside an execution."""
+        burst = self.waiting[bucket]
+        evidence = burst.evidence
+        is_unmeasured = evidence.completed < self.counter.min_window and self.counter.running[bucket] > 0
+        completed_max = self._cpus * _TIMEOUTS.burst_wait_timeout_ms / DOMINANT_MS
+        if evidence.has_saturated and self.counter.min_window <= evidence.completed <= completed_max:
+            burst.is_confirmed = True
+            burst.evidence = _Evidence()
+            burst.timer = self._start_timer(bucket)
+        elif is_unmeasured and burst.extensions < _EXTENSIONS_MAX:  # the agent of a saturated server answers slowly
+            burst.extensions += 1
+            burst.timer = self._start_timer(bucket)
+            self._admit(bucket, 0 if evidence.has_saturated else self.counter.running[bucket])
+        else:
+            self._admit(bucket, len(burst.queue))
+
+    def _on_progress(self, bucket: int, duration_ms: float) -> None:
+        burst = self.waiting[bucket]
+        burst.evidence.completed += 1
+        is_growing = duration_ms < EXPENSIVE_MS and not (burst.is_confirmed or burst.evidence.has_saturated)
+        self._widen(bucket, is_growing)
+        self._wake(bucket, min(1 + is_growing, self._count_free(bucket)))
+
+    def _count_free(self, bucket: int) -> int:
+        return self.counter.min_window + self.counter.windows[bucket] - self.counter.running[bucket]
+
+    def _admit(self, bucket: int, count: int) -> None:
+        if count:
+            self._widen(bucket, max(0, count - self._count_free(bucket)))
         self._wake(bucket, count)
 
     def _widen(self, bucket: int, count: int) -> None:
@@ -98,11 +185,12 @@ class BurstLimiter:
         self._widened.add(bucket)
 
     def _wake(self, bucket: int, count: int) -> None:
-        waiters = self.waiting[bucket]
-        while waiters and count:
-            waiter = waiters.popleft()
+        burst = self.waiting[bucket]
+        while burst.queue and count > 0:
+            waiter = burst.queue.popleft().waiter
             if not waiter.done():
                 waiter.set_result(None)
                 count -= 1
-        if not waiters:
-            self.end(bucket)
+        if not burst.queue:
+            burst.timer.cancel()
+            del self.waiting[bucket]

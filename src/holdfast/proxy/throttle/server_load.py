@@ -107,11 +107,11 @@ async def _pause(throttle: Throttle) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(pause_ms / 1000):
             while True:
-                if not bursts.waiting:
+                if not bursts.needs_sample:
                     bursts.started.clear()
                     await bursts.started.wait()
                 await asyncio.sleep(_TIMEOUTS.burst_activity_interval_ms / 1000)
-                if bursts.waiting:
+                if bursts.needs_sample:
                     return
 
 

@@ -38,7 +38,7 @@ from holdfast.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.pgwire import messages as m
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.throttle.admission import SQLSTATE_QUEUE_FULL, SQLSTATE_QUEUE_TIMEOUT, Admission
-from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, SessionUsage
+from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, SHARED_BUCKET, SessionUsage
 from holdfast.proxy.throttle.bursts import BurstLimiter, Waiter
 from holdfast.proxy.throttle.orphans import OrphanedStatements
 from holdfast.proxy.throttle.requeue import LogIn, RunningExecution, cancel_excess
@@ -51,8 +51,7 @@ PRIMARY: Final = ""
 _TIMEOUTS: Final = ProxyTimeouts()
 _CONTROL_INTERVAL_MS: Final = 1000
 _COUNTING_MS: Final = 10_000
-"""Time in which executions make a statement frequent, and in which unused burst windows halve."""
-_FREQUENT: Final = 10
+"""Time over which deadlocks are counted, and in which unused burst windows halve."""
 _REQUEUE_AGE_MS, _REQUEUE_RATIO = 300, 0.5
 _RECOVERY_SHARE, _RECOVERY_MS = 0.15, 3500
 """Smallest budget while executions from before the limit are running, and for some time afterwards.
@@ -164,7 +163,6 @@ class Throttle:
         self._restriction: WriteRestriction | None = None
         self._restriction_epoch, self._restriction_ms = 0, -math.inf
         self._budget = self._class_limit = 1.0
-        self._earlier_counts = self._later_counts = self.counter.executions[:]
         self._sampled_ms = self._controlled_ms = self._rotated_ms = _now_ms()
         self._recovered_ms = -math.inf
 
@@ -186,7 +184,9 @@ class Throttle:
     @property
     def needs_frequent_samples(self) -> bool:
         """True while something is throttled or may be soon. A server that cheap statements saturate is left alone."""
-        return self.has_limits or any(
+        if self.has_limits or self.bursts.waiting:
+            return True
+        return any(
             server.activity.is_saturated and max(server.costs_ms.values(), default=0) >= DOMINANT_MS
             for server in self._servers.values()
         )
@@ -223,7 +223,7 @@ class Throttle:
         if query is None and usage.is_suspect:
             query = self._by_key.get(QueryKey(permit.traffic_class, INFREQUENT))
             usage.is_suspect = query is not None
-            if self._is_frequent(statement_hash) or not has_data_statement(sql):
+            if self._has_been_quick(statement_hash) or not has_data_statement(sql):
                 return None
             statement_hash = INFREQUENT
         if query is None:
@@ -239,13 +239,13 @@ class Throttle:
         """Return whether a statement is the limit's query, and not one that merely opens its transactions."""
         return self._queries[limit].key.statement_hash in (INFREQUENT, self.counter.hash_statement(sql, 0))
 
-    def join_burst(self, sql: bytes) -> Waiter | None:
+    def join_burst(self, usage: SessionUsage, sql: bytes) -> Waiter | None:
         """Return the wait of a statement that exceeds its query's burst window, or None."""
         statement_hash = self.counter.hash_statement(sql, 0)
         if statement_hash in self._histories or not self.counter.is_window_full(statement_hash):
             return None
         if has_data_statement(sql):
-            return self.bursts.join(statement_hash)
+            return self.bursts.join(statement_hash, usage)
         self.bursts.exempt(statement_hash)
         return None
 
@@ -282,7 +282,7 @@ class Throttle:
         assert client.prediction is not None
         limit, history, is_familiar = client.prediction
         usage = client.usage
-        cost_ms = duration_ms * limit.load_per_execution
+        cost_ms = duration_ms * client.throttle_permit.load
         if (server := self._servers.get(server_name)) is not None and duration_ms:
             cost_ms = max(cost_ms * server.activity.cpu_share, server.costs_ms.pop(usage, 0.0))
         if limit.rule is ThrottleRule.EXPENSIVE and cost_ms < limit.cheap_ms:
@@ -398,10 +398,8 @@ class Throttle:
         for statement in runnable if self._queries else ():
             self._record_cost(statement, server, now_ms)
         self._observe(statements, now_ms)
-        loads: dict[int, float] = defaultdict(float)
-        for statement in statements if self.bursts.waiting else ():
-            loads[statement.execution.key.statement_hash % HASH_BUCKETS] += statement.execution.load
-        self.bursts.apply_loads(loads, is_saturated=activity.is_saturated)
+        loads = ((statement.session.usage.bucket, statement.execution.load) for statement in statements)
+        self.bursts.apply_sample(loads, is_saturated=activity.is_saturated)
 
     def _list_sessions(self, name: str) -> Iterator[tuple[int, ThrottledSession]]:
         """Yield the sessions that have a transaction on a server, with the process IDs of their backends."""
@@ -445,6 +443,22 @@ class Throttle:
                 self._add_query(key, _INFREQUENT_QUERIES, ThrottleRule.EXPENSIVE)
             elif has_data_statement(texts[key]):
                 self._add_query(key, fingerprint(texts[key]), ThrottleRule.EXPENSIVE, threshold_ms)
+        self._limit_shared_window(statements, server)
+
+    def _limit_shared_window(self, statements: Sequence[_RunningStatement], server: _Server) -> None:
+        """Presume that the unknown statements of a burst are as expensive as the first of them."""
+        shared = [statement.execution for statement in statements if statement.session.usage.bucket == SHARED_BUCKET]
+        expensive = [execution for execution in shared if execution.cost_ms >= EXPENSIVE_MS]
+        waiting = self.bursts.list_sharing()
+        if len(waiting) < self.counter.min_window or sum(e.load for e in expensive) <= server.activity.cpus:
+            return
+        for execution in expensive:
+            key = execution.key._replace(statement_hash=INFREQUENT)
+            if key not in self._by_key:
+                self._add_query(key, _INFREQUENT_QUERIES, ThrottleRule.EXPENSIVE)
+        for usage in waiting:
+            usage.is_suspect = True
+        self.bursts.hand_over(None)
 
     def _add_query(
         self, key: QueryKey, query: Fingerprint, rule: ThrottleRule, threshold_ms: float = EXPENSIVE_MS
@@ -458,23 +472,23 @@ class Throttle:
         limit = QueryLimit(rule, _now_ms(), self._cpus, self._budget, threshold_ms=threshold_ms)
         self._queries[limit] = self._by_key[key] = _ThrottledQuery(key, query, limit)
         self._update_tables()
-        self.bursts.end(key.statement_hash)
+        self.bursts.hand_over(key.statement_hash)
         self._record("throttle.started", rule, key.traffic_class, query)
 
     def _record_cost(self, statement: _RunningStatement, server: _Server, now_ms: float) -> None:
         """Put a statement that has turned out expensive under its limit, if there is one."""
         session = statement.session
         key, _, cost_ms = statement.execution
-        if key not in self._by_key and not self._is_frequent(key.statement_hash):
+        if key not in self._by_key and not self._has_been_quick(key.statement_hash):
             key = key._replace(statement_hash=INFREQUENT)
         query = self._by_key.get(key)
         if query is None or query.key != key or cost_ms < max(query.limit.threshold_ms, query.limit.cheap_ms):
             return
         server.is_throttled = True
         query.limit.cost_ms = max(query.limit.cost_ms, cost_ms)
+        if server.activity.is_saturated:
+            query.limit.needed_ms = now_ms
         if self.mode is ThrottlingMode.OBSERVE:
-            if server.activity.is_saturated:
-                query.limit.needed_ms = now_ms
             return
         history = self._histories[key.statement_hash]
         client = session.get_throttling()
@@ -512,6 +526,7 @@ class Throttle:
         self.routed_sessions = {s: None for s in self.routed_sessions if _is_active(s.usage, now_ms)}
         if self.mode is ThrottlingMode.OFF:
             return
+        self.bursts.shrink_shared_window()
         samples = self._take_samples()
         others = self._list_other_reports(now_ms)
         self.report = self._measure(samples, others, interval_ms)
@@ -539,8 +554,6 @@ class Throttle:
                 self._release_class(name)
         if now_ms - self._rotated_ms >= _COUNTING_MS:
             self._rotated_ms = now_ms
-            self._earlier_counts = self._later_counts
-            self._later_counts = self.counter.executions[:]
             self._deadlocks.clear()
             self.bursts.shrink_windows()
 
@@ -677,8 +690,8 @@ class Throttle:
     def _get_count(self, statement_hash: int) -> int:
         return self.counter.executions[statement_hash % HASH_BUCKETS]
 
-    def _is_frequent(self, statement_hash: int) -> bool:
-        return self._get_count(statement_hash) - self._earlier_counts[statement_hash % HASH_BUCKETS] >= _FREQUENT
+    def _has_been_quick(self, statement_hash: int) -> bool:
+        return self.counter.get_bucket(statement_hash) != SHARED_BUCKET
 
     def _record(self, kind: str, rule: ThrottleRule, traffic_class: str, query: Fingerprint | None) -> None:
         subject = f"class {traffic_class}" if query is None else f"query {query.id} ({query.text})"
