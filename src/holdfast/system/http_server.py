@@ -135,6 +135,8 @@ class HttpServer:
         self.routes = routes
         self.site: Site | None = None
         """Must be set before `start`."""
+        self.prepare: Callable[[str], asyncio.Future[None]] | None = None
+        """Called with the path of a public page, whose response waits for the future. Requests must share its work."""
         self.pending = PendingConnections("http", anonymous_capacity)
         self._served_pages: Mapping[str, PublicHandler] = {}
         self._headers: Callable[[], Mapping[str, str]] = lambda: {**VERSION_HEADERS, **headers()}
@@ -238,6 +240,12 @@ class HttpServer:
         self._adopting.add(task)
         task.add_done_callback(self._adopting.discard)
 
+    def _prepare_page(self, head: bytes) -> asyncio.Future[None] | None:
+        if self.prepare is None or (line := _REQUEST_LINE.match(head)) is None:
+            return None
+        path = line[2].decode("latin-1")
+        return self.prepare(path) if path in self._served_pages else None
+
     def _respond(self, head: bytes, needs_certificate: bool) -> bytes:
         """Return the complete response to an anonymous request."""
         response = self._route(head, needs_certificate)
@@ -288,6 +296,7 @@ class _AnonymousConnection:
         self._received = bytearray()
         self._unsent: memoryview | None = None
         self._discarded_bytes = 0
+        self._stop_waiting: Callable[[], object] = lambda: None
         self._deadline = self._loop.call_later(HTTP_ANONYMOUS_TIMEOUT_S, self.evict)
         self._loop.add_reader(sock.fileno(), self.read)
 
@@ -297,6 +306,7 @@ class _AnonymousConnection:
 
     def _release(self) -> None:
         self._deadline.cancel()
+        self._stop_waiting()
         self._server.pending.discard(self)
         if self._unsent:
             self._loop.remove_writer(self._sock.fileno())
@@ -332,6 +342,21 @@ class _AnonymousConnection:
             return
         self._received.clear()
         self._server.pending.advance(self)
+        prepared = self._server._prepare_page(head)
+        if prepared is None:
+            self._send_response(head, needs_certificate)
+            return
+
+        def respond(_: asyncio.Future[None]) -> None:
+            if not self._deadline.cancelled():
+                self._loop.add_reader(self._sock.fileno(), self.read)
+                self._send_response(head, needs_certificate)
+
+        self._loop.remove_reader(self._sock.fileno())
+        prepared.add_done_callback(respond)
+        self._stop_waiting = partial(prepared.remove_done_callback, respond)
+
+    def _send_response(self, head: bytes, needs_certificate: bool) -> None:
         try:
             self._unsent = memoryview(self._server._respond(head, needs_certificate))
         except BaseException:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import logging
+import os
 import queue
 import sys
 import threading
@@ -14,6 +15,8 @@ import structlog
 MAX_QUEUED_LINES = 20_000
 _DRAIN_TIMEOUT_S = 2.0
 
+_process_writers: list[BackgroundWriter] = []
+
 
 class BackgroundWriter:
     """Stream written by a separate thread, so that a stalled log disk cannot block the agent.
@@ -22,13 +25,18 @@ class BackgroundWriter:
     """
 
     def __init__(self, stream: TextIO, limit: int = MAX_QUEUED_LINES) -> None:
+        self._limit = limit
+        self.start(stream)
+        atexit.register(self.drain)
+
+    def start(self, stream: TextIO) -> None:
+        """Start the thread with an empty queue."""
         self._stream = stream
-        self._queue: queue.Queue[str] = queue.Queue(limit)
+        self._queue: queue.Queue[str] = queue.Queue(self._limit)
         self._dropped = 0
         self._idle = threading.Event()
         self._idle.set()
         threading.Thread(target=self._run, name="log", daemon=True).start()
-        atexit.register(self.drain)
 
     def write(self, text: str) -> int:
         self._idle.clear()
@@ -64,6 +72,8 @@ class BackgroundWriter:
 def configure_process_logs(**context: Any) -> None:
     """Log to standard error, as JSON lines unless it is a terminal. ``context`` is added to every line."""
     is_terminal = sys.stderr.isatty()
+    writer = BackgroundWriter(sys.stderr)
+    _process_writers.append(writer)
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
@@ -74,12 +84,26 @@ def configure_process_logs(**context: Any) -> None:
             structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer(),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
-        logger_factory=structlog.PrintLoggerFactory(cast(TextIO, BackgroundWriter(sys.stderr))),
+        # One write for each line, because several processes may share the stream.
+        logger_factory=structlog.WriteLoggerFactory(cast(TextIO, writer)),
         cache_logger_on_first_use=True,
     )
     structlog.contextvars.bind_contextvars(**context)
     # Malformed HTTP requests must not fill the log with tracebacks.
     logging.getLogger("aiohttp.server").setLevel(logging.CRITICAL)
+
+
+def restart_log_threads() -> None:
+    """Resume logging after a fork, which copies no thread and may leave the lock of standard error held."""
+    sys.stderr = os.fdopen(sys.stderr.fileno(), "w", buffering=1, errors="backslashreplace", closefd=False)
+    for writer in _process_writers:
+        writer.start(sys.stderr)
+
+
+def drain_logs() -> None:
+    """Write the queued lines, in a process that exits without running `atexit` handlers."""
+    for writer in _process_writers:
+        writer.drain()
 
 
 def configure_quiet_logs() -> None:

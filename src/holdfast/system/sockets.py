@@ -33,38 +33,42 @@ async def listen(
     backlog: int,
     inherited: Iterable[socket.socket] = (),
     virtual_address: str | None = None,
+    copies: int = 1,
 ) -> list[socket.socket]:
     """Return listening sockets for all addresses of the hosts, where ``*`` means all; raise OSError.
 
     A socket in ``inherited`` is returned instead of a new one for the same address and port. The others are closed.
     ``virtual_address`` is a further IPv4 address, which this host need not have.
+    Each address gets at least ``copies`` sockets, among which the kernel distributes connections (SO_REUSEPORT).
     """
     wanted = await _resolve_all([hosts] if isinstance(hosts, str) else hosts, port)
     if virtual_address is not None and ("0.0.0.0", port) not in wanted:
         wanted[virtual_address, port] = (socket.AF_INET, (virtual_address, port))
-    existing = {sock.getsockname()[:2]: sock for sock in inherited}
-    for key in existing.keys() - wanted.keys():
-        existing.pop(key).close()  # it could overlap with a wanted address
-    sockets: list[socket.socket] = []
-    try:
+    groups: dict[tuple[str, int], list[socket.socket]] = {key: [] for key in wanted}
+    for sock in inherited:
+        if (key := sock.getsockname()[:2]) in groups:
+            groups[key].append(sock)  # even a surplus one, because closing it would reset its waiting connections
+        else:
+            sock.close()  # it could overlap with a wanted address
+    with contextlib.ExitStack() as on_failure:
         for key, (family, address) in wanted.items():
-            if key in existing:
-                continue
-            sock = socket.socket(family, socket.SOCK_STREAM)
-            sockets.append(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            if address[0] == virtual_address:
-                sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
-            sock.setblocking(False)
-            sock.bind(address)
-            sock.listen(backlog)
-    except BaseException:
-        for sock in sockets:
-            sock.close()
-        raise
-    return sockets + list(existing.values())
+            group = groups[key]
+            while len(group) < copies:
+                sock = on_failure.enter_context(socket.socket(family, socket.SOCK_STREAM))
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                if group:  # the first is bound without the option, so that it fails if another service has the port
+                    group[0].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                if family == socket.AF_INET6:
+                    sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                if address[0] == virtual_address:
+                    sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+                sock.setblocking(False)
+                sock.bind(address)
+                sock.listen(backlog)
+                group.append(sock)
+        on_failure.pop_all()
+    return [sock for group in groups.values() for sock in group]
 
 
 async def _resolve_all(hosts: Sequence[str], port: int) -> dict[tuple[str, int], tuple[int, Any]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import structlog
 
@@ -19,8 +19,11 @@ PROTOCOL_VARIABLES = frozenset(
 _STORE_NAME = "listening"
 _FIRST_PASSED_DESCRIPTOR = 3
 """SD_LISTEN_FDS_START (sd_listen_fds(3))."""
+_MAX_DESCRIPTORS = 253
+"""SCM_MAX_FD, the limit for one message (unix(7))."""
 
 _last_status = ""
+_report_to_main: Callable[[str], object] | None = None
 
 
 def notify_ready() -> None:
@@ -35,8 +38,16 @@ def notify_stopping() -> None:
 def set_status(text: str) -> None:
     """Set the line that ``systemctl status`` shows. An unchanged text is not sent again."""
     global _last_status
-    if text != _last_status and _send("STATUS=" + " ".join(text.split())):
+    if _report_to_main is not None:
+        _report_to_main(text)
+    elif text != _last_status and _send("STATUS=" + " ".join(text.split())):
         _last_status = text
+
+
+def delegate_status(report: Callable[[str], object]) -> None:
+    """Make `set_status` call ``report``, in a child process. The manager listens only to the main process."""
+    global _report_to_main
+    _report_to_main = report
 
 
 def store_sockets(sockets: Sequence[socket.socket]) -> None:
@@ -44,7 +55,9 @@ def store_sockets(sockets: Sequence[socket.socket]) -> None:
 
     The unit needs ``FileDescriptorStoreMax`` (systemd.service(5)).
     """
-    _send(f"FDSTORE=1\nFDNAME={_STORE_NAME}", [sock.fileno() for sock in sockets])
+    descriptors = [sock.fileno() for sock in sockets]
+    for start in range(0, len(descriptors), _MAX_DESCRIPTORS):
+        _send(f"FDSTORE=1\nFDNAME={_STORE_NAME}", descriptors[start : start + _MAX_DESCRIPTORS])
 
 
 def take_stored_sockets() -> list[socket.socket]:

@@ -1,0 +1,65 @@
+"""Child processes that continue with the parent's code and memory, and never outlive it."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import os
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from holdfast.system.logging_setup import drain_logs, restart_log_threads
+
+_PR_SET_PDEATHSIG: Final = 1
+"""See prctl(2)."""
+_PARENT_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+
+def fork_child(run: Callable[[], None], sockets: Collection[int]) -> int:
+    """Call ``run`` in a new process, and return its PID. Call this in the main thread. Raises `OSError`.
+
+    The child keeps no sockets other than the descriptors in ``sockets``, and needs an event loop of its own. It ignores
+    SIGTERM, SIGINT and SIGHUP, which terminals and service managers send to the parent at the same time.
+    """
+    parent_pid = os.getpid()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _PARENT_SIGNALS)
+    try:
+        if pid := os.fork():
+            return pid
+        gc.freeze()  # a collection would copy the parent's pages, and finalize its objects
+        signal.set_wakeup_fd(-1)
+        for number in _PARENT_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    try:
+        restart_log_threads()
+        if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)):
+            raise OSError(ctypes.get_errno(), "could not request a signal for the exit of the parent process")
+        if os.getppid() == parent_pid:
+            _release_sockets(sockets)
+            run()
+    finally:
+        has_failed = sys.exception() is not None
+        try:
+            drain_logs()
+            if has_failed:
+                os.write(2, traceback.format_exc().encode())
+        finally:
+            os._exit(has_failed)  # the child must never return into the parent's code
+
+
+def _release_sockets(kept: Collection[int]) -> None:
+    """Replace the descriptors instead of closing them, because the parent's objects still refer to their numbers."""
+    with Path(os.devnull).open("rb") as null:
+        for path in list(Path("/proc/self/fd").iterdir()):
+            descriptor = int(path.name)
+            with suppress(FileNotFoundError):  # the descriptor of the listing itself
+                is_socket = str(path.readlink()).startswith(("socket:", "anon_inode:"))
+                if is_socket and descriptor > 2 and descriptor not in kept:
+                    os.dup2(null.fileno(), descriptor, inheritable=False)
