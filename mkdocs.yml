@@ -61,6 +61,7 @@ nav:
       - admin/alerting.md
       - admin/http-api.md
       - admin/pooling.md
+      - admin/proxy-workers.md
       - admin/overload.md
       - admin/incidents.md
       - admin/capture.md

@@ -31,10 +31,13 @@ class Probation:
     solo_duration_ms: float | None = None
     """Duration of the fastest execution that ran alone."""
     suspended_until_ms: float | None = None
+    share: int | None = None
+    """In one of several workers, the part of `limit` that it has been granted."""
 
     @property
     def has_capacity(self) -> bool:
-        return self.suspended_until_ms is None and self.in_flight < self.limit
+        limit = self.limit if self.share is None else min(self.limit, self.share)
+        return self.suspended_until_ms is None and self.in_flight < limit
 
     def suspend(self, now_ms: float) -> None:
         self.suspended_until_ms = now_ms + SUSPENSION_MS

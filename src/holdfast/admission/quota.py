@@ -24,6 +24,8 @@ class Quota:
     scope: QuotaScope
     max_concurrent_statements: int | None
     max_statements_per_s: float | None
+    is_shared: bool = False
+    """True in one of several workers, where a tenant has only the share and the tokens that it has been granted."""
 
     @classmethod
     def from_class(cls, settings: TrafficClass) -> Quota | None:
@@ -34,7 +36,7 @@ class Quota:
     @property
     def capacity(self) -> float:
         """The size of the token bucket."""
-        return max(1.0, self.max_statements_per_s or 1.0)
+        return 0.0 if self.is_shared else max(1.0, self.max_statements_per_s or 1.0)
 
 
 @dataclass(slots=True)
@@ -47,11 +49,13 @@ class Tenant(Generic[_Waiter]):
     in_flight: int = 0
     waiting: dict[_Waiter, None] = field(default_factory=dict)
     """Waiting statements, in order of arrival."""
+    share: int = 0
 
     def find_exceeded_quota(self, quota: Quota, now_ms: float) -> str | None:
         """Describe the limit that has been reached, or return None if a statement may start."""
-        if quota.max_concurrent_statements is not None and self.in_flight >= quota.max_concurrent_statements:
-            return pluralize(quota.max_concurrent_statements, "concurrent statement")
+        limit = quota.max_concurrent_statements
+        if limit is not None and self.in_flight >= (self.share if quota.is_shared else limit):
+            return pluralize(limit, "concurrent statement")
         if quota.max_statements_per_s is not None and self._get_available_tokens(quota, now_ms) < _ALMOST_ONE:
             return f"{quota.max_statements_per_s:g} statements per second"
         return None
@@ -74,7 +78,7 @@ class Tenant(Generic[_Waiter]):
 
     def get_token_delay_ms(self, quota: Quota, now_ms: float) -> float | None:
         """Return the time until the next token, or None if the rate is not the limiting factor."""
-        if quota.max_statements_per_s is None:
+        if quota.max_statements_per_s is None or quota.is_shared:
             return None
         if quota.max_concurrent_statements is not None and self.in_flight >= quota.max_concurrent_statements:
             return None
@@ -92,5 +96,7 @@ class Tenant(Generic[_Waiter]):
         )
 
     def _get_available_tokens(self, quota: Quota, now_ms: float) -> float:
+        if quota.is_shared:
+            return self.tokens
         per_s = quota.max_statements_per_s or 0.0
         return min(quota.capacity, self.tokens + (now_ms - self.refilled_ms) * per_s / 1000)

@@ -486,7 +486,7 @@ class ActionExecutor(Coordinator):
         committed_ms = await self._server.read_last_replayed_commit_ms()
         for proxy in lost:
             self._event_log.record(
-                "proxy.lost", epoch, proxy=proxy.name, clients=proxy.clients, committed_ms=committed_ms
+                "proxy.lost", epoch, proxy=proxy.process_name, clients=proxy.clients, committed_ms=committed_ms
             )
 
     async def _delete_election_records(self, epochs: range) -> None:

@@ -18,11 +18,11 @@ class ProxyTracker:
 
     def update(self, records: Iterable[ProxyRecord], leased: Collection[str], now_ms: int) -> None:
         """Apply the current address records, and the IDs of the processes that have a read lease."""
-        current = {record.name: record for record in records}
+        current = {record.process_name: record for record in records}
         self._running |= {r.process_id: r for r in current.values() if r.process_id in leased}
         for process_id in self._running.keys() - leased:
             record = self._running.pop(process_id)
-            self._lost[record.name] = (record, now_ms)
+            self._lost[record.process_name] = (record, now_ms)
         for name, (record, _) in list(self._lost.items()):
             if name not in current or record.process_id in leased:
                 del self._lost[name]

@@ -94,6 +94,10 @@ async def list_own_proxies(cluster: ClusterClient) -> list[ProxyRecord]:
 
 
 async def _list_proxies(cluster: ClusterClient) -> list[ProxyRecord]:
+    return list(dict.fromkeys(await _list_processes(cluster)))  # the records of a proxy's workers are equal
+
+
+async def _list_processes(cluster: ClusterClient) -> list[ProxyRecord]:
     entries = (await cluster.dcs().list(DcsKeys(cluster.name).proxy_addresses)).entries
     return [ProxyRecord.from_json(entry.value) for entry in entries]
 
@@ -112,8 +116,9 @@ async def _wait_for_proxies(source: ClusterClient, find_problem: Callable[[MoveR
     timeouts = ProxyTimeouts()
     deadline_s = time.monotonic() + timeouts.move_timeout_ms / 1000
     while True:
-        reports, proxies = await asyncio.gather(_read_reports(source), list_own_proxies(source))
-        found = {p.name: find_problem(reports[p.name]) if p.name in reports else "does not respond" for p in proxies}
+        reports, processes = await asyncio.gather(_read_reports(source), _list_processes(source))
+        names = [process.process_name for process in processes if process.home_cluster is None]
+        found = {name: find_problem(reports[name]) if name in reports else "does not respond" for name in names}
         problems = [f"proxy {name} {problem}" for name, problem in found.items() if problem]
         if not problems or time.monotonic() > deadline_s:
             return problems

@@ -138,6 +138,11 @@ async def _run_proxy(
     from holdfast.proxy.cluster_move import connect_dcs
     from holdfast.proxy.process import run_proxy
 
+    if settings.proxy.workers > 1:
+        from holdfast.proxy.workers.supervisor import supervise_workers
+
+        await supervise_workers(settings, read_settings, inherited)
+        return
     dcs = connect_dcs(settings)
     try:
         await run_proxy(settings, dcs, read_settings, inherited)

@@ -589,6 +589,8 @@ class ListenerSettings(ListeningSection):
     """HTTP port for /health, /metrics and /v1/status. `holdfast status` needs it to check the proxy."""
     virtual_address: Annotated[str, AfterValidator(_require_ipv4)] | None = None
     """IPv4 address that moves between the proxies' hosts. The proxy also listens on it, whichever host holds it."""
+    workers: int = Field(1, ge=1, le=32)
+    """Number of processes that serve clients, each on up to one CPU core. They share the ports and the limits."""
     agent_token_file: Path | None = None
     """File with the agents' `api.read_token_file` token; needed for replication connections, commit verification and
     `commit_tracking`."""
@@ -692,6 +694,15 @@ class ListenerSettings(ListeningSection):
             raise ValueError("no client could log in: set proxy.auth_token_file or proxy.users_file")
         if self.auth_token_file is not None and (self.auth_user is not None or self.auth_type == "trust"):
             raise ValueError('auth_user and auth_type = "trust" need proxy.users_file instead of proxy.auth_token_file')
+        return self
+
+    @model_validator(mode="after")
+    def _validate_workers(self) -> ListenerSettings:
+        if self.default_pool_size < self.workers:
+            raise ValueError(
+                f"{self.workers} workers cannot share a pool of {self.default_pool_size}: "
+                "raise proxy.default_pool_size or lower proxy.workers"
+            )
         return self
 
     @property

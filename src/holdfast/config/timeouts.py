@@ -499,6 +499,28 @@ class LocalTimeouts(BaseModel):
     """Refresh interval of `holdfast status --watch`."""
 
 
+class WorkerTimeouts:
+    """Internal timeouts of a proxy with several workers; not configurable."""
+
+    heartbeat_interval_s = 0.2
+    takeover_s = 1.0
+    """Age of a worker's heartbeat at which the other workers also accept its new clients."""
+    unresponsive_s = 5.0
+    """Age at which the worker is reported, and time for which a SHOW command waits for it. It is never terminated."""
+    status_grace_s = 0.3
+    """Time for which an HTTP request waits for the other workers after the first has answered."""
+    restart_interval_s = 1.0
+    """Shortest time between two starts of the same worker."""
+    exit_s = 60.0
+    """Time after ``proxy.shutdown_timeout_s`` at which a worker is killed, because it blocks the service's restart."""
+    share_interval_s = 0.025
+    """Pause between a worker's checks of whether its shares of the limits are sufficient."""
+    min_share_interval_s = 0.002
+    """The same while a share is being passed to another worker."""
+    min_queue_timeout_ms = 250
+    """Time for which a statement can wait for a share, even if its class allows no queueing."""
+
+
 class ProxyTimeouts(BaseModel):
     """Internal timeouts of the proxy; not configurable."""
 

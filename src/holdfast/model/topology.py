@@ -17,6 +17,10 @@ CONSOLE_PATH: Final = "/console"
 _TCP_ADDRESS: Final = re.compile(r"([\w.-]+|\[[\w:.%-]+\]):([0-9]{1,5})")
 
 
+def format_process_name(proxy: str, worker: int) -> str:
+    return f"{proxy}#{worker}" if worker else proxy
+
+
 @dataclass(frozen=True, slots=True)
 class AgentAddress:
     """The HTTP API of an agent or witness, and the port of its PostgreSQL server (0 for a witness)."""
@@ -43,6 +47,13 @@ class ProxyRecord(JsonRecord):
     """The name under which the process holds its read lease."""
     clients: int = field(default=0, compare=False)
     """The approximate number of its sessions, on both ports."""
+    worker: int = field(default=0, compare=False)
+    """The number of the worker, each of which publishes a record; 0 if the proxy is a single process."""
+
+    @property
+    def process_name(self) -> str:
+        """The name in the process's DCS keys and events."""
+        return format_process_name(self.name, self.worker)
 
     @classmethod
     def from_json(cls, raw: bytes) -> Self:

@@ -119,6 +119,11 @@ PROXY_METRICS: Final[tuple[Metric[ProxyStatus], ...]] = (
     _global_metric("dcs_connected", "dcs_connected", "1 if the proxy is connected to etcd."),
     _global_metric("epoch", "epoch", "Newest epoch known to the proxy."),
     _global_metric("clients", "clients", "Client connections."),
+    _global_metric(
+        "worker_restarts_total",
+        lambda status: sum(worker["restarts"] for worker in status.get("workers", ())),
+        "Worker processes that have exited unexpectedly and been replaced.",
+    ),
     Metric(
         "holdfast_proxy_transaction_duration_seconds",
         "Time that clients waited for a transaction or a single statement, including hold and queue time and failures.",

@@ -18,9 +18,11 @@ _CLIENT_COUNT_TOLERANCE_RATIO = 0.05
 
 
 class AddressPublisher:
-    """Owner of the record. ``name`` is unique among hosts; ``home`` has the settings of a guest's home proxy."""
+    """Owner of the record. ``name`` is unique among processes; ``home`` has the settings of a guest's home proxy."""
 
-    def __init__(self, settings: ProxySettings, dcs: Dcs, home: ProxySettings | None, process_id: str) -> None:
+    def __init__(
+        self, settings: ProxySettings, dcs: Dcs, home: ProxySettings | None, process_id: str, worker: int = 0
+    ) -> None:
         proxy = settings.proxy
         address = ProxyRecord.build(
             socket.gethostname(),
@@ -33,9 +35,9 @@ class AddressPublisher:
         if proxy.virtual_address is not None:
             address = replace(address, virtual_write_address=f"{proxy.virtual_address}:{proxy.write_port}")
         home_cluster = None if home is None else home.cluster.name
-        self._address = replace(address, home_cluster=home_cluster, process_id=process_id)
-        self.name = address.name
-        self.key = DcsKeys(settings.cluster.name).proxy_address(address.name)
+        self._address = replace(address, home_cluster=home_cluster, process_id=process_id, worker=worker)
+        self.name = self._address.process_name
+        self.key = DcsKeys(settings.cluster.name).proxy_address(self.name)
         self.record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
         self.record.publish(self.key, self._address.to_json())
 

@@ -11,6 +11,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
@@ -24,6 +25,7 @@ from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.model.cluster_move import ClusterMove, MoveReport
 from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.model.errors import ConfigurationError, StoredStateError
+from holdfast.model.topology import format_process_name
 from holdfast.pgwire import messages as m
 from holdfast.proxy.admin.session import ConsoleSession
 from holdfast.proxy.client import ProxyClient, ProxyContext
@@ -72,16 +74,16 @@ class ClusterProxy(ProxyContext, ProxyStatusSource, Protocol):
     def set_switching(self, is_switching: bool) -> None: ...
 
 
-def connect_dcs(settings: ProxySettings) -> Dcs:
+def connect_dcs(settings: ProxySettings, worker: int = 0) -> Dcs:
     """Create a proxy's DCS client. Raises `ConfigurationError`."""
     owner = f"{PROXY_SOURCE_PREFIX}{settings.proxy.host}:{settings.proxy.write_port}"
-    return EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=owner)
+    return EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts, owner=format_process_name(owner, worker))
 
 
 class ClusterMover:
     """Owner of the guest proxy, and of the choice of the proxy that serves clients."""
 
-    def __init__(self, home: ClusterProxy, name: str, read_settings: Callable[[], ProxySettings]) -> None:
+    def __init__(self, home: ClusterProxy, name: str, read_settings: Callable[[], ProxySettings], worker: int) -> None:
         self._home = home
         self._name = name
         self._cluster = home.settings.cluster.name
@@ -94,7 +96,7 @@ class ClusterMover:
         self._changed = asyncio.Event()
         self._has_moved = asyncio.Event()
         self._moved_at_s = 0.0
-        self.connect_dcs = connect_dcs
+        self.connect_dcs: Callable[[ProxySettings], Dcs] = partial(connect_dcs, worker=worker)
         self.guest: ClusterProxy | None = None
         self.active = home
         """The proxy that receives new clients."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import chain
 from typing import Final
@@ -39,6 +40,7 @@ class ListenPorts:
         self._on_accept = on_accept
         self.status_server = create_status_server(status_source, is_stopping=lambda: not self.listeners)
         self._sockets: dict[str, Sequence[socket.socket]] = {}
+        self._served_workers: set[int] = set()
         self.listeners: list[SocketListener] = []
         """Listeners of the client ports; empty while not accepting."""
 
@@ -49,35 +51,52 @@ class ListenPorts:
     async def open(self, settings: ListenerSettings, inherited: Sequence[socket.socket]) -> None:
         """Bind every port that is not ``inherited``, and accept. Raises `HostEnvironmentError`, naming the setting."""
         status_tls = get_server_context(settings.tls)
-        by_port: defaultdict[int, list[socket.socket]] = defaultdict(list)
-        for sock in inherited:
-            by_port[sock.getsockname()[1]].append(sock)
-        for setting in (*_ENDPOINT_KINDS, API_PORT_SETTING):
-            port: int | None = getattr(settings, setting)
-            if port is None:
-                continue
-            addresses = settings.bound_addresses
-            try:
-                self._sockets[setting] = await listen(
-                    addresses, port, LISTEN_BACKLOG, by_port.pop(port, ()), settings.virtual_address
-                )
-            except OSError as error:
-                raise _build_listen_error(setting, ",".join(addresses), port, error) from error
-        for sock in chain.from_iterable(by_port.values()):
-            sock.close()  # the port is no longer configured
-        for setting, endpoint_kind in _ENDPOINT_KINDS.items():
-            sockets = [sock.dup() for sock in self._sockets.get(setting, ())]
-            self.listeners.append(
-                SocketListener(self._reactor, sockets, partial(self._on_accept, endpoint_kind), self._pending_logins)
-            )
+        self._sockets = await bind_ports(settings, inherited)
+        self._listen({1}, 1)
         if API_PORT_SETTING in self._sockets:
             await self.status_server.start((sock.dup() for sock in self._sockets[API_PORT_SETTING]), status_tls)
 
-    def close_client_ports(self) -> None:
-        """Stop accepting clients. They are refused, unless another process has a copy of the sockets. Idempotent."""
+    def open_worker(self, sockets: Mapping[str, Sequence[socket.socket]], number: int, workers: int) -> None:
+        """Accept on one worker's part of the client ports that the supervisor has bound."""
+        self._sockets = dict(sockets)
+        self._listen({number}, workers)
+
+    def accept_for(self, numbers: set[int], workers: int) -> None:
+        """Accept on the sockets of these workers from now on, unless the ports are closed."""
+        if self.listeners and numbers != self._served_workers:
+            self._close_listeners()
+            try:
+                self._listen(numbers, workers)
+            except OSError:  # no file descriptors are left for more sockets than before
+                self._close_listeners()
+                self._listen(self._served_workers, workers)
+
+    def _listen(self, numbers: set[int], workers: int) -> None:
+        """Worker n has the nth socket of each address. All share those that remain from a larger number of workers."""
+        for setting, endpoint_kind in _ENDPOINT_KINDS.items():
+            positions = Counter[str]()
+            sockets: list[socket.socket] = []
+            for sock in self._sockets.get(setting, ()):
+                address = sock.getsockname()[0]
+                positions[address] += 1
+                if positions[address] in numbers or positions[address] > workers:
+                    sockets.append(sock)
+            with ExitStack() as on_failure:
+                sockets = [on_failure.enter_context(sock.dup()) for sock in sockets]
+                on_failure.pop_all()
+            self.listeners.append(
+                SocketListener(self._reactor, sockets, partial(self._on_accept, endpoint_kind), self._pending_logins)
+            )
+        self._served_workers = numbers
+
+    def _close_listeners(self) -> None:
         for listener in self.listeners:
             listener.close()
         self.listeners.clear()
+
+    def close_client_ports(self) -> None:
+        """Stop accepting clients. They are refused, unless another process has a copy of the sockets. Idempotent."""
+        self._close_listeners()
         for sock in self.client_sockets:
             sock.close()
 
@@ -88,6 +107,34 @@ class ListenPorts:
         for sock in self._sockets.get(API_PORT_SETTING, ()):
             sock.close()
         self._sockets.clear()
+
+
+async def bind_ports(
+    settings: ListenerSettings, inherited: Sequence[socket.socket]
+) -> dict[str, Sequence[socket.socket]]:
+    """Return the listening sockets by the name of the port's setting. Raises `HostEnvironmentError`."""
+    by_port: defaultdict[int, list[socket.socket]] = defaultdict(list)
+    for sock in inherited:
+        by_port[sock.getsockname()[1]].append(sock)
+    sockets: dict[str, Sequence[socket.socket]] = {}
+    with ExitStack() as on_failure:
+        for setting in (*_ENDPOINT_KINDS, API_PORT_SETTING):
+            port: int | None = getattr(settings, setting)
+            if port is None:
+                continue
+            addresses = settings.bound_addresses
+            copies = settings.workers if setting in _ENDPOINT_KINDS else 1
+            try:
+                bound = await listen(
+                    addresses, port, LISTEN_BACKLOG, by_port.pop(port, ()), settings.virtual_address, copies
+                )
+            except OSError as error:
+                raise _build_listen_error(setting, ",".join(addresses), port, error) from error
+            sockets[setting] = [on_failure.enter_context(sock) for sock in bound]
+        on_failure.pop_all()
+    for sock in chain.from_iterable(by_port.values()):
+        sock.close()  # the port is no longer configured
+    return sockets
 
 
 def _build_listen_error(setting: str, host: str, port: int, error: OSError) -> HostEnvironmentError:

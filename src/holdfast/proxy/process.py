@@ -14,7 +14,6 @@ from holdfast.proxy.garbage_collection import collect_garbage_when_idle
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.system import daemon, systemd
-from holdfast.system.tasks import cancel_and_wait
 
 
 async def run_proxy(
@@ -44,18 +43,7 @@ async def run_proxy(
         await proxy.run_until(stopping)
         systemd.store_sockets(proxy.ports.client_sockets)
         systemd.notify_stopping()
-        await _drain(proxy, interrupted)
+        await proxy.drain_until(interrupted)
     finally:
         gc_task.cancel()
         await proxy.stop()
-
-
-async def _drain(proxy: Proxy, interrupted: asyncio.Event) -> None:
-    draining = asyncio.create_task(proxy.drain())
-    draining.add_done_callback(lambda _: interrupted.set())
-    try:
-        await proxy.run_until(interrupted)
-        if draining.done():
-            draining.result()
-    finally:
-        await cancel_and_wait(draining)

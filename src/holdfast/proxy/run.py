@@ -11,6 +11,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -33,10 +34,6 @@ from holdfast.model.latency import LATENCY_BOUNDS_S
 from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.model.traffic_series import TrafficSeries
 from holdfast.monitoring.budget_ledger import BudgetLedger
-from holdfast.monitoring.exposition import render_metrics
-from holdfast.monitoring.policy_metrics import POLICY_METRICS
-from holdfast.monitoring.proxy_metrics import PROXY_METRICS
-from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.monitoring.tracing import create_span_writer
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.startup import StartupMessage
@@ -53,6 +50,7 @@ from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactCounters, Imp
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
+from holdfast.proxy.group import WorkerGauge, WorkerGroup
 from holdfast.proxy.hold_requests import HoldExecutor
 from holdfast.proxy.net.limits import (
     EVICTIONS_PER_S,
@@ -81,6 +79,7 @@ from holdfast.proxy.session.canary import CanaryController
 from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver
+from holdfast.proxy.status import render_proxy_metrics
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.primary_load import poll_activity, poll_load_during_ramp
 from holdfast.proxy.throttle.quarantine import Quarantine
@@ -112,15 +111,19 @@ class Proxy:
         users: UserRegistry,
         read_settings: Callable[[], ProxySettings] | None = None,
         home: Proxy | None = None,
+        group: WorkerGroup | None = None,
     ) -> None:
         self._home = home or self
+        self.group = group or WorkerGroup()
         self.users = users
         self.routing = Routing(settings.cluster.name)
         self.observer = StatementObserver(create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name))
         self._load_credentials(settings)
         keys, process_name = DcsKeys(settings.cluster.name), uuid.uuid4().hex
         self._health_record = LeasedRecord(dcs, settings.timeouts)
-        self._address = AddressPublisher(settings, dcs, None if home is None else home.settings, process_name)
+        self._address = AddressPublisher(
+            settings, dcs, home.settings if home else None, process_name, self.group.number
+        )
         name = self._address.name
         health_reporter = HealthReporter(
             name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
@@ -151,7 +154,7 @@ class Proxy:
         self._replay_policy: tuple[str, ...] = ()
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
         self._cancel_tasks: set[asyncio.Task[None]] = set()
-        self.process_ids: Iterator[int] = itertools.count(1)
+        self.process_ids: Iterator[int] = itertools.count(self.group.number or 1, self.group.count)
         self.login_log_limit = LogRateLimiter()
         self._watch_task: asyncio.Task[None] | None = None
         self._health_report_task: asyncio.Task[None] | None = None
@@ -162,7 +165,7 @@ class Proxy:
         self.dcs_synced = asyncio.Event()
         self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
         self._create_frontend(home, name)
-        self.admin_console = AdminConsole(self._build_view())
+        self.admin_console = AdminConsole(self._build_view(), self.group.supervisor)
         reconnect = self.admin_console.commands.reconnect_matching
         self._canary = CanaryController(keys, self.replicas, self.observer, self._sessions.values(), reconnect)
 
@@ -175,7 +178,7 @@ class Proxy:
                 "postgresql", self._pending_capacity, self._pending_grace_s
             )
             self.replication: ReplicationSessions = ReplicationSessions(self.endpoints[EndpointKind.WRITE])
-            self.mover: ClusterMover = ClusterMover(self, name, self._read_settings)
+            self.mover: ClusterMover = ClusterMover(self, name, self._read_settings, self.group.number)
             self.ports: ListenPorts = ListenPorts(self._reactor, self._accept_client, self.mover, self.pending_logins)
             self._reload_findings: list[HealthFinding] = []
             self._failed_tasks: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
@@ -191,16 +194,17 @@ class Proxy:
     def _create_endpoints(self, settings: ProxySettings, health_reporter: HealthReporter) -> None:
         """Create the state of both ports, and the standbys and the quarantine that they share."""
         users, timeouts = self.users, settings.timeouts
+        self.databases.on_hazards_added = partial(self.group.notify_siblings, "expire_catalogs")
         limits = PoolLimits.from_settings(settings)
         self.replicas = ReadReplicaSet(
             self._reactor,
             self.routing,
             users,
             LoginTimeouts(timeouts.server_connect_timeout_ms),
-            limits,
+            replace(limits, size=self.group.divide(limits.size)),
             self._refresh_routing,
         )
-        admissions = {endpoint_kind: Admission(self._record_event) for endpoint_kind in EndpointKind}
+        admissions = {endpoint_kind: Admission(self._record_event, self.group) for endpoint_kind in EndpointKind}
         self.quarantine = Quarantine(
             admissions[EndpointKind.WRITE], self._quarantine_records.update, self._record_quarantine_event
         )
@@ -267,9 +271,15 @@ class Proxy:
         self._start_tasks(*self.mover.services)
         log.info("proxy.listening", host=proxy.host, write_port=proxy.write_port, read_port=proxy.read_port)
 
+    def start_worker(self, sockets: Mapping[str, Sequence[socket.socket]]) -> None:
+        """Start like `start`, on the client ports that the supervisor has bound."""
+        self._reactor.open()
+        self.ports.open_worker(sockets, self.group.number, self.group.count)
+        self._start_tasks(*self.mover.services)
+
     def start_guest(self, settings: ProxySettings, dcs: Dcs) -> Proxy:
         """Start a proxy for another cluster. Raises `ConfigurationError`."""
-        guest = Proxy(settings, dcs, self.users, home=self)
+        guest = Proxy(settings, dcs, self.users, home=self, group=self.group)
         guest._start_tasks()
         return guest
 
@@ -325,6 +335,17 @@ class Proxy:
             await asyncio.sleep(ProxyTimeouts().drain_poll_interval_ms / 1000)
         if self.clients:
             log.warning("proxy.drain_timed_out", clients=len(self.clients), fix="raise proxy.shutdown_timeout_s")
+
+    async def drain_until(self, interrupted: asyncio.Event) -> None:
+        """Call `drain`, but return as soon as ``interrupted`` is set. Raises like `run_until`."""
+        draining = asyncio.create_task(self.drain())
+        draining.add_done_callback(lambda _: interrupted.set())
+        try:
+            await self.run_until(interrupted)
+            if draining.done():
+                draining.result()
+        finally:
+            await cancel_and_wait(draining)
 
     async def stop(self) -> None:
         """Close the ports, terminate all sessions and stop the background tasks. Idempotent."""
@@ -451,7 +472,7 @@ class Proxy:
         for endpoint in self.endpoints.values():
             endpoint.admission.apply_policy(self.routing.policy)
             endpoint.throttle.apply_policy(self.routing.policy)
-            endpoint.stale_cache.apply_policy(self.routing.policy)
+            endpoint.stale_cache.apply_policy(self.routing.policy, self.group.count)
         self.quarantine.apply_policy(self.routing.policy)
         self.login_throttle.is_enabled = self.routing.policy.responds_to(IncidentKind.MEMORY_AND_CONNECTIONS)
         self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
@@ -552,7 +573,13 @@ class Proxy:
             endpoint.pools.reroute()
 
     def has_client_capacity(self, client: ProxyClient) -> bool:
-        return len(self.clients) - len(self.pending_logins) < self.settings.proxy.max_client_conn
+        authenticated = len(self.clients) - len(self.pending_logins)
+        if self.group.count > 1:  # the check before authentication must not keep the place
+            asyncio.get_running_loop().call_soon(self.publish_client_count)
+        return self.group.try_increment(WorkerGauge.CLIENTS, authenticated, self.settings.proxy.max_client_conn)
+
+    def publish_client_count(self) -> None:
+        self.group.publish(WorkerGauge.CLIENTS, len(self.clients) - len(self.pending_logins))
 
     def register_session(self, session: Session) -> None:
         """Make the session known to cancel requests, rerouting and the admin console."""
@@ -562,6 +589,7 @@ class Proxy:
     def remove_client(self, client: ProxyClient) -> None:
         self.clients.discard(client)
         self.pending_logins.discard(client)
+        self.publish_client_count()
         if isinstance(client.session, Session):
             self.unregister_session(client.session)
 
@@ -651,7 +679,7 @@ class Proxy:
         self.routing.agent_token.log_findings()
         self.routing.agent_tls = settings.tls
         self.settings, self.tls, self.uses_trust_auth = settings, tls, proxy.auth_type == "trust"
-        self.observer.configure(proxy.slow_query_ms, proxy.max_traced_statements_per_s)
+        self.observer.configure(proxy.slow_query_ms, self.group.divide(proxy.max_traced_statements_per_s))
         self.requires_tls = proxy.tls_mode in ("require", "verify-ca")
         return self.routing.configure_transport(proxy.server_sockets, server_tls)
 
@@ -664,6 +692,10 @@ class Proxy:
         """
         self._update_health()
         return time.monotonic() < self._healthy_until_s and not self.databases.holds.is_draining
+
+    @property
+    def has_been_healthy(self) -> bool:
+        return self._healthy_until_s > -math.inf
 
     def _update_health(self) -> None:
         kind = EndpointKind.READ if self.routing.is_standby_region else EndpointKind.WRITE
@@ -732,8 +764,7 @@ class Proxy:
         }
 
     def metrics(self) -> bytes:
-        metrics = render_metrics(PROXY_METRICS, self.status()) + render_metrics(POLICY_METRICS, self.routing.policy)
-        return metrics + render_metrics(TLS_METRICS, read_expiry(self.settings.tls))
+        return render_proxy_metrics(self.status(), self.routing.policy, self.settings.tls)
 
 
 async def _cancel_task(task: asyncio.Task[None] | None) -> bool:

@@ -9,7 +9,13 @@ from typing import Protocol
 from aiohttp import web
 
 from holdfast.api.openapi import Operation, add_openapi_page
-from holdfast.monitoring.exposition import HEADERS
+from holdfast.config.policy import Policy
+from holdfast.config.settings import TlsSettings
+from holdfast.monitoring.exposition import HEADERS, render_metrics
+from holdfast.monitoring.policy_metrics import POLICY_METRICS
+from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.monitoring.tls_metrics import TLS_METRICS
+from holdfast.security.tls import read_expiry
 from holdfast.system.http_server import HttpServer, cache_under_load
 
 _OPERATIONS = {
@@ -29,6 +35,11 @@ class ProxyStatusSource(Protocol):
     def status(self) -> dict[str, object]: ...
 
     def metrics(self) -> bytes: ...
+
+
+def render_proxy_metrics(status: dict[str, object], policy: Policy, tls: TlsSettings | None) -> bytes:
+    metrics = render_metrics(PROXY_METRICS, status) + render_metrics(POLICY_METRICS, policy)
+    return metrics + render_metrics(TLS_METRICS, read_expiry(tls))
 
 
 def create_status_server(source: ProxyStatusSource, is_stopping: Callable[[], bool] = lambda: False) -> HttpServer:

@@ -175,4 +175,8 @@ class AdminCommands:
         """Return a notice for a possibly mistyped name. The proxy has no list of databases to check it against."""
         if name is None or any(database.name == name for database in self._databases):
             return []
-        return [f'no client has used database "{name}" through this proxy; names are case-sensitive']
+        return [describe_unknown_database(name)]
+
+
+def describe_unknown_database(name: str) -> str:
+    return f'no client has used database "{name}" through this proxy; names are case-sensitive'

@@ -22,8 +22,9 @@ from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, pa
 from holdfast.proxy.admin.control_commands import AdminCommands
 from holdfast.proxy.admin.proxy_view import ConsoleClient, ProxyView
 from holdfast.proxy.admin.settings import apply_setting, is_session_setting, reload
-from holdfast.proxy.admin.show_columns import TABLES, ConsoleColumn, data_rows, row_description
+from holdfast.proxy.admin.show_columns import TABLES, ConsoleColumn, ConsoleRow, data_rows, row_description
 from holdfast.proxy.admin.show_commands import PGBOUNCER_VERSION, ShowCommands
+from holdfast.proxy.net.channel import Channel
 
 log = structlog.get_logger(__name__)
 
@@ -45,9 +46,10 @@ _ADMIN_ONLY_TABLES: Final = frozenset(("fds",))
 
 
 class AdminConsole:
-    """State shared by all console sessions."""
+    """State shared by all console sessions. A worker has a ``supervisor``, which passes commands to all workers."""
 
-    def __init__(self, view: ProxyView) -> None:
+    def __init__(self, view: ProxyView, supervisor: Channel | None = None) -> None:
+        self._supervisor = supervisor
         self.proxy = view
         self.commands = AdminCommands(view)
         self.averages = StatsAverager(view.databases)
@@ -70,6 +72,51 @@ class AdminConsole:
         session = self._sessions.get(process_id)
         if session is not None and hmac.compare_digest(session.secret, secret):
             session.cancel()
+
+    async def show(self, table: str) -> tuple[list[ConsoleRow], list[str]]:
+        """Return the rows of a table for all workers, and notices."""
+        if self._supervisor is None:
+            return self.show_commands.get_rows(table), []
+        rows, notices = await self._supervisor.call("show", table)
+        return rows, notices
+
+    async def execute(self, command: ConsoleCommand) -> list[str]:
+        """Run a control command in all workers, and return its notices. Raises `ConsoleError`."""
+        if self._supervisor is None:
+            return await self.execute_locally(command)
+        result: list[str] | m.ErrorReport = await self._supervisor.call("execute", command)
+        if isinstance(result, m.ErrorReport):
+            raise ConsoleError(result.sqlstate, result.text, result.hint)
+        return result
+
+    async def execute_locally(self, command: ConsoleCommand) -> list[str]:
+        """Run a control command in this process. It makes its changes before it waits for anything."""
+        name = command.name
+        match command.verb:
+            case "pause":
+                return await self.commands.pause(name)
+            case "resume":
+                self.commands.resume(name)
+            case "reconnect":
+                self.commands.reconnect(name)
+            case "wait_close":
+                await self.commands.wait_close(name)
+            case "kill":
+                return self.commands.kill(name or "")
+            case "disable" | "enable":
+                return self.commands.disable(name or "", is_disabled=command.verb == "disable")
+            case "set":
+                self._configure(lambda view: view.configure(apply_setting(view.settings(), name or "", command.value)))
+            case "reload":
+                return self._configure(reload)
+        return []
+
+    def _configure(self, change: Callable[[ProxyView], list[str]]) -> list[str]:
+        try:
+            pending_restart = change(self.proxy)
+        except ConfigurationError as error:
+            raise ConsoleError("F0000", str(error), "Nothing was changed.") from error
+        return [f"these settings require a proxy restart: {', '.join(pending_restart)}"] if pending_restart else []
 
 
 class ConsoleSession:
@@ -210,7 +257,7 @@ class ConsoleSession:
     async def _run_command(self, command: ConsoleCommand, formats: tuple[int, ...]) -> bytes:
         """Run a command and return its rows and CommandComplete. Raises `ConsoleError`."""
         if command.verb == "show":
-            return self._show(command.name or "", formats) + _build_command_complete("SHOW")
+            return await self._show(command.name or "", formats) + _build_command_complete("SHOW")
         if command.verb in _TRANSACTIONS:
             self._status = _TRANSACTIONS[command.verb]
             return _build_command_complete(command.tag)
@@ -232,52 +279,25 @@ class ConsoleSession:
         finally:
             self._command_task = None
 
-    def _show(self, table: str, formats: tuple[int, ...]) -> bytes:
+    async def _show(self, table: str, formats: tuple[int, ...]) -> bytes:
         if table == "help":
             return m.ErrorReport("NOTICE", "00000", "Console usage", HELP).encode(m.NOTICE)
         if table not in TABLES:
             raise ConsoleError("42601", f"invalid command 'SHOW {table}', use SHOW HELP;")
         if table in _ADMIN_ONLY_TABLES and not self._is_admin:
             raise ConsoleError("42501", "admin access needed", "Add the user to proxy.admin_users.")
-        return data_rows(TABLES[table], self._console.show_commands.get_rows(table), formats)
+        rows, notices = await self._console.show(table)
+        return _encode_notices(notices) + data_rows(TABLES[table], rows, formats)
 
     async def _run_admin_command(self, command: ConsoleCommand) -> bytes:
-        commands, name, messages = self._console.commands, command.name, list[str]()
-        match command.verb:
-            case "pause":
-                messages = await self._pause(name)
-            case "resume":
-                commands.resume(name)
-            case "reconnect":
-                commands.reconnect(name)
-            case "wait_close":
-                await commands.wait_close(name)
-            case "kill":
-                messages = commands.kill(name or "")
-            case "disable" | "enable":
-                messages = commands.disable(name or "", is_disabled=command.verb == "disable")
-            case "set":
-                self._configure(lambda view: view.configure(apply_setting(view.settings(), name or "", command.value)))
-            case "reload":
-                messages = self._configure(reload)
-        notices = [m.ErrorReport("NOTICE", "00000", text).encode(m.NOTICE) for text in messages]
-        return b"".join(notices) + _build_command_complete(command.tag)
-
-    async def _pause(self, name: str | None) -> list[str]:
         try:
-            return await self._console.commands.pause(name)
+            notices = await self._console.execute(command)
         except asyncio.CancelledError:
-            if not self._is_client_gone:
+            if command.verb == "pause" and not self._is_client_gone:
                 with contextlib.suppress(ConsoleError):  # another session has already resumed it
-                    self._console.commands.resume(name)
+                    await self._console.execute(ConsoleCommand("resume", command.name))
             raise
-
-    def _configure(self, change: Callable[[ProxyView], list[str]]) -> list[str]:
-        try:
-            pending_restart = change(self._console.proxy)
-        except ConfigurationError as error:
-            raise ConsoleError("F0000", str(error), "Nothing was changed.") from error
-        return [f"these settings require a proxy restart: {', '.join(pending_restart)}"] if pending_restart else []
+        return _encode_notices(notices) + _build_command_complete(command.tag)
 
 
 _EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[None]]]] = {
@@ -291,6 +311,10 @@ _EXTENDED_HANDLERS: Final[dict[int, Callable[[ConsoleSession, bytes], Awaitable[
 
 def _get_columns(command: ConsoleCommand) -> tuple[ConsoleColumn, ...] | None:
     return TABLES.get(command.name or "") if command.verb == "show" else None
+
+
+def _encode_notices(texts: list[str]) -> bytes:
+    return b"".join(m.ErrorReport("NOTICE", "00000", text).encode(m.NOTICE) for text in texts)
 
 
 def _build_command_complete(tag: str) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import time
 from collections import Counter
@@ -269,4 +270,5 @@ def _split_wait_time(since_s: float | None, now_s: float) -> tuple[int, int]:
 
 
 def _format_pointer(obj: object) -> str:
-    return "" if obj is None else hex(id(obj))
+    """Include the PID, because forked workers use the same addresses."""
+    return "" if obj is None else f"{os.getpid():#x}{id(obj):012x}"

@@ -35,7 +35,8 @@ from holdfast.proxy.errors import (
     build_no_server_error,
     build_pool_exhausted_error,
 )
-from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, FULL_SERVER_RETRIERS_MAX
+from holdfast.proxy.group import WorkerGauge
+from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, FULL_SERVER_RETRIERS_MAX, WORKER_CONNECTS_MIN
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.counters import EndpointCounters
@@ -122,7 +123,7 @@ class Endpoint:
     server_version: str = ""
     """The version that the most recently opened connection has reported."""
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
-    _connect_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_CONNECTS_MAX))
+    _connect_slots: asyncio.Semaphore = field(init=False)
     _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
@@ -134,6 +135,8 @@ class Endpoint:
     def __post_init__(self, standbys: ReadReplicaSet | None) -> None:
         self.replicas = standbys or ReadReplicaSet(self.reactor, self.routing, self.users)
         self._login_timeouts = LoginTimeouts(self.settings.timeouts.server_connect_timeout_ms)
+        group = self.admission.group
+        self._connect_slots = asyncio.Semaphore(max(WORKER_CONNECTS_MIN, group.divide(CONCURRENT_CONNECTS_MAX)))
         self.commit_tracker = CommitTracker(self.routing)
         self.commit_verifier = CommitVerifier(self.routing)
         self.orphans = OrphanedStatements(self.admission, self.record_lost_statement)
@@ -142,7 +145,7 @@ class Endpoint:
             self.routing, self.lease_deadline if self.kind is EndpointKind.WRITE else LeaseDeadline()
         )
         self.pools = PoolManager(
-            PoolLimits.from_settings(self.settings), self, self.route_cache, self.admission.queue_timeout_ms
+            PoolLimits.from_settings(self.settings), self, self.route_cache, self.admission.queue_timeout_ms, group
         )
         self.throttle = Throttle(
             self.admission,
@@ -156,6 +159,15 @@ class Endpoint:
     def configure(self, settings: ProxySettings) -> None:
         self.settings = settings
         self.pools.set_limits(PoolLimits.from_settings(settings))
+
+    @property
+    def held_gauge(self) -> WorkerGauge:
+        return WorkerGauge.HELD_WRITE if self.kind is EndpointKind.WRITE else WorkerGauge.HELD_READ
+
+    def reserve_hold(self) -> bool:
+        """Return whether ``proxy.max_held_clients`` allows another one. The caller then increments `held_count`."""
+        limit = self.settings.proxy.max_held_clients
+        return self.admission.group.try_increment(self.held_gauge, self.held_count, limit)
 
     def create_pool_handle(self, login: StartupMessage, traffic_class: str) -> PoolHandle | None:
         """Return a pool handle for a session, or None if the session does not use transaction pooling."""
@@ -373,7 +385,7 @@ class Endpoint:
         ):
             return build_connection_limit_error(limit_error, hold_timeout_ms if pool is None else queue_timeout_ms)
         if pool is not None and self.can_serve():
-            return build_pool_exhausted_error(pool.limits.size, queue_timeout_ms)
+            return build_pool_exhausted_error(self.pools.limits.size, queue_timeout_ms)
         server_role = "primary" if self.kind is EndpointKind.WRITE else "server"
         return build_no_server_error(server_role, hold_timeout_ms, self.routing.cluster_state)
 

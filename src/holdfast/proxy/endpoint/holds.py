@@ -68,6 +68,8 @@ class HoldingEndpoint(Protocol):
 
     def can_serve(self) -> bool: ...
 
+    def reserve_hold(self) -> bool: ...
+
 
 class StatementHold:
     """Accounting of one statement's hold."""
@@ -84,7 +86,7 @@ class StatementHold:
         if self._is_held:
             return
         limit = self._endpoint.settings.proxy.max_held_clients
-        if self._endpoint.held_count >= limit:
+        if not self._endpoint.reserve_hold():
             self._endpoint.counters.record_hold_failure(self._traffic_class)
             raise HoldFailedError(build_hold_limit_error(limit))
         self._is_held = True
@@ -153,11 +155,7 @@ def hold_in_pool_queue(
 
     This avoids a task per held session. Thousands of tasks would delay the first statement after a failover.
     """
-    if (
-        endpoint.held_count >= endpoint.settings.proxy.max_held_clients
-        or endpoint.stale_cache.is_enabled
-        or endpoint.can_serve()
-    ):
+    if endpoint.stale_cache.is_enabled or endpoint.can_serve() or not endpoint.reserve_hold():
         return None
     waiter = pool.enqueue(session, None, time.monotonic())
     waiter.is_held = True

@@ -7,6 +7,9 @@ from typing import Final
 CONCURRENT_CONNECTS_MAX: Final = 20
 """Concurrent connection attempts per port, which limits the rate at which a new primary forks backends."""
 
+WORKER_CONNECTS_MIN: Final = 4
+"""The smallest part of those that a worker gets, so that one slow login does not delay all others."""
+
 FULL_SERVER_RETRIERS_MAX: Final = 4
 """Sessions that retry concurrently when a server is at its connection limit."""
 

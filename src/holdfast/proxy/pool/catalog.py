@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
@@ -69,6 +69,7 @@ class CatalogCache(CatalogCheckSchedule):
         self._checked_s = 0.0  # the start of the last periodic check
         self._last_error = ""
         self._timer: asyncio.TimerHandle | None = None
+        self.on_hazards_added: Callable[[], None] = lambda: None
 
     def refresh(
         self, server: ServerConnection | None = None, texts: Iterable[bytes] = ()
@@ -233,6 +234,8 @@ class CatalogCache(CatalogCheckSchedule):
         self.reads_sequences |= new.sequence_readers is not None
         self._installed_count = self._change_count
         added = Hazards(dict(new.risks.items() - old.risks.items())) if new.settings <= old.settings else new
+        if added.risks:
+            self.on_hazards_added()
         if added.risks and (
             self.last_skipped_s > self._checked_s or any(map(added.is_named_in, self.samples.values()))
         ):

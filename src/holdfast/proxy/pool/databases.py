@@ -6,6 +6,7 @@ A pause is independent of the hold during a failover or switchover: ending one d
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 from weakref import WeakSet
@@ -53,6 +54,8 @@ class DatabaseRegistry:
         self.connections: WeakSet[ServerConnection] = WeakSet()
         """The endpoints' server connections from login onward, including unassigned ones. Some may be closed."""
         self.holds = ActiveHolds()
+        self.on_hazards_added: Callable[[str], None] = lambda name: None
+        """Callback for a database in which further objects can change session state."""
         self._by_name: dict[str, DatabaseState] = {}
         self._resumed = asyncio.Event()
 
@@ -72,7 +75,13 @@ class DatabaseRegistry:
         catalogs = self.get(name).catalogs
         if source not in catalogs:
             catalogs[source] = CatalogCache(name, self.connections)
+            catalogs[source].on_hazards_added = lambda: self.on_hazards_added(name)
         return catalogs[source]
+
+    def expire_catalogs(self, name: str) -> None:
+        """Check the database's catalog after its next transaction."""
+        for catalog in self.get(name).catalogs.values():
+            catalog.due_s = -math.inf
 
     def is_database_paused(self, name: str, *, is_replication: bool = False) -> bool:
         database = self._by_name.get(name)

@@ -6,7 +6,9 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import lru_cache
+from itertools import islice
 from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
@@ -14,6 +16,7 @@ from pydantic import JsonValue
 
 from holdfast.admission.sustained_conditions import PoolUtilization
 from holdfast.config.traffic_classes import DEFAULT_CLASS
+from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules, PoolWaiter
 from holdfast.proxy.routing.route_cache import RouteCache
 
@@ -45,8 +48,11 @@ class PoolManager:
         endpoint: PoolEndpoint,
         route_cache: RouteCache,
         queue_timeout_ms: Callable[[str], int],
+        group: WorkerGroup | None = None,
     ) -> None:
-        self._limits = limits
+        self.limits = limits
+        """The configured limits. With several workers, the size in `Pool.limits` is this worker's current share."""
+        self._group = group or WorkerGroup()
         self._endpoint = endpoint
         self._route_cache = route_cache
         self._wait_max_ms = queue_timeout_ms
@@ -62,12 +68,14 @@ class PoolManager:
     @property
     def capacity(self) -> int:
         """The number of server connections that all pools together may have."""
-        return len(self._pools) * self._limits.size
+        return len(self._pools) * self.limits.size
 
     def get(self, key: PoolKey, traffic_class: str = DEFAULT_CLASS) -> Pool:
         pool = self._pools.get((key, traffic_class))
         if pool is None:
-            pool = Pool(key, self._limits, self._endpoint, route_cache=self._route_cache, traffic_class=traffic_class)
+            limits = self._limit_to_share(0)
+            self._group.needs_share.set()
+            pool = Pool(key, limits, self._endpoint, route_cache=self._route_cache, traffic_class=traffic_class)
             self._pools[key, traffic_class] = pool
         return pool
 
@@ -84,9 +92,12 @@ class PoolManager:
         return pool.requeue_on_server_full()
 
     def set_limits(self, limits: PoolLimits) -> None:
-        self._limits = limits
+        self.limits = limits
         for pool in self:
-            pool.set_limits(limits)
+            pool.set_limits(self._limit_to_share(pool.limits.size))
+
+    def _limit_to_share(self, share: int) -> PoolLimits:
+        return self.limits if self._group.count == 1 else replace(self.limits, size=share)
 
     def reroute(self) -> None:
         """Close the idle connections that a routing change invalidates, and serve waiters with the others."""
@@ -134,8 +145,9 @@ class PoolManager:
         for pool in self:
             pool_id = pool.key, pool.traffic_class
             usage = self._usage[pool_id] = previous.pop(pool_id) if pool_id in previous else PoolUtilization()
-            slots = pool.open_count if pool.is_capped_by_server else pool.limits.size
-            if usage.sample(pool.open_count - len(pool.idle), slots):
+            slots = pool.open_count if pool.is_capped_by_server else self.limits.size
+            is_exhausted = self._group.count > 1 and pool.waiting_count  # the other workers use the rest
+            if usage.sample(slots if is_exhausted else pool.open_count - len(pool.idle), slots):
                 kind = "pool.nearly-full" if usage.is_nearly_full else "pool.recovered"
                 detail = {"percent": usage.percent, "size": slots, "waiting": pool.waiting_count}
                 record_event(kind, None, {"port": port, **_describe_pool(*pool_id), **detail})
@@ -150,7 +162,7 @@ class PoolManager:
                 "open": pool.open_count,
                 "idle": len(pool.idle),
                 "waiting": pool.waiting_count,
-                "size": pool.limits.size,
+                "size": self.limits.size,
                 "capped_by_server": pool.is_capped_by_server,
                 "use_percent": usage.percent,
                 "nearly_full": usage.is_nearly_full,
@@ -158,6 +170,14 @@ class PoolManager:
             for pool in self
             for usage in (self._usage.get((pool.key, pool.traffic_class), _UNKNOWN_USAGE),)
         ]
+
+
+def set_pool_share(pool: Pool, share: int) -> None:
+    """Resize a worker's part of a pool. Surplus connections are closed as soon as they are idle."""
+    if share != pool.limits.size:
+        pool.set_limits(replace(pool.limits, size=share))
+        surplus = set(islice(pool.idle, max(0, pool.open_count - share)))
+        pool.close_idle(surplus.__contains__)
 
 
 def _describe_pool(key: PoolKey, traffic_class: str) -> dict[str, JsonValue]:

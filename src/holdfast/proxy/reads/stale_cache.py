@@ -62,8 +62,8 @@ class StaleCache(OptionalFeature):
         self._results = ResultCache()
         self._max_age_by_fingerprint: dict[str, int] = {}
 
-    def apply_policy(self, policy: Policy) -> None:
-        self._results.resize(policy.stale_cache_mib * _MIB)
+    def apply_policy(self, policy: Policy, workers: int = 1) -> None:
+        self._results.resize(policy.stale_cache_mib * _MIB // workers)
         self._max_age_by_fingerprint = policy.max_staleness_s_by_query
         self.is_enabled = policy.stale_cache_mib > 0
 

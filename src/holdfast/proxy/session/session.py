@@ -785,6 +785,7 @@ class Session(FastPath):
         if self.pool_handle is not None:
             if response is not None and (database := find_exclusive_database(response.sql or b"")) is not None:
                 self.endpoint.pools.close_idle_in_database(database)
+                self.endpoint.admission.group.notify_siblings("close_idle", database)
             names = self.pool_handle.names
             message = names.translate(kind, response, message, server.backend_state, queue, self.state.settings_key)
         queue.on_sent(kind, response)

@@ -8,7 +8,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from pydantic import JsonValue
@@ -18,11 +18,13 @@ from holdfast.admission.ramp import Ramp, RampStepHealth, compute_baseline, comp
 from holdfast.admission.rejection import AdmissionRejection
 from holdfast.admission.sustained_conditions import QueuePressure
 from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.config.timeouts import WorkerTimeouts
 from holdfast.config.traffic_classes import DEFAULT_CLASS, QuotaScope, classify_session
 from holdfast.model.node_health import UNKNOWN_LOAD, ServerLoad
 from holdfast.model.ramp import RampAction
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_setting
 from holdfast.proxy.throttle.admission_base import AdmissionBase
 
@@ -63,7 +65,9 @@ class _Baseline:
 class Admission(AdmissionBase):
     """Admission of statements according to the policy. `AdmissionBase` has the part that the fast path uses."""
 
-    def __init__(self, record_event: RecordEvent = lambda kind, rule, detail: None) -> None:
+    def __init__(
+        self, record_event: RecordEvent = lambda kind, rule, detail: None, group: WorkerGroup | None = None
+    ) -> None:
         self._classes = DEFAULT_POLICY.get_traffic_classes()
         super().__init__(ConcurrencyLimiter(self._classes))
         self.record_event = record_event
@@ -80,6 +84,40 @@ class Admission(AdmissionBase):
         self.ramp_active = asyncio.Event()
         self._load, self._load_received_ms = UNKNOWN_LOAD, -math.inf
         self._quota_timer: asyncio.TimerHandle | None = None
+        self.group = group or WorkerGroup()
+        self.limit: int | None = None
+        """The concurrency limit of all workers together. The limiter has this worker's share of it."""
+        self._share = 0
+        self.sibling_baseline = 0
+        """The sum of `own_baseline` over the other workers."""
+        self._share_classes()
+
+    @property
+    def own_baseline(self) -> int:
+        return self._baseline.concurrency
+
+    def set_share(self, share: int) -> None:
+        if share != self._share:
+            self._share = share
+            self._set_limit()
+
+    def on_quota_raised(self) -> None:
+        self._admit_waiters()
+
+    def _share_classes(self) -> None:
+        """Restrict one of several workers to its part of each queue and quota. It must be able to wait for a share."""
+        if self.group.count == 1:
+            return
+        for name, settings in self._classes.items():
+            queue = self.limiter.queues[name]
+            length = max(1, self.group.divide(settings.max_queue_length))
+            timeout_ms = max(WorkerTimeouts.min_queue_timeout_ms, settings.queue_timeout_ms)
+            queue.settings = settings.model_copy(update={"max_queue_length": length, "queue_timeout_ms": timeout_ms})
+            queue.quota = None if queue.quota is None else replace(queue.quota, is_shared=True)
+            for tenant in queue.tenants.values():
+                tenant.share = 0
+                tenant.tokens = 0
+        self.group.needs_share.set()
 
     @property
     def allows_class_comments(self) -> bool:
@@ -142,6 +180,9 @@ class Admission(AdmissionBase):
             return build_rejection_error(refusal)
         future: AdmissionFuture = asyncio.get_running_loop().create_future()
         self._waiters[permit] = future
+        tenant = self.limiter.queues[permit.traffic_class].tenants.get(permit.tenant)
+        if len(self._waiters if tenant is None else tenant.waiting) == 1:
+            self.group.needs_share.set()
         self._has_work.set()
         self._schedule_quota_timer()
         return future
@@ -175,6 +216,7 @@ class Admission(AdmissionBase):
         self.version += 1
         with_quotas = self._classes if policy.admission else {n: c.without_quotas for n, c in self._classes.items()}
         self.limiter.update_classes(with_quotas)
+        self._share_classes()
         if self.ramp is not None and not policy.admission:
             self._end_ramp("ramp.end")
         self._set_limit()
@@ -194,7 +236,7 @@ class Admission(AdmissionBase):
             self._set_limit()
         if is_first or is_remote or not self._policy.admission:
             return
-        concurrency = self.ramp.baseline if self.ramp is not None else self._baseline.concurrency
+        concurrency = self.ramp.baseline if self.ramp is not None else self.own_baseline + self.sibling_baseline
         if self.ramp is None:
             self._baseline_latency_ms = self._baseline.latency_ms
         start_percent, window_ms = self._policy.ramp_start_percent, self._policy.ramp_window_s * 1000
@@ -299,7 +341,12 @@ class Admission(AdmissionBase):
     def _set_limit(self) -> None:
         ramp_limit = None if self.ramp is None else self.ramp.limit
         values = [limit for limit in (self._policy.max_concurrent_statements, ramp_limit) if limit is not None]
-        self.limiter.limit = min(values) if values and self._policy.admission else None
+        self.limit = self.limiter.limit = min(values) if values and self._policy.admission else None
+        if self.limit is None:
+            self._share = 0
+        elif self.group.count > 1:
+            self.limiter.limit = min(self.limit, self._share)
+            self.group.needs_share.set()
         self._admit_waiters()
 
     def _describe_ramp(self, ramp: Ramp) -> dict[str, JsonValue]:
@@ -308,12 +355,12 @@ class Admission(AdmissionBase):
     def status(self) -> dict[str, Any]:
         limiter, ramp, now_ms = self.limiter, self.ramp, _now_ms()
         return {
-            "limit": limiter.limit,
+            "limit": self.limit,
             "in_flight": limiter.in_flight,
             "waiting": limiter.waiting,
             "recent_waiting": self._pressure.waiting,
             "recent_rejected": self._pressure.rejected,
-            "baseline": ramp.baseline if ramp is not None else self._baseline.concurrency,
+            "baseline": ramp.baseline if ramp is not None else self.own_baseline + self.sibling_baseline,
             "baseline_ms": self._baseline_latency_ms if ramp is not None else self._baseline.latency_ms,
             "ramp": None if ramp is None else self._build_ramp_status(ramp),
             "classes": {

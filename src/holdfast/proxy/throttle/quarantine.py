@@ -75,6 +75,8 @@ class _QuarantineEntry:
     probation: Probation
     queue: deque[QuarantinePermit] = field(default_factory=deque)
     refused: int = 0
+    wanted_until_ms: float = 0
+    """Time until which a session that could not wait is expected to try again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +153,25 @@ class Quarantine(OptionalFeature):
                 existing = self._entries[key] = _QuarantineEntry(
                     query, Probation(query.sessions, _now_ms()), queue, refused
                 )
+                if self._admission.group.count > 1:
+                    existing.probation.share = 0
+                    existing.probation.sessions *= self._admission.group.count  # only one worker has counted them
+                    self._admission.group.needs_share.set()
                 if query.memory_bytes:  # just after a promotion, the agent may be too busy to enforce the limit in time
                     existing.probation.suspend(_now_ms())
             existing.query = query
             self._admit_waiters(existing)
         self.is_enabled = bool(self._entries)
+
+    def list_probations(self) -> list[tuple[str, Probation, int]]:
+        """Return the ID, the probation and the number of waiting sessions of each query."""
+        now_ms = _now_ms()
+        return [(key, e.probation, len(e.queue) + (now_ms < e.wanted_until_ms)) for key, e in self._entries.items()]
+
+    def set_share(self, key: str, share: int) -> None:
+        """Apply this worker's share of a query's concurrency limit."""
+        self._entries[key].probation.share = share
+        self._admit_waiters(self._entries[key])
 
     def is_quarantined(self, sql: bytes) -> bool:
         return self.is_enabled and fingerprint(sql).id in self._entries
@@ -192,6 +208,7 @@ class Quarantine(OptionalFeature):
             _admit(quarantine_permit, entry, is_executed=is_executed)
             return None
         if not may_wait or len(entry.queue) >= WAITING_MAX:
+            entry.wanted_until_ms = _now_ms() + 2 * RETRY_MS
             entry.refused += 1
             return _build_probation_error(entry.query)
         loop = asyncio.get_running_loop()

@@ -38,7 +38,7 @@ _IGNORED_REASONS: Final = {
     "max_prepared_statements": "prepared statements are supported in every pool mode",
     "log.*|syslog.*|verbose|stats_period|pidfile|user|job_name|service_name|conffile": "the proxy logs to standard "
     "error and runs under a service manager",
-    "peer_id|so_reuseport": "a proxy is one process, and systemd keeps its ports open during a restart",
+    "peer_id|so_reuseport": "set proxy.workers to run several processes behind one port",
     ".*": "no equivalent setting",
 }
 

@@ -1,0 +1,82 @@
+"""Execution of admin console commands and reloads in all workers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+
+import structlog
+
+from holdfast.config.timeouts import WorkerTimeouts
+from holdfast.model.errors import ConfigurationError
+from holdfast.pgwire import messages as m
+from holdfast.proxy.admin.commands import ConsoleCommand
+from holdfast.proxy.admin.control_commands import describe_unknown_database
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.workers.show_merge import Rows, extract_totals, merge_rows
+from holdfast.proxy.workers.worker import ControlState
+from holdfast.proxy.workers.worker_set import WorkerSlot, call_workers, is_answered, wait_for_answers
+
+log = structlog.get_logger(__name__)
+
+
+class ServiceConsole:
+    """Owner of the `ControlState`. All workers receive the commands in the same order."""
+
+    def __init__(self, slots: Sequence[WorkerSlot], state: ControlState, users: UserRegistry) -> None:
+        self._slots = slots
+        self._users = users
+        self.state = state
+        self.lock = asyncio.Lock()
+        """Held while `state` lacks a command that has been sent. A worker that started then would miss it."""
+        self._totals: defaultdict[str, dict[int, Rows]] = defaultdict(dict)
+        """By table and worker number, the counters that have been shown. Number 0 has those of former workers."""
+
+    async def execute(self, command: ConsoleCommand) -> list[str] | m.ErrorReport:
+        """Return the notices or the first error, once every worker has completed the command or exited."""
+        async with self.lock:
+            calls = call_workers(self._slots, "execute", command)
+            # A command changes the state before it waits for anything, so the fastest worker can describe the result.
+            states = await wait_for_answers(call_workers(self._slots, "describe").values(), grace_s=0)
+            if not states:
+                return m.error("57P03", "no worker of the proxy is running", hint="Try again.")
+            self.state = states[0]
+            if command.verb == "reload" and all(f.code != "reload_failed" for f in self.state.reload_findings):
+                with suppress(ConfigurationError):  # the file has changed again since the workers read it
+                    self._users.replace_users(UserRegistry.from_settings(self.state.settings.proxy))
+        results = await wait_for_answers(calls.values())
+        for result in results:
+            if isinstance(result, m.ErrorReport):
+                return result
+        unknown = describe_unknown_database(command.name or "")
+        texts = [text for notices in results for text in notices if text != unknown]
+        if command.verb != "pause":  # whose notices count each worker's own sessions
+            texts = list(dict.fromkeys(texts))
+        return [unknown, *texts] if results and all(unknown in notices for notices in results) else texts
+
+    async def reload(self) -> None:
+        result = await self.execute(ConsoleCommand("reload"))
+        if isinstance(result, m.ErrorReport):
+            log.error("proxy.reload_failed", error=result.text)
+        else:
+            log.info("proxy.reloaded", notices=result)
+
+    async def show(self, table: str) -> tuple[Rows, list[str]]:
+        """Return the rows of a SHOW command, and a notice for each worker that has not answered."""
+        channels = {slot.number: slot.channel for slot in self._slots}
+        calls = call_workers(self._slots, "show", table)
+        await wait_for_answers(calls.values(), WorkerTimeouts.unresponsive_s)
+        running = [slot.number for slot in self._slots if slot.channel and slot.channel is channels[slot.number]]
+        parts = {number: calls[number].result() for number in running if is_answered(calls[number])}
+        totals = self._totals[table]
+        totals |= {number: kept for number, rows in parts.items() if (kept := extract_totals(table, rows))}
+        notices = [f"worker {n} does not respond, so the result is incomplete" for n in running if n not in parts]
+        return merge_rows(table, list((totals | parts).values())) if parts else [], notices
+
+    def retire(self, number: int) -> None:
+        """Keep the counters that have been shown for a worker that has exited."""
+        for table, totals in self._totals.items():
+            if number in totals:
+                totals[0] = merge_rows(table, [totals.pop(n) for n in (0, number) if n in totals])
