@@ -29,3 +29,11 @@ def test_only_failed_proxy_is_listed(updates: list[tuple[list[ProxyRecord], str]
         tracker.update(records, set(leased), 100)
     assert [record.clients for record in tracker.list_lost(100)] == clients
     assert tracker.list_lost(101) == []
+
+
+def test_each_lost_worker_is_listed() -> None:
+    records = [replace(RECORD, process_id=name, worker=number) for number, name in enumerate("abc", 1)]
+    tracker = ProxyTracker()
+    tracker.update(records, set("abc"), 0)
+    tracker.update(records, {"b"}, 100)
+    assert [record.process_name for record in tracker.list_lost(100)] == ["h:1#1", "h:1#3"]

@@ -1,0 +1,45 @@
+"""Combination of the workers' status documents and console rows."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.run import Proxy
+from holdfast.proxy.workers.show_merge import merge_rows
+from holdfast.proxy.workers.status_merge import extract_counters, merge_status
+from tests.support.proxy.cluster import Cluster
+
+
+async def test_exited_worker_remains_in_every_counter_and_in_no_gauge(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    proxy = Proxy(cluster.settings(), cluster.dcs, UserRegistry.parse(""))
+    proxy.databases.get("app").is_used = True
+    status = json.loads(json.dumps(proxy.status()), parse_int=lambda _: 1)
+    merged = merge_status([status, extract_counters(status)])
+    for metric in PROXY_METRICS:
+        expected = status if metric.kind == "gauge" else merge_status([status, status])
+        assert list(metric.read(merged)) == list(metric.read(expected)), metric.name
+
+
+def test_items_are_combined_by_their_identity() -> None:
+    def describe(state: str, since_ms: int | None, series: str) -> dict[str, Any]:
+        return {
+            "findings": ["same"],
+            "breakers": [{"node": "n1", "epoch": 3, "state": state, "since_ms": since_ms}],
+            "canary": {"series": series, "share_percent": 5, "counts": [["query", True, 4, 10]]},
+        }
+
+    assert merge_status([describe("closed", None, "a"), describe("open", 9, "b")]) == {
+        "findings": ["same"],
+        "breakers": [{"node": "n1", "epoch": 3, "state": "open", "since_ms": 9}],
+        "canary": {"series": "a+b", "share_percent": 5, "counts": [["query", True, 4, 20]]},
+    }
+
+
+def test_average_durations_are_weighted_by_the_rates() -> None:
+    merged = merge_rows("stats_averages", [[("app", 3, 1, 1, 1, 100, 10, 1)], [("app", 1, 1, 1, 1, 500, 30, 1)]])
+    assert merged == [["app", 4, 2, 2, 2, 200, 20, 2]]
