@@ -161,7 +161,7 @@ class HttpServer:
             self._served_pages = {**self.site.pages, **self._served_pages}
             paths = {API_PREFIX + route.path for route in self.routes}
             app.add_routes(web.options(path, partial(_serve_page, _answer_preflight)) for path in paths)
-        app.add_routes(web.get(path, partial(_serve_page, page)) for path, page in self._served_pages.items())
+        app.add_routes(web.get(path, partial(self._serve_prepared, path)) for path in self._served_pages)
         app.add_routes(web.route(r.method, API_PREFIX + r.path, partial(self._serve_route, r)) for r in self.routes)
         app.router.add_route("*", f"/{{path:(?!{API_PREFIX[1:]}/).*}}", partial(_serve_page, _not_found))
         self._runner = web.AppRunner(
@@ -272,6 +272,11 @@ class HttpServer:
         if any(API_PREFIX + route.path == path for route in self.routes):
             return _answer_preflight() if method == "OPTIONS" and self.site else _unauthorized(needs_certificate)
         return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self._served_pages else _not_found()
+
+    async def _serve_prepared(self, path: str, request: web.Request) -> web.StreamResponse:
+        if self.prepare is not None:
+            await asyncio.shield(self.prepare(path))
+        return await _serve_page(self._served_pages[path], request)
 
     async def _serve_route(self, route: HttpRoute, request: web.Request) -> web.StreamResponse:
         authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
