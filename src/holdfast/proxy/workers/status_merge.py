@@ -55,14 +55,14 @@ _IDENTITIES: Final = {
     "pools.*": ("user", "database", "class"),
     "breakers": ("node", "epoch"),
     "quarantine": ("id",),
-    "throttling.limits": ("query", "class", "rule"),
+    "throttling.limits": ("port", "query", "class", "rule"),
     "reads.standbys": ("node",),
 }
 """The lists whose items are combined, and the fields that identify an item."""
 
 _CUMULATIVE: Final = (
     "unauthenticated.evicted", "slo.requests", "slo.bad_requests", "databases", "counters", "latency",
-    "tracing.rate_limited", "throttling.requeues", "breakers_opened", "stale_results.*.hits",
+    "tracing.rate_limited", "throttling.requeues", "throttling.burst_waits", "breakers_opened", "stale_results.*.hits",
     "reads.on_standbys", "reads.on_primary_not_replayed", "reads.on_primary_no_standby", "reads.on_primary_busy",
     "reads.retried_on_primary", "reads.waited", "reads.wait_timeouts", "reads.samples",
     "commit_tracking.commits", "commit_tracking.resolved_committed", "commit_tracking.resolved_aborted",
