@@ -129,16 +129,7 @@ class Proxy:
         health_reporter = HealthReporter(
             name, keys, self._health_record, lambda: self.endpoints[EndpointKind.WRITE].held_count
         )
-        self._read_lease = ReadLease(
-            process_name,
-            settings.cluster.name,
-            dcs,
-            self.routing,
-            settings.timeouts,
-            self._apply_dcs_change,
-            self._refresh_routing,
-            host=settings.proxy.host,
-        )
+        self._read_lease = self._create_read_lease(settings, dcs, process_name)
         self._event_log = EventLog(dcs, PROXY_SOURCE_PREFIX + name, settings.timeouts)
         self.services = OptionalServices(settings.timeouts)
         self._reactor: Reactor = Reactor() if home is None else home._reactor
@@ -229,6 +220,18 @@ class Proxy:
         }
         self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
             lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
+        )
+
+    def _create_read_lease(self, settings: ProxySettings, dcs: Dcs, process_name: str) -> ReadLease:
+        return ReadLease(
+            process_name,
+            settings.cluster.name,
+            dcs,
+            self.routing,
+            settings.timeouts,
+            self._apply_dcs_change,
+            self._refresh_routing,
+            host=settings.proxy.host,
         )
 
     def _create_monitors(self, dcs: Dcs, keys: DcsKeys) -> None:

@@ -94,7 +94,7 @@ def configure_process_logs(**context: Any) -> None:
 
 
 def restart_log_threads() -> None:
-    """Resume logging after a fork, which copies no thread and may leave the lock of standard error held."""
+    """Resume logging after `os.fork`, which copies no thread and may leave the lock of standard error held."""
     sys.stderr = os.fdopen(sys.stderr.fileno(), "w", buffering=1, errors="backslashreplace", closefd=False)
     for writer in _process_writers:
         writer.start(sys.stderr)

@@ -33,7 +33,7 @@ class LimitUsage(NamedTuple):
 
 
 @dataclass(slots=True)
-class _ShareHolder:
+class _ShareClaim:
     usage: LimitUsage
     reported_s: float
     share: int = 0
@@ -52,7 +52,7 @@ class ShareLedger:
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
-        self._limits: dict[Hashable, dict[int, _ShareHolder]] = {}
+        self._limits: dict[Hashable, dict[int, _ShareClaim]] = {}
 
     def report(self, number: int, usages: Mapping[Hashable, LimitUsage], now_s: float) -> dict[Hashable, int]:
         """Return a worker's new shares, which it must apply before its next report. Omitted limits are given up."""
@@ -62,32 +62,32 @@ class ShareLedger:
                 del self._limits[key]
         shares = {}
         for key, usage in usages.items():
-            holders = self._limits.setdefault(key, {})
-            holder = holders.setdefault(number, _ShareHolder(usage, now_s))
-            holder.usage = usage
-            holder.reported_s = now_s
-            shares[key] = self._compute_share(holders, number, now_s)
-            if shares[key] and not holder.share:
-                holder.turn_started_s = now_s
-            holder.share = shares[key]
+            claims = self._limits.setdefault(key, {})
+            claim = claims.setdefault(number, _ShareClaim(usage, now_s))
+            claim.usage = usage
+            claim.reported_s = now_s
+            shares[key] = self._compute_share(claims, number, now_s)
+            if shares[key] and not claim.share:
+                claim.turn_started_s = now_s
+            claim.share = shares[key]
         return shares
 
     def list_outdated(self, now_s: float) -> set[int]:
         """Return the workers whose share of a contested limit would change if they reported now."""
         return {
             number
-            for holders in self._limits.values()
-            if any(holder.count_missing(now_s) for holder in holders.values())
-            for number, holder in holders.items()
-            if self._compute_share(holders, number, now_s) != holder.share
+            for claims in self._limits.values()
+            if any(claim.count_missing(now_s) for claim in claims.values())
+            for number, claim in claims.items()
+            if self._compute_share(claims, number, now_s) != claim.share
         }
 
-    def _compute_share(self, holders: Mapping[int, _ShareHolder], number: int, now_s: float) -> int:
-        own = holders[number]
-        waiting = {n: other for n, other in holders.items() if n != number and other.count_missing(now_s)}
+    def _compute_share(self, claims: Mapping[int, _ShareClaim], number: int, now_s: float) -> int:
+        own = claims[number]
+        waiting = {n: other for n, other in claims.items() if n != number and other.count_missing(now_s)}
         # The totals differ while a change spreads, and between the steps of two ramps.
-        total = min(holder.usage.total for holder in (own, *waiting.values()))
-        available = total - sum(other.held for other in holders.values() if other is not own)
+        total = min(claim.usage.total for claim in (own, *waiting.values()))
+        available = total - sum(other.held for other in claims.values() if other is not own)
         has_turn = own.usage.wanted > 0 and now_s - own.turn_started_s < TURN_S
 
         def is_denied(unit: int) -> bool:

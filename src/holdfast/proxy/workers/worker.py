@@ -48,7 +48,7 @@ class WorkerResources:
     """The objects that every worker inherits."""
 
     users: UserRegistry
-    """Created before the fork, so that all workers present the same salt for a user."""
+    """Created by the supervisor, so that all workers present the same salt for a user."""
     read_settings: Callable[[], ProxySettings]
     gauges: SharedGauges
     sockets: Mapping[str, Sequence[socket.socket]]
