@@ -131,7 +131,8 @@ async def test_pause_hold_and_shutdown_wait_for_every_worker(service: ProxyServi
     assert await held == [1, 1]
 
     await clients[1].execute("begin")
-    for process in (*psutil.Process(service.process.pid).children(), service.process):
+    main = psutil.Process(service.process.pid)
+    for process in (*main.children(), main):
         process.terminate()  # as systemd does
     await service.wait_for_status(lambda status: status["workers"][0]["pid"] is None)
     assert await (await service.get("/health")).json() == {"healthy": False, "serving": False, "stopping": True}

@@ -86,7 +86,7 @@ class ProxyService:
     async def find_pid(self, number: int) -> int:
         return int((await self.status())["workers"][number - 1]["pid"])
 
-    async def connect(self, number: int | None = None, **options: str) -> Connection:
+    async def connect(self, number: int | None = None, **options: Any) -> Connection:
         """Connect, repeatedly until the kernel chooses the worker ``number``."""
         worker = None if number is None else psutil.Process(await self.find_pid(number))
         while True:
