@@ -6,9 +6,11 @@ have been interrupted must also be verified (`commit_verifier`).
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.commit_verifier import CommitRequirement
@@ -18,10 +20,16 @@ from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.view import SessionView
 from holdfast.sql.commit_settings import HIDES_WARNINGS
-from holdfast.sql.readonly import is_read_only
+from holdfast.sql.readonly import TEXT_BYTES_MAX, is_read_only
 
 VerificationCallback = Callable[[ServerConnection, int, bool], None]
 """Receiver of the connection, the number of withheld bytes that were verified, and whether the commit is durable."""
+
+_LONE_DATA_STATEMENT: Final = re.compile(
+    rb"\s*+(?:select|insert|update|delete|merge|with)\s[^;]*+;?\s*+", re.IGNORECASE
+)
+_WRITE_COMMAND: Final = re.compile(rb"\s*+(?:insert|update|delete|merge)\s", re.IGNORECASE)
+_INTEGER: Final = re.compile(rb"(?<=[ =(,])\d++(?![^ ,);])")
 
 
 class Confirmation:
@@ -66,6 +74,8 @@ class Confirmation:
         if server is None:
             return None
         flags = session.requests.commit_flags | (HIDES_WARNINGS if self._state_check.hides_warnings(server) else 0)
+        if _stays_in_block(session):
+            return None
         is_read = partial(_is_read_only_batch, session)
         return session.endpoint.commit_verifier.choose_requirement(server, flags, session.sent_s, is_read)
 
@@ -104,13 +114,28 @@ class Confirmation:
                 tracker.record_commit(max(withheld_s or now_s, tracker.last_commit_s))
 
 
+def _stays_in_block(session: SessionView) -> bool:
+    """Return whether the fast batch certainly commits nothing, which spares every lock wait an analysis of its SQL."""
+    batch = session.fast_batch
+    if not batch.data or session.response_queue.status != m.IN_TRANSACTION:
+        return False
+    return _LONE_DATA_STATEMENT.fullmatch(batch.text) is not None
+
+
+def _is_read(text: bytes) -> bool:
+    """Return `is_read_only`, mostly without parsing: on a saturated host, this runs for every statement."""
+    if len(text) > TEXT_BYTES_MAX or _WRITE_COMMAND.match(text):
+        return False
+    return is_read_only(_INTEGER.sub(b"1", text))  # the result is cached by text
+
+
 def _is_read_only_batch(session: SessionView) -> bool:
     if session.fast_batch.data:
-        return is_read_only(session.fast_batch.text)
+        return _is_read(session.fast_batch.text)
     pending = (response for response in session.response_queue.pending() if not response.is_hidden)
     texts = (
         response.sql
         for response in pending
         if response.sql is not None or response.state in (ResponseState.EXECUTE, ResponseState.CALL)
     )
-    return not session.response_queue.has_executed and all(is_read_only(text or b"") for text in texts)
+    return not session.response_queue.has_executed and all(_is_read(text or b"") for text in texts)
