@@ -452,11 +452,12 @@ class Proxy:
         self._quarantine_records.apply_dcs_change(change, self.quarantine)
         self._holds.apply(change)
         self._canary.apply_dcs_change(change)
+        is_repeated = self.routing.is_repeated(change)
         if self.routing.apply(change):
             if self.routing.is_standby_region and not was_standby_region:
                 self._read_lease.deadline.expires_s = -math.inf  # it ruled out only a new primary in this region
             self._apply_policy()
-            self._reroute()
+            self._reroute(is_repeated=is_repeated)
             if self.routing.epoch != epoch:
                 self._collect_opt_outs()
             if self.routing.is_switchover_pending() and not was_switchover_pending:
@@ -569,11 +570,14 @@ class Proxy:
     def find_refusal(self, *, is_replication: bool) -> m.ErrorReport | None:
         return self.mover.find_refusal(is_replication=is_replication)
 
-    def _reroute(self) -> None:
+    def _reroute(self, *, is_repeated: bool = False) -> None:
         self._update_health()
         self.replicas.reroute()
         self.replication.reroute()
-        for session in list(self._sessions.values()):
+        sessions = list(self._sessions.values())
+        if is_repeated:
+            sessions = [s for s in sessions if s.server is not None and not s.is_route_current(s.server)]
+        for session in sessions:
             session.reroute()
         for endpoint in self.endpoints.values():
             endpoint.orphans.reroute(endpoint.get_drop_reason)

@@ -47,6 +47,19 @@ async def test_proxy_deletes_its_record_at_shutdown(running_cluster: Cluster) ->
     assert await acknowledged_epochs(running_cluster) == []
 
 
+async def test_renewal_leaves_a_statement_on_the_fast_path(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start(proxy_lease_s=30)
+    async with await cluster.connect() as connection:
+        (session,) = proxy._sessions.values()
+        running = asyncio.create_task(fetch(connection, "select pg_sleep(60)"))
+        await wait_until_active(shared_primary, "select pg_sleep(60)")
+        await proxy._read_lease._renew()
+        assert session.fast_batch.data
+        running.cancel()
+        await asyncio.wait((running,))
+
+
 async def start_and_lose_dcs(cluster: Cluster, shared_primary: Server) -> Any:
     """Start a proxy, run one statement and make the DCS unreachable. Return the proxy and the connection."""
     await cluster.serve(shared_primary, 1)

@@ -130,6 +130,12 @@ class Routing(Versioned):
         self.notify_changed()
         return True
 
+    def is_repeated(self, change: WatchEvent) -> bool:
+        """Return whether ``change`` is the cluster state that was applied last, as after most lease renewals."""
+        if not isinstance(change, KeyPut):
+            return False
+        return change.entry.key == self._keys.cluster_state and change.entry.revision == self._revision
+
     def notify_changed(self) -> None:
         self.version += 1
         self._changed.set()

@@ -388,6 +388,13 @@ class Session(FastPath):
         if self._confirmation.withheld and not self.endpoint.must_withhold(server):
             self._release_withheld(server, is_verified=False)
 
+    def is_route_current(self, server: ServerConnection) -> bool:
+        """Return whether `reroute` would only take the session, which uses ``server``, off the fast path."""
+        endpoint = self.endpoint
+        if server.on_hold or self._confirmation.withheld or endpoint.must_hold(server):
+            return False
+        return endpoint.get_drop_reason(server) is None and not endpoint.has_better_target(server)
+
     def apply_holds(self) -> None:
         """Follow a change in `ActiveHolds`. Only the general path can hold a statement."""
         if self.is_held:
