@@ -50,20 +50,37 @@ cdef extern from *:
         ['v'] = 'i', ['n'] = 'f', ['l'] = 'l', ['b'] = 'a', ['d'] = 'f', ['x'] = 'e', ['m'] = 'p', ['p'] = 's',
         ['V'] = 'i', ['N'] = 'f', ['L'] = 'l', ['B'] = 'a', ['D'] = 'f', ['X'] = 'e', ['M'] = 'p', ['P'] = 's',
         ['e'] = 'e', ['r'] = 'r', ['t'] = 'v', ['E'] = 'e', ['R'] = 'r', ['T'] = 'v', ['&'] = 34};
-    /* The third letter, by the lower-case first one, where the pair alone is too common. */
-    static const unsigned char holdfast_thirds[256] = {['b'] = 's', ['p'] = 'h', ['e'] = 'd', ['r'] = 'v'};
+    /* By the lower-case first letter of a pair: its word, and its offset in that word. */
+    static const char* const holdfast_words[128] = {
+        ['v'] = "advisory", ['n'] = "set_config", ['l'] = "deallocate", ['b'] = "database", ['d'] = "holdfast",
+        ['x'] = "execute", ['m'] = "temp", ['p'] = "snapshot", ['e'] = "setseed", ['r'] = "currval",
+        ['t'] = "lastval", ['&'] = "u&"};
+    static const unsigned char holdfast_offsets[128] = {
+        ['v'] = 2, ['n'] = 6, ['l'] = 3, ['b'] = 4, ['d'] = 3, ['x'] = 1, ['m'] = 2, ['p'] = 3, ['e'] = 4, ['r'] = 2,
+        ['t'] = 3, ['&'] = 1};
     """
     const unsigned char holdfast_pairs[256]
-    const unsigned char holdfast_thirds[256]
+    const char* holdfast_words[128]
+    const unsigned char holdfast_offsets[128]
 
 
-# adVIsory, set_coNFig, deaLLocate, dataBASe, holDFast, eXEcute, teMP, snaPSHot, setsEED, cuRRVal, lasTVal, u&"
+# The terminating zero of the text matches no character of a word, which ends the comparison.
+cdef inline bint begins_with_word(const unsigned char* at, const char* word) noexcept:
+    while word[0] and (at[0] | 32) == (word[0] | 32):
+        at += 1
+        word += 1
+    return not word[0]
+
+
 cdef inline bint may_contain_keyword(bytes text) noexcept:
-    cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(text)
-    cdef const unsigned char* end = at + PyBytes_GET_SIZE(text)
+    cdef const unsigned char* begin = <const unsigned char*>PyBytes_AS_STRING(text)
+    cdef const unsigned char* end = begin + PyBytes_GET_SIZE(text)
+    cdef const unsigned char* at = begin
+    cdef Py_ssize_t offset
     while at < end:  # bytes objects are zero-terminated
         if holdfast_pairs[at[0]] == (at[1] | 32):
-            if not holdfast_thirds[at[0] | 32] or holdfast_thirds[at[0] | 32] == (at[2] | 32):
+            offset = holdfast_offsets[at[0] | 32]
+            if at - begin >= offset and begins_with_word(at - offset, holdfast_words[at[0] | 32]):
                 return True
         at += 1
     return False

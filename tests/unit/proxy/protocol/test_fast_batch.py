@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 
 from holdfast.pgwire import messages as m
+from holdfast.pgwire.headers import KEYWORDS
 from holdfast.proxy.protocol.fast_batch import FastBatch, is_plain
 
 PARSE = m.message(m.PARSE, b"\0select 1\0\0\0")
@@ -38,3 +41,14 @@ _TEMPORARY = [b"create TEMP table t", b"select 1 into pg_temp_3.t", b"DROP table
 @pytest.mark.parametrize("text", _TEMPORARY)
 def test_statement_on_temporary_object_is_not_plain(text: bytes) -> None:
     assert not is_plain(text)
+
+
+@pytest.mark.parametrize("keyword", KEYWORDS)
+def test_keyword_is_found_in_any_position_and_case(keyword: str) -> None:
+    """The compiled module has its own table of the keywords."""
+    word = (keyword + {"holdfast": ".", "snapshot": " '"}.get(keyword, "")).encode()
+    for before, after in product((b"", b"Q\0\0\0\xff", b"null timestamp "), (b"", b" x\0")):
+        for spelling in (word, word.upper(), word.title()):
+            assert not is_plain(before + spelling + after)
+        assert is_plain(before + word[1:] + after)
+        assert is_plain(before + word[:-1] + after)
