@@ -219,7 +219,7 @@ async def main() -> None:
         async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
             port, limit = cluster.file.ports.write, arguments.clients + 100
             Pgbench(cluster).run(port, "-i", "-q", "-s", "5")
-            pooler_env = PoolerEnvironment(cluster, port, Path(directory), None, POOL_SIZE, limit, limit)
+            pooler_env = PoolerEnvironment(cluster, port, Path(directory), POOL_SIZE, limit, limit)
             launcher = PoolerLauncher(pooler_env, {}, sources)
             for name in sources:
                 try:

@@ -111,7 +111,7 @@ async def main() -> None:
                 raise SystemExit("the cluster has no primary")
             primary = cluster_state.leader.node
             password = await asyncio.to_thread(create_role, cluster, primary)
-            pooler_env = PoolerEnvironment(cluster, 0, scratch, None, options.pool_size, options.pool_size, 1000)
+            pooler_env = PoolerEnvironment(cluster, 0, scratch, options.pool_size, options.pool_size, 1000)
             launcher = PoolerLauncher(pooler_env, {}, {INTERPRETED: SOURCES})
             try:
                 pooler = await asyncio.to_thread(launcher.start, INTERPRETED, options.pooling)

@@ -3,7 +3,7 @@
     python bench/commit_tracking.py [--cases PATTERN] [--rounds 10] [--seconds 0.5] [--clients 16] [--output FILE]
     python bench/commit_tracking.py --crashes 200 [--clients 16] [--output FILE]
 
-Creates a temporary cluster. The first form runs pgbench through the compiled proxy, and switches commit_tracking off
+Creates a cluster with TLS. The first form runs pgbench through the compiled proxy, and switches commit_tracking off
 and on while it runs. It reports the ratios of throughput and of the proxy's CPU time per transaction, as the mean over
 the rounds with its 95 % confidence interval. The second form repeatedly kills the primary under load and compares the
 outcome reported to each client with the final data. It exits with status 1 if any outcome is wrong, or if that
@@ -48,7 +48,7 @@ SCRIPTS = {
 POOL_MODES = ("session", "transaction")
 CASES = (
     *(f"tpcb-like/{mode}/{pool}" for pool in POOL_MODES for mode in ("simple", "extended", "prepared")),
-    *(f"{script}/{mode}/transaction" for script in ("select-only", *SCRIPTS) for mode in ("simple", "prepared")),
+    *(f"{script}/{mode}/session" for script in ("select-only", *SCRIPTS) for mode in ("simple", "prepared")),
 )
 WARM_UP_S = 1.0
 SETTLE_S = 0.1
@@ -151,7 +151,7 @@ async def measure(cluster: LocalCluster, arguments: argparse.Namespace, console:
         if sources is None:
             raise SystemExit("could not compile the proxy")
         sizes = arguments.clients, arguments.clients, 10 * arguments.clients
-        launcher = PoolerLauncher(PoolerEnvironment(cluster, 0, scratch, None, *sizes), {}, {COMPILED: sources})
+        launcher = PoolerLauncher(PoolerEnvironment(cluster, 0, scratch, *sizes), {}, {COMPILED: sources})
         try:
             proxies = {pool: await asyncio.to_thread(launcher.start, COMPILED, pool) for pool in POOL_MODES}
             await asyncio.to_thread(Pgbench(cluster).run, cluster.file.ports.write, "-i", "-q", "-s", str(SCALE))
@@ -232,7 +232,7 @@ async def run(arguments: argparse.Namespace, console: Console) -> dict[str, Any]
     def progress(step: str) -> None:
         console.print(step, style="dim")
 
-    async with temporary_cluster(nodes=3, progress=progress) as cluster:
+    async with temporary_cluster(nodes=3, tls=True, progress=progress) as cluster:
         if arguments.crashes:
             results = await run_crashes(cluster, arguments.crashes, arguments.clients, arguments.limit, console)
             _print_crashes(results, console)
@@ -244,7 +244,7 @@ async def run(arguments: argparse.Namespace, console: Console) -> dict[str, Any]
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cases", default="", help="regular expression for SCRIPT/PROTOCOL/POOL_MODE")
+    parser.add_argument("--cases", default="session", help="regular expression for SCRIPT/PROTOCOL/POOL_MODE [session]")
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=0.5, help="duration of each measurement")
     parser.add_argument("--clients", type=int, default=16)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 
 import psycopg
@@ -18,10 +17,12 @@ from results import BenchCase, BenchSample, parse_pgbench_log, percentile
 
 from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
 
-SCRIPTS = {"select-only": ("-S",), "tpcb": ()}
-"""Built-in pgbench scripts and the options that select them."""
-READ_ONLY_SCRIPTS = ("select-only",)
-"""Scripts that hold no row locks, so that pgbench can be suspended at any point."""
+SCRIPTS = {"select-only": ("-S",), "tpcb": (), "insert": ("-f", str(Path(__file__).resolve().with_name("insert.sql")))}
+"""The pgbench options that select each script."""
+INTERLEAVED_SCRIPTS = ("select-only", "insert")
+"""Scripts that hold no locks between statements, so that pgbench can be suspended at any point."""
+WARM_UP_S = 1.0
+"""Load before the measurement, in which new backends fill their caches."""
 SLICE_S = 0.25
 """Time that one pooler is under load before the next one takes over."""
 _DRAIN_S = 0.02
@@ -49,29 +50,44 @@ class PgbenchLoad:
         """Return the libpq environment variables."""
         return {**self._pgbench.environment(), "PGSSLMODE": "require" if tls else "disable", "PGGSSENCMODE": "disable"}
 
-    def run(self, round_number: int, case: BenchCase, poolers: Mapping[str, Pooler | None]) -> list[BenchSample]:
+    def run(
+        self,
+        round_number: int,
+        case: BenchCase,
+        poolers: Mapping[str, Pooler | None],
+        conditions: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> list[BenchSample]:
         """Run one case through each pooler (None connects directly to the primary).
 
-        Each pooler gets its own pgbench process, and measurement begins once its clients are connected. Read-only cases
+        Each pooler gets its own pgbench process, and measurement begins after `WARM_UP_S`. `INTERLEAVED_SCRIPTS`
         alternate in time slices, so that background noise affects all poolers equally. Raises SystemExit if pgbench
-        fails.
+        fails. The measurement, but not the logins, runs within ``conditions``.
         """
         running: list[_PgbenchProcess] = []
-        is_interleaved = case.script in READ_ONLY_SCRIPTS
+        is_interleaved = case.script in INTERLEAVED_SCRIPTS
         try:
             for name, pooler in poolers.items():
                 running.append(self._start(round_number, case, name, pooler))
                 running[-1].wait_until_started()
                 if not is_interleaved:
-                    running[-1].run_slice(self._seconds)
+                    with conditions():
+                        running[-1].run_slice(self._seconds)
                     running[-1].stop()
-            for number in range(max(1, round(self._seconds / SLICE_S)) if is_interleaved else 0):
-                for process in running if number % 2 else reversed(running):
-                    process.run_slice(SLICE_S)
+            if is_interleaved:
+                with conditions():
+                    self._alternate(running)
         finally:
             for process in running:
                 process.stop()
         return [process.sample(round_number, case) for process in running]
+
+    def _alternate(self, running: list[_PgbenchProcess]) -> None:
+        if len(running) == 1:
+            running[0].run_slice(self._seconds)
+            return
+        for number in range(max(1, round(self._seconds / SLICE_S))):
+            for process in running if number % 2 else reversed(running):
+                process.run_slice(SLICE_S)
 
     def _start(self, round_number: int, case: BenchCase, name: str, pooler: Pooler | None) -> _PgbenchProcess:
         port = pooler.port if pooler is not None else self._pooler_env.primary_port
@@ -95,7 +111,7 @@ class _PgbenchProcess:
         self._cpu_s = 0.0
 
     def wait_until_started(self) -> None:
-        """Wait until all clients are connected and the first transactions are logged, then suspend pgbench."""
+        """Wait until all clients are connected and have warmed up, then suspend pgbench."""
         end_s = time.monotonic() + _START_TIMEOUT_S
         while not any(path.stat().st_size for path in self._directory.glob(f"{_LOG_PREFIX}.*")):
             if self._process.poll() is not None or time.monotonic() > end_s:
@@ -104,6 +120,7 @@ class _PgbenchProcess:
                     f"pgbench through {self._name} failed: {stderr[-1000:] or 'no transaction was logged'}"
                 )
             time.sleep(_POLL_INTERVAL_S)
+        time.sleep(WARM_UP_S)
         self._process.send_signal(signal.SIGSTOP)
         time.sleep(_DRAIN_S)
 
@@ -121,12 +138,15 @@ class _PgbenchProcess:
 
     def stop(self) -> None:
         if self._process.poll() is None:
-            self._process.terminate()
+            self._process.send_signal(signal.SIGALRM)  # ends the run as -T does, so that the log is complete
             self._process.send_signal(signal.SIGCONT)
             self._process.wait()
 
     def sample(self, round_number: int, case: BenchCase) -> BenchSample:
-        """Return the measurements over all slices. Raises SystemExit if no latency was recorded."""
+        """Return the measurements over all slices. Raises SystemExit if a client failed or none finished."""
+        if self._process.returncode:
+            stderr = (self._directory / _STDERR_FILE).read_text(errors="replace")
+            raise SystemExit(f"pgbench through {self._name} failed: {stderr[-1000:]}")
         lines = [line for path in self._directory.glob(f"{_LOG_PREFIX}.*") for line in path.read_text().splitlines()]
         count, latencies_ms = parse_pgbench_log(lines, self._slices)
         if not latencies_ms:
@@ -166,17 +186,3 @@ def measure_idle_memory(load: PgbenchLoad, pooler: Pooler, count: int, tls: bool
         before = pooler.memory_bytes()
         connect(count)
         return (pooler.memory_bytes() - before) / count
-
-
-def make_certificate(directory: Path) -> tuple[Path, Path]:
-    """Create a certificate for the loopback address; return the certificate and key files."""
-    try:
-        import trustme
-    except ImportError as error:
-        raise SystemExit("TLS requires trustme: install the dev dependency group, or use --tls off") from error
-    certificate = trustme.CA().issue_cert(LOOPBACK)
-    files = directory / "certificate.pem", directory / "key.pem"
-    certificate.cert_chain_pems[0].write_to_path(str(files[0]))
-    certificate.private_key_pem.write_to_path(str(files[1]))
-    os.chmod(files[1], 0o600)
-    return files

@@ -1,9 +1,10 @@
 """Benchmark of proxy memory use and failover latency with 10,000 clients.
 
-    python bench/many_clients.py [--clients 10000] [--rounds 3] [--method failover] [--output FILE]
+    python bench/many_clients.py [--clients 10000] [--workers 2] [--rounds 3] [--method failover] [--output FILE]
 
-Creates a temporary cluster and a proxy with transaction pooling. The clients connect, run one statement and stay idle;
-the proxy's memory is measured before and after. Each round then kills the primary or starts a switchover, and every
+Creates a temporary cluster with TLS on all connections, and a compiled proxy. It uses transaction pooling, because
+every client would otherwise need a backend. The clients connect, run one statement and stay idle; the memory of all of
+the proxy's processes is measured before and after. Each round then kills the primary or starts a switchover, and every
 client sends a statement while there is no primary. The statement returns the client's number, to detect misrouted
 responses, and the server's clock, to show when it ran. Exits with status 1 if a client receives an error or another
 client's response.
@@ -33,7 +34,7 @@ from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import StoredStateError
 from holdfast.ops.switchover import switch_over
 from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
 from holdfast.sandbox.startup import temporary_cluster
 
 FAILOVER, SWITCHOVER = "failover", "switchover"
@@ -41,6 +42,31 @@ WARM_CLIENTS = 50
 """Clients that connect before the first memory sample, so that one-time allocations are not counted."""
 TIMEOUT_S = 60.0
 HEALTHY_TIMEOUT_S = 120.0
+IDLE_S = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class IdleCost:
+    """Resources of all of the proxy's processes while the clients are idle."""
+
+    total_bytes: int
+    per_client_bytes: int
+    cpu_percent: float
+
+
+def connect_clients(pooler: Pooler, clients: ClientSwarm, count: int) -> IdleCost:
+    """Connect ``count`` clients, each of which runs a statement. Raises SystemExit if one fails."""
+    sizes_bytes = []
+    for added in (WARM_CLIENTS, count - WARM_CLIENTS):
+        clients.add_clients(added)
+        for response in clients.query_all(build_statement, TIMEOUT_S):
+            if response.error:
+                raise SystemExit(f"the statement of client {response.client} failed: {response.error}")
+        sizes_bytes.append(pooler.total_memory_bytes())
+    per_client_bytes = (sizes_bytes[1] - sizes_bytes[0]) // (count - WARM_CLIENTS)
+    cpu_s = pooler.cpu_s()
+    time.sleep(IDLE_S)
+    return IdleCost(sizes_bytes[1], per_client_bytes, round(100 * (pooler.cpu_s() - cpu_s) / IDLE_S, 1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +108,7 @@ def build_statement(number: int) -> str:
 async def wait_until_pool_empty(cluster: LocalCluster, pooler: Pooler) -> None:
     """Wait until the proxy has dropped its dead connections; a statement sent on one could not be held."""
     while True:
-        async with cluster.http().get(f"http://{LOOPBACK}:{pooler.api_port}/v1/status") as response:
+        async with cluster.http().get(f"{cluster.file.url(LOOPBACK, pooler.api_port)}/v1/status") as response:
             pools = (await response.json())["pools"]["write"]
         if not any(pool["idle"] for pool in pools):
             return
@@ -143,8 +169,9 @@ def evaluate_round(method: str, responses: list[ClientResponse], began_s: float,
     )
 
 
-def print_results(memory_bytes: float, rounds: list[FailoverRound], errors: list[str], console: Console) -> None:
-    console.print(f"proxy memory per idle client: {memory_bytes / 1000:.2f} kB")
+def print_results(idle: IdleCost, rounds: list[FailoverRound], errors: list[str], console: Console) -> None:
+    console.print(f"proxy memory: {idle.total_bytes / 1e6:.0f} MB, {idle.per_client_bytes / 1000:.1f} kB per client")
+    console.print(f"proxy CPU with idle clients: {idle.cpu_percent} % of a core")
     table = Table(caption="milliseconds; the last three count from when the new primary was serving")
     for heading in ("round", "clients", "errors", "misrouted", "no primary", "first executed", "first response"):
         table.add_column(heading, justify="right")
@@ -167,10 +194,12 @@ def print_results(memory_bytes: float, rounds: list[FailoverRound], errors: list
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--clients", type=int, default=10_000, help="[10000]")
-    parser.add_argument("--rounds", type=int, default=3, help="[3]")
+    parser.add_argument("--rounds", type=int, default=3, help="0 measures only memory [3]")
     parser.add_argument("--method", choices=(FAILOVER, SWITCHOVER, "both"), default=FAILOVER, help="both: alternate")
     parser.add_argument("--pool-size", type=int, default=20, help="server connections per pool [20]")
-    parser.add_argument("--compiled", action="store_true", help="compile the proxy first (needs a C compiler)")
+    parser.add_argument("--workers", type=int, default=2, help="proxy.workers [2]")
+    parser.add_argument("--tls", choices=("off", "on"), default="on", help="[on]")
+    parser.add_argument("--uncompiled", action="store_true", help="run the proxy as plain Python")
     parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     options = parser.parse_args()
     if options.clients <= WARM_CLIENTS:
@@ -180,27 +209,24 @@ def parse_args() -> argparse.Namespace:
 
 async def measure(
     options: argparse.Namespace, scratch: Path, console: Console
-) -> tuple[float, list[FailoverRound], list[str]]:
-    """Return the bytes per idle client, the rounds and the clients' errors."""
-    name = COMPILED if options.compiled else INTERPRETED
+) -> tuple[IdleCost, list[FailoverRound], list[str]]:
+    """Return the cost of the idle clients, the rounds and the clients' errors."""
+    name = INTERPRETED if options.uncompiled else COMPILED
     sources = copy_sources(name, scratch)
     if sources is None:
         raise SystemExit("the proxy could not be compiled")
-    async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
-        pooler_env = PoolerEnvironment(cluster, 0, scratch, None, options.pool_size, options.pool_size, options.clients)
+    tls = options.tls == "on"
+    async with temporary_cluster(nodes=3, tls=tls, progress=lambda step: console.print(f"  {step}")) as cluster:
+        pooler_env = PoolerEnvironment(cluster, 0, scratch, options.pool_size, options.pool_size, options.clients)
         launcher = PoolerLauncher(pooler_env, {}, {name: sources})
-        pooler = await asyncio.to_thread(launcher.start, name, "transaction")
-        clients = ClientSwarm(LOOPBACK, pooler.port, APP_USER, cluster.layout.read_secret("app"), APP_DATABASE)
+        pooler = await asyncio.to_thread(launcher.start, name, "transaction", workers=options.workers)
+        ca_file = str(cluster.layout.tls_settings(PROXY_NAME).ca_file) if tls else None
+        clients = ClientSwarm(LOOPBACK, pooler.port, APP_USER, cluster.layout.read_secret("app"), APP_DATABASE, ca_file)
         errors: list[str] = []
         rounds: list[FailoverRound] = []
         try:
-            await asyncio.to_thread(clients.add_clients, WARM_CLIENTS)
-            await asyncio.to_thread(clients.query_all, build_statement, TIMEOUT_S)
-            before = pooler.memory_bytes()
-            await asyncio.to_thread(clients.add_clients, options.clients - WARM_CLIENTS)
-            await asyncio.to_thread(clients.query_all, build_statement, TIMEOUT_S)
-            memory_bytes = (pooler.memory_bytes() - before) / (options.clients - WARM_CLIENTS)
-            console.print(f"  {len(clients)} clients connected: {memory_bytes / 1000:.2f} kB each")
+            idle = await asyncio.to_thread(connect_clients, pooler, clients, options.clients)
+            console.print(f"  {len(clients)} clients connected: {idle}", soft_wrap=True)
             for number in range(options.rounds):
                 if not await cluster.wait_until_healthy(HEALTHY_TIMEOUT_S):
                     raise SystemExit(f"the cluster was not healthy within {HEALTHY_TIMEOUT_S:.0f} s")
@@ -212,7 +238,7 @@ async def measure(
         finally:
             clients.close()
             await asyncio.to_thread(launcher.stop)
-    return memory_bytes, rounds, errors
+    return idle, rounds, errors
 
 
 async def main() -> None:
@@ -220,11 +246,11 @@ async def main() -> None:
     raise_file_limit(options.clients)
     console = Console(stderr=True)
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as scratch:
-        memory_bytes, rounds, errors = await measure(options, Path(scratch), console)
-    print_results(memory_bytes, rounds, errors, Console())
+        idle, rounds, errors = await measure(options, Path(scratch), console)
+    print_results(idle, rounds, errors, Console())
     if options.output:
         results = {
-            "memory_bytes": round(memory_bytes),
+            "idle": asdict(idle),
             "rounds": [asdict(result) for result in rounds],
             "errors": errors,
         }

@@ -22,7 +22,7 @@ from holdfast.config.toml_writer import to_toml
 from holdfast.sandbox import prerequisites
 from holdfast.sandbox.cluster import LocalCluster
 from holdfast.sandbox.configs import build_proxy_settings
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
+from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
 from holdfast.sandbox.ports import iter_free_ports
 
 SOURCES = Path(__file__).resolve().parents[1] / "src"
@@ -35,13 +35,11 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 @dataclass(frozen=True, slots=True)
 class PoolerEnvironment:
-    """The target cluster and the limits that all poolers share."""
+    """The target cluster and the limits that all poolers share. They use TLS on both sides if the cluster does."""
 
     cluster: LocalCluster
     primary_port: int
     scratch: Path
-    certificate: tuple[Path, Path] | None
-    """Certificate file and key file."""
     pool_size: int
     max_sessions: int
     client_limit: int
@@ -87,6 +85,24 @@ class Pooler:
         """Return the unique set size (USS) of the process and its children."""
         return sum(int(process.memory_full_info().uss) for process in self._process_tree())
 
+    def total_memory_bytes(self) -> int:
+        """Return the resident memory of all processes, counting the pages that they share once.
+
+        Libraries count in full, although other programs share them. The kernel's socket buffers are not included.
+        """
+        anonymous_kib = 0
+        file_kib = 0
+        for process in self._process_tree():
+            lines = Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()[1:]
+            sizes_kib = {name: int(size) for name, size, _ in map(str.split, lines)}
+            anonymous_kib += sizes_kib["Pss_Anon:"]
+            file_kib = max(file_kib, sizes_kib["Rss:"] - sizes_kib["Anonymous:"])
+        return 1024 * (anonymous_kib + file_kib)
+
+    def list_worker_pids(self) -> list[int]:
+        """Return the processes that serve clients."""
+        return [child.pid for child in self._ps_process.children()] or [self.pid]
+
     def _process_tree(self) -> list[psutil.Process]:
         return [self._ps_process, *self._ps_process.children(recursive=True)]
 
@@ -104,6 +120,13 @@ def _cpu_s(pid: int) -> float:
     """Sum fields 14 and 15 of ``/proc/PID/stat`` (proc(5)). The command name may contain spaces and parentheses."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS
+
+
+async def wait_for_primary(cluster: LocalCluster) -> str:
+    """Return the primary's name once the cluster is healthy, so that commits wait for a standby. Raises SystemExit."""
+    if not await cluster.wait_until_healthy(START_TIMEOUT_S) or (node := await cluster.find_serving_primary()) is None:
+        raise SystemExit(f"the cluster is not healthy: {cluster.format_log_hint()}")
+    return node
 
 
 def copy_sources(name: str, scratch: Path) -> Path | None:
@@ -152,14 +175,14 @@ class PoolerLauncher:
         self._ports = iter_free_ports(secrets.randbelow(2**31))
         self._running: list[Pooler] = []
 
-    def start(self, name: str, pooling: str, wrapper: Sequence[str] = ()) -> Pooler:
+    def start(self, name: str, pooling: str, wrapper: Sequence[str] = (), workers: int = 1) -> Pooler:
         """Start a pooler, as the argument of the command ``wrapper`` if any, and wait until it accepts connections."""
         port, api_port = ports = next(self._ports), next(self._ports)
         directory = self._pooler_env.scratch / f"{name}-{port}"
         directory.mkdir()
         environ = dict(os.environ)
         if name in self._sources:
-            command = self._configure_holdfast(directory, pooling, port, api_port)
+            command = self._configure_holdfast(directory, pooling, port, api_port, workers)
             environ["PYTHONPATH"] = str(self._sources[name])
         else:
             configure = {PGBOUNCER: self._configure_pgbouncer, HAPROXY: self._configure_haproxy}.get(
@@ -187,7 +210,7 @@ class PoolerLauncher:
     def _pool_size(self, pooling: str) -> int:
         return self._pooler_env.pool_size if pooling == "transaction" else self._pooler_env.max_sessions
 
-    def _configure_holdfast(self, directory: Path, pooling: str, port: int, api_port: int) -> list[str]:
+    def _configure_holdfast(self, directory: Path, pooling: str, port: int, api_port: int, workers: int) -> list[str]:
         pooler_env = self._pooler_env
         settings = build_proxy_settings(pooler_env.cluster.layout, pooler_env.cluster.file)
         changes: dict[str, object] = {
@@ -198,10 +221,10 @@ class PoolerLauncher:
             "default_pool_size": self._pool_size(pooling),
             "max_client_conn": pooler_env.client_limit,
         }
+        if workers > 1:
+            changes["workers"] = workers
         if pooler_env.primary_socket is not None:
             changes["server_sockets"] = dict([pooler_env.primary_socket])
-        if pooler_env.certificate is not None:
-            changes |= {"tls_cert_file": pooler_env.certificate[0], "tls_key_file": pooler_env.certificate[1]}
         settings = settings.model_copy(update={"proxy": settings.proxy.model_copy(update=changes)})
         config = directory / "proxy.toml"
         config.write_text(to_toml(settings, "Benchmark proxy"))
@@ -212,10 +235,6 @@ class PoolerLauncher:
         users, config = directory / "users.txt", directory / "pgbouncer.ini"
         users.touch(0o600)
         users.write_text(f'"{APP_USER}" "{pooler_env.cluster.layout.read_secret("app")}"\n')
-        tls = ""
-        if pooler_env.certificate is not None:
-            files = [shutil.copy(path, directory / path.name) for path in pooler_env.certificate]
-            tls = f"client_tls_sslmode = allow\nclient_tls_cert_file = {files[0]}\nclient_tls_key_file = {files[1]}\n"
         host = LOOPBACK if pooler_env.primary_socket is None else pooler_env.primary_socket[1]
         config.write_text(
             f"[databases]\n{APP_DATABASE} = host={host} port={pooler_env.primary_port} dbname={APP_DATABASE}\n\n"
@@ -223,10 +242,22 @@ class PoolerLauncher:
             f"auth_type = scram-sha-256\nauth_file = {users}\n"
             f"pool_mode = {pooling}\ndefault_pool_size = {self._pool_size(pooling)}\n"
             f"max_client_conn = {pooler_env.client_limit}\n"
-            f"log_connections = 0\nlog_disconnections = 0\nserver_tls_sslmode = disable\n{tls}"
+            f"log_connections = 0\nlog_disconnections = 0\n{self._configure_pgbouncer_tls(directory)}"
         )
         user = prerequisites.find_server_user()  # PgBouncer refuses to run as root
         return [str(self._programs[PGBOUNCER].path), *(("-u", user) if user is not None else ()), str(config)]
+
+    def _configure_pgbouncer_tls(self, directory: Path) -> str:
+        cluster = self._pooler_env.cluster
+        if not cluster.file.tls:
+            return "server_tls_sslmode = disable\n"
+        files = cluster.layout.tls_settings(PROXY_NAME)
+        return (
+            "client_tls_sslmode = require\nserver_tls_sslmode = verify-full\n"
+            f"client_tls_cert_file = {shutil.copy(files.cert_file, directory)}\n"
+            f"client_tls_key_file = {shutil.copy(files.key_file, directory)}\n"
+            f"server_tls_ca_file = {shutil.copy(files.ca_file, directory)}\n"
+        )
 
     def _configure_haproxy(self, directory: Path, pooling: str, port: int) -> list[str]:
         pooler_env = self._pooler_env

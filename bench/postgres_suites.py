@@ -196,7 +196,7 @@ def start_transaction_pooler(cluster: LocalCluster, scratch: Path, cleanup: cont
     """Start a proxy that differs from the cluster's own only in its pool mode, and return its port."""
     defaults = build_proxy_settings(cluster.layout, cluster.file).proxy
     size = defaults.default_pool_size
-    environment = PoolerEnvironment(cluster, 0, scratch, None, size, size, defaults.max_client_conn)
+    environment = PoolerEnvironment(cluster, 0, scratch, size, size, defaults.max_client_conn)
     launcher = PoolerLauncher(environment, {}, {INTERPRETED: SOURCES})
     cleanup.callback(launcher.stop)
     return launcher.start(INTERPRETED, "transaction").port

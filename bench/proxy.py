@@ -1,15 +1,15 @@
 """Benchmark of the proxy against PgBouncer and HAProxy, with pgbench.
 
-    python bench/proxy.py [--fetch] [--rounds 5] [--seconds 5] [--clients 8,32,128,1000] [--output FILE]
+    python bench/proxy.py [--fetch] [--rounds 7] [--seconds 3] [--clients 32] [--output FILE]
 
-Creates a temporary cluster and starts the compiled proxy, the uncompiled proxy ("plain"), PgBouncer and HAProxy in
-front of its primary. Each round runs every case (script, protocol mode, clients, TLS) through all of them. Read-only
-cases alternate every 250 ms. Writing cases run sequentially, because a suspended client would keep its locks. Reports
-throughput, latency, CPU time per transaction and memory per idle connection, with ratios to PgBouncer in the same round
-(median and range). See docs/internals/benchmarks.md.
+Creates a temporary cluster and starts the compiled proxy and PgBouncer in front of its primary. The defaults are those
+of `holdfast init`: TLS on both sides, session pooling and the default policy. Each round runs every case (script,
+protocol mode, clients) through each pooler. Reads and single inserts alternate every 250 ms. TPC-B runs sequentially,
+because a suspended client would keep its locks. Reports throughput, latency and CPU time per transaction, with ratios
+to PgBouncer in the same round (median and range). See docs/internals/benchmarks.md.
 
-By default, prepared statements use session pooling, which PgBouncer before 1.21 requires, and the other modes use
-transaction pooling. Session pooling and HAProxy are skipped above --sessions-max clients, and HAProxy also with TLS.
+Prepared statements with transaction pooling need PgBouncer 1.21. Session pooling and HAProxy are skipped above
+--sessions-max clients. HAProxy, `direct` and the relays need --tls off.
 `relay` and `relay-uring` give a lower bound: a C program that only copies bytes, with epoll or io_uring.
 """
 
@@ -26,9 +26,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import peers
-from load import SCRIPTS, PgbenchLoad, make_certificate, measure_idle_memory
+from load import SCRIPTS, PgbenchLoad, measure_idle_memory
 from plan import BenchPlan
-from poolers import PoolerEnvironment, PoolerLauncher, compile_relay, copy_sources
+from poolers import PoolerEnvironment, PoolerLauncher, compile_relay, copy_sources, wait_for_primary
 from results import (
     BASELINE,
     COMPILED,
@@ -55,8 +55,8 @@ from rich.table import Table
 from holdfast.sandbox.startup import temporary_cluster
 
 MODES = ("simple", "extended", "prepared")
-DEFAULT_POOLERS = (PGBOUNCER, COMPILED, INTERPRETED, HAPROXY)
-POOLERS = (*DEFAULT_POOLERS, RELAY, RELAY_URING, DIRECT)
+DEFAULT_POOLERS = (PGBOUNCER, COMPILED)
+POOLERS = (*DEFAULT_POOLERS, INTERPRETED, HAPROXY, RELAY, RELAY_URING, DIRECT)
 POOLING = ("transaction", "session")
 ON_OFF = ("off", "on")
 SPARE_CONNECTIONS = 60
@@ -64,14 +64,12 @@ SPARE_CONNECTIONS = 60
 
 
 def build_cases(arguments: argparse.Namespace) -> list[BenchCase]:
-    cases = []
-    for script in arguments.scripts:
-        for mode in arguments.modes:
-            pooling = "session" if mode == "prepared" and not arguments.pooling else arguments.pooling
-            for clients in arguments.clients:
-                for tls in arguments.tls:
-                    cases.append(BenchCase(script, mode, clients, tls == "on", pooling or "transaction"))
-    return cases
+    return [
+        BenchCase(script, mode, clients, arguments.tls == "on", arguments.pooling)
+        for script in arguments.scripts
+        for mode in arguments.modes
+        for clients in arguments.clients
+    ]
 
 
 def print_results(lines: list[BenchRow], memory: list[MemorySample], console: Console) -> None:
@@ -131,30 +129,27 @@ def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--scripts", type=_choice_list(tuple(SCRIPTS)), default=list(SCRIPTS), help=f"list of: {', '.join(SCRIPTS)}")
-    add("--modes", type=_choice_list(MODES), default=list(MODES), help=f"list of: {', '.join(MODES)}")
-    add("--clients", type=_parse_int_list, default=[8, 32, 128, 1000], help="list of client counts")
-    add(
-        "--tls",
-        type=_choice_list(ON_OFF),
-        default=list(ON_OFF),
-        help="TLS between clients and proxy: off, on or off,on",
-    )
+    add("--modes", type=_choice_list(MODES), default=["simple"], help=f"list of: {', '.join(MODES)}")
+    add("--clients", type=_parse_int_list, default=[32], help="list of client counts")
+    add("--tls", choices=ON_OFF, default="on", help="TLS on all connections [on]")
     add("--poolers", type=_choice_list(POOLERS), default=list(DEFAULT_POOLERS), help=f"list of: {', '.join(POOLERS)}")
     add("--previous", type=Path, help="compiled src directory of another revision, to which all ratios then refer")
-    add("--pooling", choices=POOLING, help="pool mode for all cases (default: session for prepared, else transaction)")
+    add("--pooling", choices=POOLING, default="session", help="pool mode [session]")
     add("--pool-size", type=int, default=16, help="server connections with transaction pooling")
     add("--sockets", action="store_true", help="connect to the server by Unix socket (Holdfast and PgBouncer)")
     add("--sessions-max", type=int, default=128, help="server connections with session pooling")
     add("--scale", type=int, default=10, help="pgbench scale factor")
-    add("--rounds", type=int, default=5)
-    add("--seconds", type=int, default=5, help="duration of each case per pooler and round")
-    add("--idle", type=int, default=1000, help="idle connections for the memory measurement; 0 skips it")
+    add("--rounds", type=int, default=7)
+    add("--seconds", type=int, default=3, help="duration of each case per pooler and round")
+    add("--idle", type=int, default=0, help="idle connections for the memory measurement; 0 skips it")
     add("--fetch", action="store_true", help="download Debian's packages of PgBouncer and HAProxy, without installing")
     add("--cache", type=Path, default=peers.cache_directory(), help="download directory for --fetch")
     add("--output", type=Path, help="write the results to this file as JSON")
     arguments = parser.parse_args()
     if arguments.seconds < 1 or arguments.rounds < 1:
         parser.error("--seconds and --rounds must be at least 1")
+    if arguments.tls == "on" and (unpooled := set(arguments.poolers) & set(UNPOOLED)):
+        parser.error(f"{', '.join(sorted(unpooled))} cannot terminate TLS: add --tls off")
     if arguments.previous is not None:
         if not any(arguments.previous.glob("holdfast/proxy/session/*.so")):
             parser.error(f"--previous has no compiled proxy: run its tools/compile.py --root {arguments.previous}")
@@ -212,21 +207,17 @@ async def main() -> None:
         programs, sources = find_poolers(arguments, scratch)
         names = [name for name in arguments.poolers if name in programs or name in sources or name == DIRECT]
         plan = BenchPlan(build_cases(arguments), names, arguments.rounds, arguments.sessions_max)
-        certificate = make_certificate(scratch) if "on" in arguments.tls else None
         connections = SPARE_CONNECTIONS + 4 * arguments.pool_size + 2 * arguments.sessions_max
         parameters = {"max_connections": str(connections)}
         async with temporary_cluster(
-            nodes=3, progress=lambda step: console.print(f"  {step}"), parameters=parameters
+            nodes=3, progress=lambda step: console.print(f"  {step}"), parameters=parameters, tls=arguments.tls == "on"
         ) as cluster:
-            cluster_state = await cluster.read_cluster_state()
-            if cluster_state is None or cluster_state.leader is None:
-                raise SystemExit("the cluster has no primary")
-            leader = cluster_state.leader.node
+            leader = await wait_for_primary(cluster)
             primary_port = (await cluster.node_records())[leader].postgres_port
             primary_socket = (leader, cluster.layout.socket_dir(cluster.file, leader)) if arguments.sockets else None
             client_limit = max([arguments.idle, *arguments.clients]) + 100
             sizes = arguments.pool_size, arguments.sessions_max, client_limit
-            pooler_env = PoolerEnvironment(cluster, primary_port, scratch, certificate, *sizes, primary_socket)
+            pooler_env = PoolerEnvironment(cluster, primary_port, scratch, *sizes, primary_socket)
             load = PgbenchLoad(pooler_env, arguments.seconds)
             await asyncio.to_thread(load.prepare, arguments.scale)
             launcher = PoolerLauncher(pooler_env, programs, sources)

@@ -5,7 +5,7 @@
 Unlike CPU time, the count does not depend on other load. It covers the user-space handling of client and server
 sockets. The proxy's clock is stopped, because periodic work would grow with Valgrind's slowdown. One pgbench client
 runs each case with two numbers of transactions, so that the difference excludes the login.
-See docs/internals/benchmarks.md.
+All connections use TLS. See docs/internals/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from pathlib import Path
 
 from load import SCRIPTS, PgbenchLoad
 from pgbench import Pgbench
-from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources
+from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources, wait_for_primary
 from results import COMPILED, PREVIOUS
 
 from holdfast.sandbox.startup import temporary_cluster
 
 CASES = {
-    "transaction": (("select-only", "simple", 1), ("tpcb", "simple", 7)),
-    "session": (("select-only", "prepared", 1),),
+    "session": (("select-only", "simple", 1), ("tpcb", "simple", 7), ("insert", "simple", 1)),
+    "transaction": (("select-only", "prepared", 1),),
 }
 """By pool mode: the script, the protocol mode and the statements per transaction."""
 _WARM_UP, _SHORT_RUN = 300, 20
@@ -89,12 +89,9 @@ async def main() -> None:
         clock = scratch / "stop_clock.so"
         await asyncio.to_thread(subprocess.check_call, ["cc", "-O2", "-shared", "-fPIC", "-o", clock, _STOP_CLOCK])
         sources = {PREVIOUS: arguments.previous.resolve(), COMPILED: current}
-        async with temporary_cluster(nodes=3, progress=lambda step: None) as cluster:
-            state = await cluster.read_cluster_state()
-            if state is None or state.leader is None:
-                raise SystemExit("the cluster has no primary")
-            port = (await cluster.node_records())[state.leader.node].postgres_port
-            pooler_env = PoolerEnvironment(cluster, port, scratch, None, 4, 4, 100)
+        async with temporary_cluster(nodes=3, tls=True, progress=lambda step: None) as cluster:
+            port = cluster.file.ports.nodes[await wait_for_primary(cluster)].postgres
+            pooler_env = PoolerEnvironment(cluster, port, scratch, 4, 4, 100)
             await asyncio.to_thread(PgbenchLoad(pooler_env, 0).prepare, 1)
             launchers = {(name, mode): PoolerLauncher(pooler_env, {}, sources) for mode in CASES for name in sources}
             pgbench, profiles = Pgbench(cluster, scratch), arguments.profiles or scratch

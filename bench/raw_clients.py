@@ -132,9 +132,11 @@ class ScramLogin:
 class ClientSwarm:
     """A set of persistent connections of one user."""
 
-    def __init__(self, host: str, port: int, user: str, password: str, database: str) -> None:
+    def __init__(
+        self, host: str, port: int, user: str, password: str, database: str, ca_file: str | None = None
+    ) -> None:
         self._address = host, port
-        self._login = ScramLogin(user, password, database, "many_clients")
+        self._login = ScramLogin(user, password, database, "many_clients", ca_file)
         self._clients: list[_SwarmClient] = []
         self._epoll = select.epoll()
 
@@ -176,6 +178,8 @@ class ClientSwarm:
                 client = self._clients[number]
                 try:
                     data = client.sock.recv(_RECEIVE_BYTES)
+                except ssl.SSLWantReadError:  # part of a record
+                    continue
                 except OSError as error:
                     data, client.error = b"", os.strerror(error.errno or 0)
                 if not data:

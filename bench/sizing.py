@@ -4,8 +4,8 @@
     python bench/sizing.py nodes [--nodes 3,5,9] [--failovers 5] [--seconds 3] [--output FILE]
 
 `proxy` runs pgbench through the compiled proxy with the default policy. It reports the proxy's CPU time per read
-(select-only) and per write transaction (TPC-B, seven statements), and its memory per idle client. With TLS, both the
-client and the server connections are encrypted.
+(select-only), write transaction (TPC-B, seven statements) and single insert, and its memory per idle client. Both the
+client and the server connections use TLS.
 
 `nodes` creates a cluster of each size in turn. It reports the resources of the idle cluster, the latency of one
 client's single-row INSERT with and without waiting for the standbys, and the write stall after SIGKILL of the primary.
@@ -132,7 +132,7 @@ async def run_proxy(options: argparse.Namespace) -> object:
                 await wait_until_healthy(cluster)
                 port = cluster.file.ports.nodes[await find_primary(cluster)].postgres
                 limits = POOL_SIZE, options.clients, 2 * IDLE_CLIENTS + options.clients
-                pooler_env = PoolerEnvironment(cluster, port, scratch, None, *limits)
+                pooler_env = PoolerEnvironment(cluster, port, scratch, *limits)
                 new_samples, new_memory = await asyncio.to_thread(measure_proxy, pooler_env, sources, options)
             samples += new_samples
             memory.append(new_memory)
@@ -204,7 +204,7 @@ def measure_commit_latency(dsn: str, seconds: float) -> dict[str, float]:
 
 
 async def measure_cluster(nodes: int, options: argparse.Namespace) -> ClusterSample:
-    async with temporary_cluster(nodes=nodes, progress=report_progress) as cluster:
+    async with temporary_cluster(nodes=nodes, tls=True, progress=report_progress) as cluster:
         await wait_until_healthy(cluster)
         idle = await measure_idle_cost(cluster, options.seconds)
         connections = await asyncio.to_thread(count_connections, await cluster.direct_dsn(await find_primary(cluster)))
@@ -248,7 +248,7 @@ def main() -> None:
     proxy = parts.add_parser("proxy", help="CPU time and memory of the proxy")
     proxy.add_argument("--rounds", type=parse_count, default=3, help="[3]")
     proxy.add_argument("--clients", type=parse_count, default=32, help="[32]")
-    proxy.add_argument("--tls", choices=("off", "on", "off,on"), default="off,on", help="[off,on]")
+    proxy.add_argument("--tls", choices=("off", "on", "off,on"), default="on", help="[on]")
     nodes = parts.add_parser("nodes", help="commit latency and failover time by cluster size")
     nodes.add_argument("--nodes", type=parse_counts, default=[3, 5, 9], help="list of cluster sizes [3,5,9]")
     nodes.add_argument("--failovers", type=parse_count, default=5, help="failovers of each cluster [5]")

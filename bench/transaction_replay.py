@@ -33,7 +33,7 @@ async def run(arguments: argparse.Namespace, scratch: Path, console: Console) ->
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
         port, limit = cluster.file.ports.write, arguments.clients + 100
         Pgbench(cluster).run(port, "-i", "-q", "-s", "5")
-        pooler_env = PoolerEnvironment(cluster, port, scratch, None, POOL_SIZE, limit, limit)
+        pooler_env = PoolerEnvironment(cluster, port, scratch, POOL_SIZE, limit, limit)
         launcher = PoolerLauncher(pooler_env, {}, {COMPILED: sources})
         try:
             proxy = launcher.start(COMPILED, arguments.pool_mode)
