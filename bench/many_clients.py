@@ -43,6 +43,7 @@ WARM_CLIENTS = 50
 TIMEOUT_S = 60.0
 HEALTHY_TIMEOUT_S = 120.0
 IDLE_S = 3.0
+CONCURRENT_LOGINS = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ def connect_clients(pooler: Pooler, clients: ClientSwarm, count: int) -> IdleCos
     """Connect ``count`` clients, each of which runs a statement. Raises SystemExit if one fails."""
     sizes_bytes = []
     for added in (WARM_CLIENTS, count - WARM_CLIENTS):
-        clients.add_clients(added)
+        clients.add_clients(added, CONCURRENT_LOGINS)
         for response in clients.query_all(build_statement, TIMEOUT_S):
             if response.error:
                 raise SystemExit(f"the statement of client {response.client} failed: {response.error}")

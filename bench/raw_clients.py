@@ -11,6 +11,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from holdfast.pgwire import messages as m
@@ -149,16 +150,16 @@ class ClientSwarm:
                 client.sock.close()
         self._epoll.close()
 
-    def add_clients(self, count: int) -> None:
-        """Connect ``count`` more clients, one at a time. Raises SystemExit if one fails."""
-        for _ in range(count):
+    def add_clients(self, count: int, concurrency: int = 1) -> None:
+        """Connect ``count`` more clients, ``concurrency`` at a time. Raises SystemExit if one fails."""
+        with ThreadPoolExecutor(concurrency) as threads:
             try:
-                client = _SwarmClient(self._login.connect(*self._address, timeout_s=60))
+                for sock in threads.map(lambda _: self._login.connect(*self._address, timeout_s=60), range(count)):
+                    sock.setblocking(False)
+                    self._epoll.register(sock.fileno(), select.EPOLLIN)
+                    self._clients.append(_SwarmClient(sock))
             except OSError as error:
                 raise SystemExit(f"client {len(self)} could not log in: {error}") from error
-            client.sock.setblocking(False)
-            self._epoll.register(client.sock.fileno(), select.EPOLLIN)
-            self._clients.append(client)
 
     def query_all(self, text: Callable[[int], str], timeout_s: float) -> list[ClientResponse]:
         """Send ``text(client number)`` on every connection without waiting, then collect the responses.

@@ -15,17 +15,25 @@ import asyncio
 import json
 import signal
 import tempfile
+from contextlib import AbstractContextManager
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
 from cpu_limit import CpuController, find_controller, limit_each
 from load import PgbenchLoad
-from poolers import PoolerEnvironment, PoolerLauncher, copy_sources, wait_for_primary
+from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources, wait_for_primary
 from results import COMPILED, BenchCase, BenchSample
 from sizing import POOL_MODES, POOL_SIZE, format_range, parse_count, report_progress
 
 from holdfast.sandbox.startup import temporary_cluster
+
+
+def limit_workers(controller: CpuController, proxy: Pooler, count: int, cores: float) -> AbstractContextManager[None]:
+    pids = proxy.list_worker_pids()
+    if len(pids) != count:
+        raise SystemExit(f"the proxy has {len(pids)} workers instead of {count}")
+    return limit_each(controller, pids, cores)
 
 
 async def measure(
@@ -38,10 +46,7 @@ async def measure(
     for number in range(options.rounds):
         for count in sorted(proxies, reverse=number % 2 == 1):
             proxy = proxies[count]
-            pids = proxy.list_worker_pids()
-            if len(pids) != count:
-                raise SystemExit(f"the proxy has {len(pids)} workers instead of {count}")
-            limits = partial(limit_each, controller, pids, options.cores)
+            limits = partial(limit_workers, controller, proxy, count, options.cores)
             (sample,) = await asyncio.to_thread(load.run, number, case, {COMPILED: proxy}, limits)
             samples[count].append(sample)
             report_progress(f"round {number + 1}, workers = {count}: {sample.tps:,.0f} tps, {sample.cpu_us:.0f} µs")
