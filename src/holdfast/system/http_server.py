@@ -135,6 +135,8 @@ class HttpServer:
         self.routes = routes
         self.site: Site | None = None
         """Must be set before `start`."""
+        self.prepare: Callable[[str], asyncio.Future[None]] | None = None
+        """Called with the path of a public page, whose response waits for the future. Requests must share its work."""
         self.pending = PendingConnections("http", anonymous_capacity)
         self._served_pages: Mapping[str, PublicHandler] = {}
         self._headers: Callable[[], Mapping[str, str]] = lambda: {**VERSION_HEADERS, **headers()}
@@ -159,7 +161,7 @@ class HttpServer:
             self._served_pages = {**self.site.pages, **self._served_pages}
             paths = {API_PREFIX + route.path for route in self.routes}
             app.add_routes(web.options(path, partial(_serve_page, _answer_preflight)) for path in paths)
-        app.add_routes(web.get(path, partial(_serve_page, page)) for path, page in self._served_pages.items())
+        app.add_routes(web.get(path, partial(self._serve_prepared, path)) for path in self._served_pages)
         app.add_routes(web.route(r.method, API_PREFIX + r.path, partial(self._serve_route, r)) for r in self.routes)
         app.router.add_route("*", f"/{{path:(?!{API_PREFIX[1:]}/).*}}", partial(_serve_page, _not_found))
         self._runner = web.AppRunner(
@@ -238,6 +240,12 @@ class HttpServer:
         self._adopting.add(task)
         task.add_done_callback(self._adopting.discard)
 
+    def _prepare_page(self, head: bytes) -> asyncio.Future[None] | None:
+        if self.prepare is None or (line := _REQUEST_LINE.match(head)) is None:
+            return None
+        path = line[2].decode("latin-1")
+        return self.prepare(path) if path in self._served_pages else None
+
     def _respond(self, head: bytes, needs_certificate: bool) -> bytes:
         """Return the complete response to an anonymous request."""
         response = self._route(head, needs_certificate)
@@ -265,6 +273,11 @@ class HttpServer:
             return _answer_preflight() if method == "OPTIONS" and self.site else _unauthorized(needs_certificate)
         return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self._served_pages else _not_found()
 
+    async def _serve_prepared(self, path: str, request: web.Request) -> web.StreamResponse:
+        if self.prepare is not None:
+            await asyncio.shield(self.prepare(path))
+        return await _serve_page(self._served_pages[path], request)
+
     async def _serve_route(self, route: HttpRoute, request: web.Request) -> web.StreamResponse:
         authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
         if _has_valid_token(authorization, route.tokens):
@@ -288,6 +301,7 @@ class _AnonymousConnection:
         self._received = bytearray()
         self._unsent: memoryview | None = None
         self._discarded_bytes = 0
+        self._stop_waiting: Callable[[], object] = lambda: None
         self._deadline = self._loop.call_later(HTTP_ANONYMOUS_TIMEOUT_S, self.evict)
         self._loop.add_reader(sock.fileno(), self.read)
 
@@ -297,6 +311,7 @@ class _AnonymousConnection:
 
     def _release(self) -> None:
         self._deadline.cancel()
+        self._stop_waiting()
         self._server.pending.discard(self)
         if self._unsent:
             self._loop.remove_writer(self._sock.fileno())
@@ -332,6 +347,21 @@ class _AnonymousConnection:
             return
         self._received.clear()
         self._server.pending.advance(self)
+        prepared = self._server._prepare_page(head)
+        if prepared is None:
+            self._send_response(head, needs_certificate)
+            return
+
+        def respond(_: asyncio.Future[None]) -> None:
+            if not self._deadline.cancelled():
+                self._loop.add_reader(self._sock.fileno(), self.read)
+                self._send_response(head, needs_certificate)
+
+        self._loop.remove_reader(self._sock.fileno())
+        prepared.add_done_callback(respond)
+        self._stop_waiting = partial(prepared.remove_done_callback, respond)
+
+    def _send_response(self, head: bytes, needs_certificate: bool) -> None:
         try:
             self._unsent = memoryview(self._server._respond(head, needs_certificate))
         except BaseException:
