@@ -14,7 +14,7 @@ from holdfast.config.settings import NodeSettings
 from holdfast.ha.policy_validation import validate_policy
 from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.errors import ConfigurationError
-from holdfast.model.hba import build_rejection, normalize_rule
+from holdfast.model.hba import build_rejection, has_secret, normalize_rule
 from holdfast.postgres.config import DEFAULTS, MANAGED_SETTINGS, STRIPPED_SETTINGS, RuntimeConfig, parse_settings_file
 from holdfast.postgres.config_check import AUTO_CONF_FILE, check_configuration
 from holdfast.postgres.config_files import ServerFiles, render_settings
@@ -152,6 +152,8 @@ class ConfigurationInstaller:
         elif rules and set(own) - set(normalized):
             self.notes.append("postgres.hba of each node follows the source's HBA rules, and may admit more clients")
         rejected = await find_rejected(rules, lambda kept: self._find_error(parameters, kept)) if rules else {}
+        exposed = "its password would be readable in etcd; move the rule to postgres.hba on every node"
+        rejected = dict.fromkeys(filter(has_secret, rules), exposed) | rejected
         for index, rule in enumerate(rules):
             if rule not in rejected:
                 continue

@@ -28,6 +28,22 @@ def normalize_rule(rule: str) -> str:
     return " ".join(",".join(items) for items in _split(rule))
 
 
+def split_records(text: str) -> dict[int, list[list[str]]]:
+    """Return the fields of an HBA or ident file's records, by first line. A field is a list of tokens with quotes."""
+    records = {}
+    line = 1
+    for record in re.split(r"(?<!\\)\n", re.sub(r"\r+\n", "\n", text)):
+        if fields := _split(record.replace("\\\n", "")):
+            records[line] = fields
+        line += record.count("\n") + 1
+    return records
+
+
+def has_secret(rule: str) -> bool:
+    """Return whether a rule contains the password of an LDAP or RADIUS server."""
+    return re.search(r"ldapbindpasswd=|radiussecrets=", rule.replace('"', "")) is not None
+
+
 def build_rejection(text: str) -> str | None:
     """Return a rule that rejects the connections that a rule matches, or None if it is malformed."""
     rule = _parse(text)

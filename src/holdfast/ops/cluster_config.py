@@ -16,7 +16,7 @@ from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
-from holdfast.model.hba import find_hba_warnings
+from holdfast.model.hba import find_hba_warnings, has_secret
 
 NodeStatuses = Mapping[str, NodeConfigStatus | None]
 """Each node's status; None if its agent does not respond."""
@@ -98,6 +98,11 @@ async def change_config(
     """
     if base.revision is None:
         raise DcsUnavailableError("cannot change the configuration: etcd is unavailable; see `holdfast status`")
+    if any(has_secret(rule) and rule not in base.config.hba for rule in hba):
+        raise ConfigurationError(
+            "cannot store an HBA rule with ldapbindpasswd or radiussecrets: proxies and read-only users can read the "
+            "cluster-wide configuration; put the rule into postgres.hba on every node"
+        )
     config = base.config.revise(parameters, hba, get_requester(cluster).author, round(time.time() * 1000))
     if config is base.config:
         return ConfigChangeResult(config.version, nodes=base.nodes)

@@ -22,6 +22,7 @@ from holdfast.config.timeouts import Timeouts, UpgradeCopyTimeouts
 from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
+from holdfast.model.hba import has_secret
 from holdfast.model.lsn import Lsn
 from holdfast.ops.cluster_config import change_config, read_config
 from holdfast.pgwire.scram import ITERATIONS, derive_keys
@@ -221,6 +222,11 @@ class _TargetBuilder:
             parameters.setdefault("max_active_replication_origins", server.settings["max_replication_slots"])
         hba = (await read_config(source)).config.hba
         if (node_hba := rules.list_node_hba(server)) != self._host.node.settings.postgres.hba:
+            if any(map(has_secret, node_hba)):
+                raise HoldfastError(
+                    "cannot copy the primary's postgres.hba: a password in it would be readable in etcd; "
+                    "give this node exactly the same postgres.hba, without comments"
+                )
             hba += node_hba
         config = ClusterConfig().revise(parameters, hba, get_requester(source).author, round(time.time() * 1000))
         keys = DcsKeys(target.name)
