@@ -51,6 +51,7 @@ nav:
       - admin/restore.md
       - admin/rescue.md
       - admin/security.md
+      - admin/authentication.md
       - admin/doctor.md
       - admin/advice.md
       - admin/monitoring.md

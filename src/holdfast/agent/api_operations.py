@@ -25,7 +25,7 @@ from holdfast.model.node_report import NodeReport
 from holdfast.model.outcome import OutcomeResult
 from holdfast.model.region import RegionReport, RegionRequest
 from holdfast.model.replication_progress import ReplicationProgress
-from holdfast.model.role_lookup import RoleLookup
+from holdfast.model.role_lookup import ClientTrust, LoginCheck, LoginCheckResult, RoleLookup
 from holdfast.model.server_activity import ServerActivity
 from holdfast.model.topology import ClusterTopology
 from holdfast.region.types import NodeCheck
@@ -75,6 +75,16 @@ OPERATIONS: Final = {
         "Return a role's SCRAM secret and the HBA rules. Internal to the proxies, which use `api.auth_token_file`.",
         {"name": "Name of the role."},
         response=RoleLookup,
+    ),
+    "POST /role/check": Operation(
+        "Check a client's certificate or MD5 response. Internal to the proxies, which use `api.auth_token_file`.",
+        request=LoginCheck,
+        response=LoginCheckResult,
+    ),
+    "GET /role/trust": Operation(
+        "Return the CAs and revocation lists for clients. Internal to the proxies, which use `api.auth_token_file`.",
+        {"known": "Digest of the version that the caller has."},
+        response=ClientTrust,
     ),
     "GET /host": Operation("Return the facts about the host that `holdfast doctor` checks.", response=HostFacts),
     "GET /inventory": Operation("Return the objects that procedures treat specially.", response=Inventory),

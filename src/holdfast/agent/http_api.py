@@ -30,7 +30,7 @@ from holdfast.model.event import Event, HlcTimestamp
 from holdfast.model.node_report import NodeReport
 from holdfast.model.replication_progress import ReplicationProgress
 from holdfast.model.requester import CLOCK_HEADER, EPOCH_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
-from holdfast.model.role_lookup import ROLE_PATH
+from holdfast.model.role_lookup import LOGIN_PATHS
 from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.monitoring.agent_metrics import NODE_METRICS, NodeMetricsSource
 from holdfast.monitoring.exposition import HEADERS, render_metrics
@@ -129,7 +129,7 @@ class AgentApi:
         ]
         if settings.auth_token_file is not None:
             tokens = Tokens(token, Tokens.from_file(settings.auth_token_file, "api.auth_token_file"))
-            service_routes = [replace(r, tokens=tokens) if r.path == ROLE_PATH else r for r in service_routes]
+            service_routes = [replace(r, tokens=tokens) if r.path in LOGIN_PATHS else r for r in service_routes]
         self.server = HttpServer(self._list_pages(), self._list_routes() + service_routes, self._clock_headers)
         add_openapi_page(self.server, "Holdfast agent", OPERATIONS, lambda route: route.tokens is not self._read_tokens)
 

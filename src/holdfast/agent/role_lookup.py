@@ -1,19 +1,38 @@
-"""The route through which proxies read a role's SCRAM secret and the server's HBA rules."""
+"""The routes through which proxies read roles and HBA rules, and have certificates and MD5 responses checked."""
 
 from __future__ import annotations
 
+import hmac
 import math
-import socket
-from collections.abc import Callable, Sequence
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+import time
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-import psutil
 from aiohttp import web
+from pydantic import BaseModel, ValidationError
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
-from holdfast.model.role_lookup import ROLE_PATH, HbaRule, RoleAccess, RoleLookup
+from holdfast.model.role_lookup import (
+    CHECK_PATH,
+    ROLE_PATH,
+    TRUST_PATH,
+    CertificateCheck,
+    ClientTrust,
+    HbaRule,
+    LoginCheck,
+    LoginCheckResult,
+    RoleAccess,
+    RoleLookup,
+)
+from holdfast.pgwire.md5 import compute_md5_response, is_md5_secret
+from holdfast.postgres.authentication import (
+    IS_PRIVILEGED_SQL,
+    RULES_QUERY,
+    build_hba_rules,
+    is_mapped,
+    read_client_trust,
+)
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
@@ -26,10 +45,7 @@ SELECT rolpassword, extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_g
   FROM wanted
 """
 """Unlike pg_has_role(), HBA rules do not take a superuser for a member of every role."""
-_RULES_QUERY: Final = """
-SELECT line_number, type, database, user_name, address, netmask, auth_method, options
-  FROM pg_hba_file_rules WHERE type IS DISTINCT FROM 'local'
-"""
+_PRIVILEGE_QUERY: Final = f"SELECT {IS_PRIVILEGED_SQL} FROM pg_authid r WHERE rolname = %s::text"
 
 
 class RoleReader:
@@ -43,72 +59,105 @@ class RoleReader:
     async def read(self, name: str) -> RoleLookup:
         """Return the role's credentials and the rules. Raises `PostgresError`."""
         session = self._get_session()
-        rows = await session.fetch(_RULES_QUERY)
+        rows = await session.fetch(RULES_QUERY)
         if all(row[1] is not None for row in rows):
             if rows != self._rows or any(row[4] in ("samehost", "samenet") for row in rows):
-                self._rows, self._rules = rows, _build_rules(rows)
+                self._rules = build_hba_rules(rows)
+                self._rows = rows
         elif self._rows is None:  # otherwise keep the last valid rules, as the server does
             raise PostgresError("pg_hba.conf has an invalid line: see the column error of pg_hba_file_rules")
         roles = await session.fetch(_ROLE_QUERY, (name,))
         secret, until_s, member_of, denied, closed = roles[0] if roles else (None, None, (), (), ())
-        access = RoleAccess(member_of=member_of, denied_databases=denied, closed_databases=closed)
+        access = RoleAccess(
+            member_of=member_of,
+            denied_databases=denied,
+            closed_databases=closed,
+            can_log_in=bool(roles),
+            has_md5_secret=is_md5_secret(secret),
+        )
+        if access.has_md5_secret:  # the hash is enough to log in, so only `check` reveals it
+            secret = None
         until_s = None if until_s in (None, math.inf) else max(until_s, 0)  # JSON has no infinity
         return RoleLookup(secret=secret, valid_until_s=until_s, access=access, hba_rules=self._rules)
 
+    async def read_trust(self, known_digest: str = "") -> ClientTrust:
+        """Return the CAs and revocation lists, without their text if the caller has it. Raises `PostgresError`."""
+        trust = await read_client_trust(self._get_session().fetch)
+        return trust.model_copy(update={"pem": ""}) if trust.digest == known_digest else trust
 
-def build_role_route(instance: Instance | None) -> ServiceRoute:
-    """Return the route for a node's server, or for a witness if ``instance`` is None."""
+    async def check(self, check: LoginCheck) -> LoginCheckResult:
+        """Check a certificate or an MD5 response. Raises `PostgresError`."""
+        roles = await self._get_session().fetch(_ROLE_QUERY, (check.role,))
+        if not roles:
+            return LoginCheckResult(refusal="the role does not exist or cannot log in")
+        secret, until_s, member_of, *_ = roles[0]
+        proof = check.proof
+        if isinstance(proof, CertificateCheck):
+            return await self._check_certificate(check.role, frozenset(member_of), proof)
+        if not is_md5_secret(secret) or (until_s is not None and until_s < time.time()):
+            return LoginCheckResult(refusal="the role has no MD5 password, or it has expired")
+        expected = compute_md5_response(secret, bytes.fromhex(proof.salt_hex))
+        if not hmac.compare_digest(expected, proof.response.encode()):
+            return LoginCheckResult(refusal="the password does not match")
+        return LoginCheckResult(refusal=None, md5_secret=secret)
+
+    async def _check_certificate(
+        self, role: str, member_of: frozenset[str], proof: CertificateCheck
+    ) -> LoginCheckResult:
+        fetch = self._get_session().fetch
+        trust = await self.read_trust()
+        if trust.error is not None or trust.digest != proof.trust_digest:
+            outdated = "the handshake did not use the server's current CAs and revocation lists"
+            return LoginCheckResult(refusal=trust.error or outdated)
+        try:
+            if proof.name is not None and proof.map:
+                is_match = await is_mapped(fetch, proof.map, proof.name, role, member_of)
+            else:
+                is_match = proof.name in (None, role)
+        except ConfigurationError as error:
+            return LoginCheckResult(refusal=str(error))
+        if not is_match:
+            return LoginCheckResult(refusal=f"the certificate's name {proof.name!r} does not match the role")
+        if proof.is_sole_proof and await fetch(_PRIVILEGE_QUERY, (role,)) != [(False,)]:
+            return LoginCheckResult(refusal="the role is privileged", is_forbidden=True)
+        return LoginCheckResult(refusal=None)
+
+    def build_routes(self) -> list[ServiceRoute]:
+        async def read(request: web.Request) -> BaseModel:
+            if not (name := request.query.get("name")) or "\0" in name:
+                raise ConfigurationError("the query parameter name must be the name of a role")
+            return await self.read(name)
+
+        async def check(request: web.Request) -> BaseModel:
+            try:
+                body = LoginCheck.model_validate_json(await request.read())
+            except ValidationError:  # its text would contain the proof
+                raise ConfigurationError("the request must have a role and a proof") from None
+            return await self.check(body)
+
+        return [
+            _build_route("GET", ROLE_PATH, read),
+            _build_route("POST", CHECK_PATH, check),
+            _build_route("GET", TRUST_PATH, lambda request: self.read_trust(request.query.get("known", ""))),
+        ]
+
+
+def build_role_routes(instance: Instance | None) -> list[ServiceRoute]:
+    """Return the routes for a node's server, or for a witness if ``instance`` is None."""
 
     def get_session() -> SuperuserSession:
         if instance is None or instance.configuration.isolation_hba is not None:
             raise NotPrimaryError("this node is a witness or is isolated: ask the agent of the primary")
         return instance.get_session("role lookup")
 
-    reader = RoleReader(get_session)
+    return RoleReader(get_session).build_routes()
 
+
+def _build_route(method: str, path: str, answer: Callable[[web.Request], Awaitable[BaseModel]]) -> ServiceRoute:
     async def handle(request: web.Request) -> web.Response:
         try:
-            if not (name := request.query.get("name")) or "\0" in name:
-                raise ConfigurationError("the query parameter name must be the name of a role")
-            return web.json_response(text=(await reader.read(name)).model_dump_json())
+            return web.json_response(text=(await answer(request)).model_dump_json())
         except HoldfastError as error:
             return build_error_response(error)
 
-    return ServiceRoute("GET", ROLE_PATH, handle, needs_cluster_token=True)
-
-
-def _build_rules(rows: Sequence[tuple[Any, ...]]) -> tuple[HbaRule, ...]:
-    interfaces = [
-        (entry.address.partition("%")[0], entry.netmask)
-        for entries in psutil.net_if_addrs().values()
-        for entry in entries
-        if entry.family in (socket.AF_INET, socket.AF_INET6)
-    ]
-    keywords = {
-        "all": [ip_network("0.0.0.0/0"), ip_network("::/0")],
-        "samehost": [ip_network(address) for address, _ in interfaces],
-        "samenet": [n for address, mask in interfaces for n in _to_networks(address, mask) or [ip_network(address)]],
-    }
-    return tuple(
-        HbaRule.model_validate(
-            {
-                "line": line,
-                "type": kind,
-                "databases": databases,
-                "users": users,
-                "networks": keywords.get(address) or _to_networks(address, mask),
-                "method": method,
-                "options": [o for o in options or () if o.startswith("clientcert=")],  # others can be passwords
-            }
-        )
-        for line, kind, databases, users, address, mask, method, options in rows
-    )
-
-
-def _to_networks(address: str, mask: str | None) -> list[IPv4Network | IPv6Network] | None:
-    """Return the one network, or None for a host name or a mask that is not a prefix."""
-    if mask is None:
-        return None
-    bits = int(ip_address(mask))
-    network = ip_network((address, bits.bit_count()), strict=False)
-    return [network] if int(network.netmask) == bits else None
+    return ServiceRoute(method, path, handle, needs_cluster_token=True)

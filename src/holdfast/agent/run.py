@@ -35,7 +35,7 @@ from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.region import build_region_route
 from holdfast.agent.region_config import RegionConfigCopier
 from holdfast.agent.region_lag_monitor import RegionLagMonitor
-from holdfast.agent.role_lookup import build_role_route
+from holdfast.agent.role_lookup import build_role_routes
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.subscription_service import SubscriptionService
 from holdfast.agent.witness import Witness
@@ -332,7 +332,7 @@ def build_service_routes(
         WorkerService(None if instance is None else get_environment).route,
         WorkerService(None if instance is None else get_environment, read_only=True).route,
         (process or ProcessControl(voter, settings)).build_route(),
-        build_role_route(instance),
+        *build_role_routes(instance),
         *build_inventory_routes(instance),
         build_backend_waits_route(instance),
         build_quorum_lsn_route(instance),

@@ -661,6 +661,11 @@ class ListenerSettings(ListeningSection):
     """TLS for TCP connections to servers, like libpq's `sslmode`. With `[tls]`, the default is `verify-full`."""
     server_tls_ca_file: Path | None = None
     """CA certificate for verifying servers. Default: `tls.ca_file`."""
+    server_tls_cert_file: Path | None = None
+    """Certificate from a CA in the servers' `ssl_ca_file`, which the proxy presents on behalf of clients that have
+    presented their own. It enables the HBA method `cert` and the option `clientcert`."""
+    server_tls_key_file: Path | None = None
+    """Private key of that certificate. Default: the certificate's file."""
 
     @field_validator("proxy_protocol_networks")
     @classmethod
@@ -692,6 +697,10 @@ class ListenerSettings(ListeningSection):
             raise ValueError("no client could log in: set proxy.auth_token_file or proxy.users_file")
         if self.auth_token_file is not None and (self.auth_user is not None or self.auth_type == "trust"):
             raise ValueError('auth_user and auth_type = "trust" need proxy.users_file instead of proxy.auth_token_file')
+        if self.server_tls_cert_file is not None and self.auth_token_file is None:
+            raise ValueError("server_tls_cert_file applies only to HBA rules: set proxy.auth_token_file")
+        if self.server_tls_cert_file is not None and self.tls_mode == "verify-ca":
+            raise ValueError('with server_tls_cert_file, the HBA rules demand certificates: use tls_mode = "require"')
         return self
 
     @property

@@ -134,6 +134,10 @@ MIGRATION_IDLE_TIMEOUT_MS = 20_000
 """Time after which the server ends a transaction of a migration that has stopped responding, and releases its locks."""
 MIGRATION_SWAP_IDLE_TIMEOUT_MS = 5000
 """Time after which the server ends a swap whose command has stopped responding, and releases its locks."""
+MIN_CREDENTIALS_PAUSE_S = 2.0
+MAX_CREDENTIALS_PAUSE_S = 300.0
+"""Bounds of the doubling pause after a server has refused a session's LDAP password; attempts can lock the account."""
+
 ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
 """Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
 

@@ -12,11 +12,16 @@ from typing import Final
 from pydantic import BaseModel, Field, IPvAnyNetwork
 
 ROLE_PATH: Final = "/role"
+CHECK_PATH: Final = "/role/check"
+TRUST_PATH: Final = "/role/trust"
+LOGIN_PATHS: Final = (ROLE_PATH, CHECK_PATH, TRUST_PATH)
+"""The routes that accept the token in ``api.auth_token_file``."""
 NAME_BYTES_MAX: Final = 63
 """Length to which PostgreSQL truncates the names in a startup message."""
 
 _PASSWORD_METHODS: Final = frozenset({"scram-sha-256", "md5", "password", "trust"})
 """The methods that the proxy's own SCRAM authentication satisfies."""
+_CLEARTEXT_METHODS: Final = frozenset({"ldap", "password", "pam", "radius", "bsd"})
 
 
 class HbaRule(BaseModel, frozen=True):
@@ -29,6 +34,16 @@ class HbaRule(BaseModel, frozen=True):
     networks: tuple[IPvAnyNetwork, ...] | None
     method: str
     options: tuple[str, ...] = ()
+    """The options clientcert and map, and with ``clientcert=verify-full``, clientname if it is known."""
+    directory: str | None = None
+    """A digest that is equal for LDAP rules that check a password in the same way."""
+
+    def get_option(self, name: str) -> str | None:
+        return next((option.partition("=")[2] for option in self.options if option.startswith(f"{name}=")), None)
+
+    @property
+    def needs_certificate(self) -> bool:
+        return self.method == "cert" or self.get_option("clientcert") is not None
 
 
 class RoleAccess(BaseModel, frozen=True):
@@ -40,15 +55,65 @@ class RoleAccess(BaseModel, frozen=True):
     """The databases on which the role lacks the CONNECT privilege."""
     closed_databases: frozenset[str] = frozenset()
     """The databases with ``ALLOW_CONNECTIONS false``."""
+    can_log_in: bool = False
+    has_md5_secret: bool = False
 
 
 class RoleLookup(BaseModel, frozen=True):
-    """A role's credentials and the server's HBA rules. ``secret`` is null if the role cannot log in with a password."""
+    """A role's credentials and the server's HBA rules. ``secret`` is null unless the role can log in with SCRAM."""
 
     secret: str | None = Field(repr=False)
     valid_until_s: float | None
     access: RoleAccess
     hba_rules: tuple[HbaRule, ...]
+
+
+class ClientTrust(BaseModel, frozen=True):
+    """The server's CAs and revocation lists for clients. ``pem`` is empty after an error, or if the caller has it."""
+
+    digest: str = ""
+    pem: str = ""
+    checks_revocation: bool = False
+    error: str | None = None
+
+
+class CertificateCheck(BaseModel, frozen=True):
+    """A certificate that a proxy has verified. ``name`` is its CN or DN, or null if any name is accepted."""
+
+    trust_digest: str
+    name: str | None
+    map: str | None
+    is_sole_proof: bool
+
+
+class Md5Check(BaseModel, frozen=True):
+    """An MD5 challenge and a client's response."""
+
+    salt_hex: str = Field(pattern="^[0-9a-f]{8}$")
+    response: str = Field(repr=False)
+
+
+class LoginCheck(BaseModel, frozen=True):
+    """A proxy's question whether a proof is valid for a role."""
+
+    role: str
+    proof: CertificateCheck | Md5Check
+
+
+class LoginCheckResult(BaseModel, frozen=True):
+    """The answer. ``refusal`` is null for a valid proof; ``is_forbidden`` marks one that only proxies must refuse."""
+
+    refusal: str | None
+    is_forbidden: bool = False
+    md5_secret: str | None = Field(default=None, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class HbaRefusal:
+    """The reason why no rule admits a client. If ``is_unsupported``, PostgreSQL itself might admit it."""
+
+    reason: str
+    is_unsupported: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +125,8 @@ class LoginAttempt:
     database: str
     member_of: frozenset[str]
     is_encrypted: bool
-    has_verified_certificate: bool = False
     is_physical_replication: bool = False
+    has_md5_secret: bool = False
 
 
 def truncate_name(name: str) -> str:
@@ -69,32 +134,73 @@ def truncate_name(name: str) -> str:
     return name.encode()[:NAME_BYTES_MAX].decode(errors="replace")
 
 
-def find_hba_refusal(rules: tuple[HbaRule, ...], attempt: LoginAttempt) -> str | None:
-    """Return why the first matching rule, or the lack of one, refuses the login; None if a password is enough.
+def select_hba_rule(rules: tuple[HbaRule, ...], attempt: LoginAttempt) -> HbaRule | HbaRefusal:
+    """Return the first matching rule if the proxy can apply it.
 
     A rule that cannot be evaluated never admits a client, and refuses every client that it might refuse.
     """
+    uncertain: list[HbaRule] = []
     for rule in rules:
         matches = _match_rule(rule, attempt)
-        if matches is False:
+        if matches is None:
+            uncertain.append(rule)
+        if not matches:
             continue
-        requirement = _find_unmet_requirement(rule, attempt)
-        if matches and requirement is None:
-            return None
-        if matches and rule.method == "reject":
-            return f"Line {rule.line} rejects the connection."
-        if matches:
-            return f"Line {rule.line} requires {requirement}, which the proxy cannot verify."
-        if requirement is not None:
-            return f"Line {rule.line} may apply, but the proxy cannot evaluate host names and regular expressions."
-    return "No line matches. The proxy does not evaluate host names and regular expressions."
+        if rule.method == "reject":
+            return HbaRefusal(f"Line {rule.line} rejects the connection.")
+        if (feature := find_unsupported_feature(rule)) is not None:
+            return HbaRefusal(f"Line {rule.line} requires {feature}, which the proxy does not support.", True)
+        uncertain = [other for other in uncertain if _get_demands(other, attempt) != _get_demands(rule, attempt)]
+        if not uncertain:
+            return rule
+        break
+    if not uncertain:
+        return HbaRefusal("No line matches.")
+    line = uncertain[0].line
+    return HbaRefusal(f"Line {line} may apply, but the proxy cannot evaluate host names and regular expressions.", True)
 
 
-def _find_unmet_requirement(rule: HbaRule, attempt: LoginAttempt) -> str | None:
+def select_method(rule: HbaRule, attempt: LoginAttempt) -> str:
+    """Return the method with which the proxy authenticates the client. ``trust`` needs a password or a certificate."""
+    if rule.method == "trust" and rule.get_option("clientcert") == "verify-full":
+        return "cert"
     if rule.method not in _PASSWORD_METHODS:
+        return rule.method
+    return "md5" if attempt.has_md5_secret and rule.method != "scram-sha-256" else "scram-sha-256"
+
+
+def _get_demands(rule: HbaRule, attempt: LoginAttempt) -> tuple[object, ...]:
+    return select_method(rule, attempt), rule.options, rule.directory
+
+
+def find_unsupported_feature(rule: HbaRule) -> str | None:
+    """Describe the method or option that keeps the proxy from applying a rule, if any."""
+    if rule.method not in {*_PASSWORD_METHODS, "cert", "reject"} and not (rule.method == "ldap" and rule.directory):
         return f"the method {rule.method}"
-    verified = ("clientcert=verify-ca",) if attempt.has_verified_certificate else ()
-    return next((o for o in rule.options if o.startswith("clientcert=") and o not in verified), None)
+    mode = "verify-full" if rule.method == "cert" else rule.get_option("clientcert")
+    if mode not in (None, "verify-ca", "verify-full"):
+        return f"the option clientcert={mode}"
+    if mode == "verify-full" and rule.get_option("clientname") not in ("CN", "DN"):
+        return "options from another file"
+    return None
+
+
+def is_checked_by_directory(rules: tuple[HbaRule, ...], attempt: LoginAttempt, directory: str) -> bool:
+    """Return whether a server that asks this connection for a cleartext password must check it with ``directory``."""
+    directories = set()
+    for rule in rules:
+        matches = _match_rule(rule, attempt)
+        if matches is not False and rule.method in _CLEARTEXT_METHODS:
+            directories.add(rule.directory)
+        if matches:
+            break
+    return directories == {directory}
+
+
+def may_apply_to_role(rule: HbaRule, user: str, member_of: frozenset[str]) -> bool:
+    """Return whether the user field of a rule matches a role, or cannot be evaluated."""
+    attempt = LoginAttempt(None, user, "", member_of, True)
+    return any(_match_user(entry, attempt) is not False for entry in rule.users)
 
 
 def _match_rule(rule: HbaRule, attempt: LoginAttempt) -> bool | None:

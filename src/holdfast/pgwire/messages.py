@@ -56,6 +56,8 @@ IN_TRANSACTION: Final = ord("T")
 IN_FAILED_TRANSACTION: Final = ord("E")
 
 AUTH_OK: Final = 0
+AUTH_CLEARTEXT: Final = 3
+AUTH_MD5: Final = 5
 AUTH_SASL: Final = 10
 AUTH_SASL_CONTINUE: Final = 11
 AUTH_SASL_FINAL: Final = 12

@@ -65,8 +65,8 @@ class ConfigReader:
             base=self._read_settings(directory / "postgresql.conf"),
             auto=self._read_settings(directory / "postgresql.auto.conf", is_optional=True),
             parameters=dict(parameters),
-            hba=tuple(self._expand_rules(hba, directory)),
-            ident=tuple(self._expand_rules(ident, directory)),
+            hba=tuple(self.expand_rules(hba, directory)),
+            ident=tuple(self.expand_rules(ident, directory)),
             unreadable=tuple(dict.fromkeys(self._unreadable)),
         )
 
@@ -104,7 +104,7 @@ class ConfigReader:
                     settings |= self._read_settings(included, depth + 1, is_optional=name == "include_if_exists")
         return settings
 
-    def _expand_rules(self, rules: Iterable[str], directory: Path, depth: int = 0) -> Iterator[str]:
+    def expand_rules(self, rules: Iterable[str], directory: Path, depth: int = 0) -> Iterator[str]:
         """Replace includes and ``@file``. A reference to an unreadable file remains, because it may reject clients."""
         for rule in _split_rules("\n".join(rules)):
             directive, *arguments = _TOKEN.findall(rule) or [""]
@@ -116,7 +116,7 @@ class ConfigReader:
                 text = self._read_text(path, depth + 1, is_optional=directive == "include_if_exists")
                 if len(self._unreadable) > failures:
                     yield rule
-                yield from self._expand_rules([text], path.parent, depth + 1)
+                yield from self.expand_rules([text], path.parent, depth + 1)
 
     def _expand_token(self, token: str, directory: Path, depth: int) -> str:
         if not token.startswith("@") or len(token) == 1:

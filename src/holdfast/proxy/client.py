@@ -19,8 +19,17 @@ from holdfast.config.policy import ReadRoute
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.client_identity import ClientIdentity
 from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.role_lookup import LoginAttempt, RoleAccess, find_hba_refusal, truncate_name
+from holdfast.model.role_lookup import (
+    HbaRefusal,
+    HbaRule,
+    LoginAttempt,
+    RoleAccess,
+    select_hba_rule,
+    select_method,
+    truncate_name,
+)
 from holdfast.pgwire import messages as m
+from holdfast.pgwire.md5 import MD5_SALT_BYTES
 from holdfast.pgwire.replication import ReplicationMode, get_replication_mode
 from holdfast.pgwire.scram import AuthenticationError, ChannelBindingError, ScramServer
 from holdfast.pgwire.startup import (
@@ -40,13 +49,14 @@ from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.endpoint.login_verifier import LoginRefusedError, LoginVerifier
 from holdfast.proxy.errors import build_pinned_session_error
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_host
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
 from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perform_handshake
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
-from holdfast.proxy.pool.users import UserCredentials, UserRegistry
+from holdfast.proxy.pool.users import ServerCredentials, UserCredentials, UserRegistry
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.proxy_commands import get_startup_route
 from holdfast.proxy.protocol.request_timer import RequestTimer, is_service_error
@@ -147,6 +157,7 @@ class ProxyClient(asyncio.Protocol):
         self._address = ""
         self._preamble: PreambleReader | None = None
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
+        self._credentials: ServerCredentials | None = None  # likewise for the other methods
         self.session: ClientHandler | None = None
         self.connected_at_s = time.time()
         self.output: ByteSink = self
@@ -193,6 +204,7 @@ class ProxyClient(asyncio.Protocol):
             del self.output
         if self.session is not None:
             self.session.on_client_lost()
+        self._credentials = None
         self._context.remove_client(self)
 
     def _forward_buffered_cancel(self) -> None:
@@ -433,9 +445,10 @@ class ProxyClient(asyncio.Protocol):
         if not preamble.is_tls:
             return
         await self._context.login_throttle.wait()
-        if not isinstance(self._transport, SocketTransport) or self._context.tls is None:
+        context = await self._get_tls_context()
+        if not isinstance(self._transport, SocketTransport) or context is None:
             raise ProtocolViolationError("direct TLS connection to a proxy without a certificate")
-        await self._start_tls(self._transport, self._context.tls)
+        await self._start_tls(self._transport, context)
         if self._transport.get_extra_info("ssl_object").selected_alpn_protocol() != ALPN_PROTOCOL:
             raise ProtocolViolationError(f'direct TLS connections must request the ALPN protocol "{ALPN_PROTOCOL}"')
 
@@ -462,14 +475,21 @@ class ProxyClient(asyncio.Protocol):
 
     async def _negotiate_tls(self) -> None:
         """Answer an SSLRequest, and perform the handshake if a certificate is configured."""
+        context = await self._get_tls_context()
         transport = self._transport
-        if not isinstance(transport, SocketTransport) or self._context.tls is None:
+        if not isinstance(transport, SocketTransport) or context is None:
             self.write(b"N")
             return
         if self._buffer:
             raise ProtocolViolationError("unencrypted data after an encryption request")
         transport.write(b"S")
-        await self._start_tls(transport, self._context.tls)
+        await self._start_tls(transport, context)
+
+    async def _get_tls_context(self) -> ssl.SSLContext | None:
+        if (base := self._context.tls) is None:
+            return None
+        endpoint = self._endpoint
+        return await endpoint.login_verifier.trust.get_context(base, endpoint.settings, endpoint.routing.auth_token)
 
     async def _start_tls(self, transport: SocketTransport, context: ssl.SSLContext) -> None:
         """Perform the handshake, and replace ``transport`` with an encrypted one."""
@@ -506,27 +526,32 @@ class ProxyClient(asyncio.Protocol):
             )
 
     async def _look_up_user(self, login: StartupMessage) -> UserRegistry:
-        """Return the registry with the user's current credentials, after applying the server's HBA rules."""
+        """Return the registry with the user's current credentials."""
         users = self._context.users
         if login.database == CONSOLE_DATABASE and users.console_users and login.user in users.console_users:
             return users.console_users
         await self._endpoint.auth_query.refresh_user(login.user, self._context.login_throttle)
-        if self._endpoint.routing.auth_token is None:
-            return users
-        tls = self._transport and self._transport.get_extra_info("ssl_object")
-        host, member_of = parse_host(self._address), (users.get_access(login.user) or RoleAccess()).member_of
-        is_verified, is_physical = bool(tls and tls.getpeercert()), _is_physical_replication(login)
-        attempt = LoginAttempt(host, login.user, login.database, member_of, bool(tls), is_verified, is_physical)
-        if (reason := find_hba_refusal(users.hba_rules, attempt)) is None:
-            return users
+        return users
+
+    def _select_rule(self, attempt: LoginAttempt) -> HbaRule:
+        """Return the server's HBA rule for this client, or reject the login."""
+        result = select_hba_rule(self._context.users.hba_rules, attempt)
+        if isinstance(result, HbaRule):
+            if not result.needs_certificate or self._endpoint.settings.proxy.server_tls_cert_file is not None:
+                return result
+            reason = f"Line {result.line} requires a client certificate, but proxy.server_tls_cert_file is not set."
+            result = HbaRefusal(reason, is_unsupported=True)
         self._context.login_log_limit.write(
-            log.info, "client.refused_by_hba", user=login.user, address=self._address, reason=reason
+            log.info, "client.refused_by_hba", user=attempt.user, address=self._address, reason=result.reason
         )
-        database = "physical replication" if is_physical else f'database "{login.database}"'
+        database = "physical replication" if attempt.is_physical_replication else f'database "{attempt.database}"'
         text = (
-            f'pg_hba.conf does not admit host "{host}", user "{login.user}", {database}, '
-            f"{'SSL encryption' if tls else 'no encryption'}"
+            f'pg_hba.conf does not admit host "{attempt.host}", user "{attempt.user}", {database}, '
+            f"{'SSL encryption' if attempt.is_encrypted else 'no encryption'}"
         )
+        if result.is_unsupported:
+            hint = "Connect to PostgreSQL directly, or change the configuration."
+            raise _LoginRejectedError(m.fatal("28000", text, detail=result.reason, hint=hint))
         hint = "The proxy applies the server's rules to the client's address. Its log names the line."
         raise _LoginRejectedError(m.fatal("28000", text, hint=hint))
 
@@ -546,8 +571,74 @@ class ProxyClient(asyncio.Protocol):
             raise _LoginRejectedError(m.fatal("0A000", text, hint="Connect to the read-write port."))
         if login.needs_negotiation:
             self.write(m.negotiate_version(min(login.minor, MAX_MINOR_VERSION), login.unknown_options))
-        refusal = m.fatal("28P01", f'password authentication failed for user "{login.user}"')
         users = await self._run_restartable(partial(self._look_up_user, login))
+        if users is self._context.users and self._endpoint.routing.auth_token is not None:
+            await self._authenticate_by_rule(login, users)
+        else:
+            await self._authenticate_with_scram(login, users)
+
+    async def _authenticate_by_rule(self, login: StartupMessage, users: UserRegistry) -> None:
+        user = login.user
+        access = users.get_access(user) or RoleAccess()
+        attempt = LoginAttempt(
+            parse_host(self._address),
+            user,
+            login.database,
+            access.member_of,
+            self._is_encrypted(),
+            _is_physical_replication(login),
+            access.has_md5_secret,
+        )
+        rule = self._select_rule(attempt)
+        method = select_method(rule, attempt)
+        credentials = ServerCredentials(uses_certificate=rule.needs_certificate)
+        if rule.needs_certificate:
+            tls = cast(asyncio.Transport, self._transport).get_extra_info("ssl_object")
+            await self._verify(
+                user, "certificate", lambda v: v.check_certificate(user, rule, tls, is_sole_proof=method == "cert")
+            )
+        if method == "md5":
+            salt = secrets.token_bytes(MD5_SALT_BYTES)
+            response = await self._request_password(m.AUTH_MD5, salt)
+            credentials.md5_secret = await self._verify(user, "password", lambda v: v.check_md5(user, salt, response))
+        elif method == "ldap":
+            credentials.ldap_password = await self._request_password(m.AUTH_CLEARTEXT)
+            if login.database == CONSOLE_DATABASE:
+                attempt = replace(attempt, database="postgres")
+            await self._verify(user, "LDAP", lambda v: v.check_ldap(attempt, rule.directory or "", credentials))
+        elif method != "cert":
+            await self._authenticate_with_scram(login, users)
+        self._may_send_ahead = True
+        if method != "scram-sha-256" or rule.needs_certificate:
+            self._credentials = users.share_credentials(login.parameters, credentials)
+
+    async def _request_password(self, code: int, salt: bytes = b"") -> bytes:
+        self.write(m.authentication(code, salt))
+        password, terminator, rest = (await self._read_message(m.PASSWORD)).partition(b"\0")
+        if rest or not terminator:
+            raise ProtocolViolationError("invalid password packet size")
+        if not password:  # a directory would take it for an anonymous bind
+            raise _LoginRejectedError(m.fatal("28P01", "empty password returned by client"))
+        return password
+
+    async def _verify(self, user: str, kind: str, check: Callable[[LoginVerifier], Awaitable[_Result]]) -> _Result:
+        """Run a check. As in PostgreSQL, only the log has the reason for a refusal."""
+        try:
+            return await self._run_restartable(lambda: check(self._endpoint.login_verifier))
+        except LoginRefusedError as error:
+            self._context.login_log_limit.write(
+                log.info,
+                "client.refused",
+                user=user,
+                address=self._address,
+                port=self._endpoint.kind,
+                reason=str(error),
+            )
+            sqlstate = "28P01" if kind == "password" else "28000"
+            raise _LoginRejectedError(m.fatal(sqlstate, f'{kind} authentication failed for user "{user}"')) from None
+
+    async def _authenticate_with_scram(self, login: StartupMessage, users: UserRegistry) -> None:
+        refusal = m.fatal("28P01", f'password authentication failed for user "{login.user}"')
         self._user = users.find_valid_user(login.user)
         if self._context.uses_trust_auth:
             if self._user is None:

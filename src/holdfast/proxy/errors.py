@@ -152,6 +152,22 @@ def build_connection_limit_error(text: str, hold_timeout_ms: int) -> m.ErrorRepo
     return _build_retryable_error("53300", text, advice)
 
 
+def build_credentials_refused_error(text: str) -> m.ErrorReport:
+    """Build the error for a statement that waited while the server refused the session's credentials."""
+    return _build_retryable_error(
+        "57P03", text, "The server's log has the reason. If the password has changed, reconnect."
+    )
+
+
+def build_directory_mismatch_error(node: str) -> m.ErrorReport:
+    return m.fatal(
+        "28000",
+        "could not verify the LDAP password",
+        detail=f"Server {node} does not authenticate the proxy's connections with the client's LDAP options.",
+        hint="Use the same ldap rule for the addresses of the clients and of the proxies.",
+    )
+
+
 def build_writes_rejected_error(reason: str) -> m.ErrorReport:
     hint = (
         "The statement was not executed. Reads, DELETE, TRUNCATE, DROP and VACUUM still work, and writes resume when "

@@ -47,6 +47,7 @@ from holdfast.proxy.admin.settings import is_reloadable, reload
 from holdfast.proxy.cancellation import BackendWaitSampler, Cancellation
 from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.cluster_move import ClusterMover
+from holdfast.proxy.endpoint.client_trust import check_login_certificate
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactCounters, ImpactMonitor
@@ -353,6 +354,7 @@ class Proxy:
             await endpoint.throttle.close()
             await endpoint.commit_tracker.close()
             await endpoint.commit_verifier.close()
+            endpoint.login_verifier.close()
             await endpoint.auth_query.close()
         await cancel_and_wait(*self._cancel_tasks)
         await self._backend_waits.close()
@@ -695,6 +697,7 @@ class Proxy:
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
         findings += self.admin_console.proxy.reload_findings
+        findings += check_login_certificate(self.settings.proxy.server_tls_cert_file)
         findings += check_frontend_certificates(self.tls, self.settings.tls.cert_file if self.settings.tls else None)
         return {
             "version": __version__,

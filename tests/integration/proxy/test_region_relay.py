@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
-from holdfast.agent.role_lookup import build_role_route
+from holdfast.agent.role_lookup import build_role_routes
 from holdfast.model.cluster_state import ClusterState, Member, NodeRecord, NodeState, Region
 from holdfast.model.lsn import Lsn, WalPosition
 from holdfast.model.region import REGION_APPLICATION_NAME
@@ -65,7 +65,7 @@ class Home:
         """Publish ``server`` as the primary, with the routes of its agent."""
         self.name, api_port = server.instance.node, free_port()
         self.port = self.lab.settings_of(self.name).port
-        routes = build_quorum_lsn_route(server.instance), build_role_route(server.instance)
+        routes = build_quorum_lsn_route(server.instance), *build_role_routes(server.instance)
         http = HttpServer({}, [HttpRoute(r.method, r.path, r.handler, ("reader",)) for r in routes])
         await http.start(await listen("127.0.0.1", api_port, 16))
         self.agents.push_async_callback(http.stop)

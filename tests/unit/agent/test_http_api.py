@@ -30,6 +30,8 @@ RETURNS_DATA = {
     "/wal/segment",
     "/worker",
     "/role",
+    "/role/check",
+    "/role/trust",
     "/lost/file",
     "/captures/file",
     "/config",

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from holdfast.model.role_lookup import HbaRule, LoginAttempt, find_hba_refusal
+from holdfast.model.role_lookup import HbaRule, LoginAttempt, select_hba_rule
 
 ADMIT = "host all all 0.0.0.0/0 scram-sha-256"
 DATABASE = "d" * 63
@@ -34,7 +34,12 @@ def parse_rule(text: str) -> HbaRule:
         (["host all +others 0.0.0.0/0 reject", "host sameuser,samerole,replication all 0.0.0.0/0 reject", ADMIT], True),
         ([f"host {DATABASE} all 0.0.0.0/0 reject", ADMIT], False),
         (["host all all 0.0.0.0/0 ldap", ADMIT], False),
-        ([ADMIT + " clientcert=verify-ca", ADMIT], False),
+        (["host all all 0.0.0.0/0 gss", ADMIT], False),
+        ([ADMIT + " clientcert=verify-ca"], True),
+        ([ADMIT + " clientcert=other", ADMIT], False),
+        ([ADMIT + " clientcert=verify-full", ADMIT], False),
+        (["host all all db.example md5 clientcert=verify-ca", ADMIT], False),
+        (["host all all db.example md5", "host all all 0.0.0.0/0 cert clientname=CN"], False),
         (["host all all db.example md5"], False),
         (["host all all db.example md5", ADMIT], True),
         (["host all all db.example reject", ADMIT], False),
@@ -45,4 +50,4 @@ def parse_rule(text: str) -> HbaRule:
 )
 def test_first_matching_rule_decides_and_doubt_refuses(rules: list[str], is_admitted: bool) -> None:
     attempt = LoginAttempt(ip_address("10.1.2.3"), "alice", DATABASE + "cut", frozenset({"alice", "staff"}), False)
-    assert (find_hba_refusal(tuple(map(parse_rule, rules)), attempt) is None) == is_admitted
+    assert isinstance(select_hba_rule(tuple(map(parse_rule, rules)), attempt), HbaRule) == is_admitted

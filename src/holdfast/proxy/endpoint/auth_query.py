@@ -100,7 +100,7 @@ class AuthQueryRunner:
 
     def __init__(self, endpoint: ConnectionProvider) -> None:
         self._endpoint = endpoint
-        self._agents = RoleLookupClient(endpoint.routing)
+        self.agents = RoleLookupClient(endpoint.routing)
         self._unsent: dict[str, _PendingAuthQuery] = {}
         self._requester: _AuthRequester | None = None  # keeps the weakly referenced pool alive
         self._last_error = ""
@@ -113,7 +113,7 @@ class AuthQueryRunner:
         return self._endpoint.settings.proxy.looks_up_users
 
     async def close(self) -> None:
-        await self._agents.close()
+        await self.agents.close()
 
     async def refresh_user(self, name: str, login_throttle: LoginThrottle) -> None:
         """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
@@ -181,13 +181,13 @@ class AuthQueryRunner:
                 else:
                     self._mark_sent(name, query)
                     timeout_ms = timeouts.server_connect_timeout_ms
-                    role = await self._agents.fetch(name, token, timeout_ms, retry=not is_cached)
+                    role = await self.agents.fetch(name, token, timeout_ms, retry=not is_cached)
                     secret, access = role.secret, role.access
                     valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
                     self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:
-            if self._agents.last_error:
-                self._warn(self._agents.last_error)
+            if self.agents.last_error:
+                self._warn(self.agents.last_error)
             if is_cached:
                 return
             if isinstance(ended, HoldFailedError):

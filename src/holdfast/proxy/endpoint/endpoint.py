@@ -26,16 +26,18 @@ from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.holds import FirstAttemptLatch, HoldFailedError, ServerRequester, StatementHold
+from holdfast.proxy.endpoint.login_verifier import LoginVerifier
 from holdfast.proxy.endpoint.lost_sessions import InterruptedTransactions
 from holdfast.proxy.endpoint.preconnect import Preconnect, drop_unused_connection
 from holdfast.proxy.endpoint.replay_tracker import ReplayTracker
 from holdfast.proxy.errors import (
     build_connection_limit_error,
+    build_credentials_refused_error,
     build_database_paused_error,
     build_no_server_error,
     build_pool_exhausted_error,
 )
-from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, FULL_SERVER_RETRIERS_MAX
+from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, CONCURRENT_DIRECTORY_LOGINS_MAX, FULL_SERVER_RETRIERS_MAX
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.counters import EndpointCounters
@@ -45,11 +47,13 @@ from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter
 from holdfast.proxy.pool.registry import PoolManager, make_pool_key
 from holdfast.proxy.pool.server_connection import (
+    CredentialsRefusedError,
     ServerConnection,
     ServerFullError,
     ServerRefusedError,
     ServerUnavailableError,
     check_connection,
+    check_not_paused,
     log_in,
     send_cancel,
 )
@@ -118,12 +122,14 @@ class Endpoint:
     route_cache: RouteCache = field(init=False)
     pools: PoolManager = field(init=False)
     auth_query: AuthQueryRunner = field(init=False)
+    login_verifier: LoginVerifier = field(init=False)
     held_count: int = 0
     server_version: str = ""
     """The version that the most recently opened connection has reported."""
     _first_attempt_latch: FirstAttemptLatch = field(default_factory=FirstAttemptLatch)
     _connect_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_CONNECTS_MAX))
     _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
+    _ldap_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_DIRECTORY_LOGINS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
     _last_connect_error: str = ""
@@ -151,6 +157,7 @@ class Endpoint:
             lambda target, parameters, timeout_ms: log_in(self.reactor, target, parameters, self.users, timeout_ms),
         )
         self.auth_query = AuthQueryRunner(self)
+        self.login_verifier = LoginVerifier(self, self.auth_query.agents)
         self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()
 
     def configure(self, settings: ProxySettings) -> None:
@@ -266,7 +273,7 @@ class Endpoint:
             # A slow server is waited for only while it may be the one that has the snapshot.
             limit = timeout_unless(lambda: not exporters, 2 * self.settings.timeouts.server_connect_timeout_ms / 1000)
             with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
-                async with self._connect_slots, limit:
+                async with self._get_connect_slots(parameters), limit:
                     server = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
                     try:
                         await server.query(build_import_probe(snapshot))
@@ -283,8 +290,8 @@ class Endpoint:
         if not self.breakers.allows_attempt(target):
             return None
         preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
-        async with self._connect_slots:
-            with suppress(ServerFullError):
+        async with self._get_connect_slots(requester.server_parameters):
+            with suppress(ServerFullError, CredentialsRefusedError):
                 return await self._try_while_routed(target, requester, preconnect)
         return None
 
@@ -343,7 +350,7 @@ class Endpoint:
                         hold.begin()
                     if requester.pool is not None and requester.server is None:
                         return await self._acquire_pooled(requester, requester.pool, hold, once, waiter)
-                    server = await self._acquire_dedicated(requester, hold, once, is_login)
+                    server = await self._retry_credentials(requester, hold, once, is_login)
                     if requester.pool is not None and server is not requester.server:
                         requester.pool.add_connection(server, replaces_existing=True)
                     return server
@@ -364,6 +371,9 @@ class Endpoint:
             database, user = pool.key.database, pool.key.user
         if self.databases.is_database_paused(database):
             return build_database_paused_error(database, hold_timeout_ms)
+        refusal = self.users.get_credentials({"user": user, "database": database}).refusal
+        if refusal and self.can_serve():
+            return build_credentials_refused_error(refusal)
         queue_timeout_ms = min(hold_timeout_ms, self.admission.queue_timeout_ms(traffic_class))
         limit_error = self.databases.get(database).connection_limit_errors.get(user)
         if (
@@ -377,6 +387,20 @@ class Endpoint:
         server_role = "primary" if self.kind is EndpointKind.WRITE else "server"
         return build_no_server_error(server_role, hold_timeout_ms, self.routing.cluster_state)
 
+    async def _retry_credentials(
+        self, requester: ServerRequester, hold: StatementHold, once: bool, is_login: bool
+    ) -> ServerConnection:
+        """Open an unpooled connection. An established session waits until the server accepts its credentials again."""
+        while True:
+            try:
+                return await self._acquire_dedicated(requester, hold, once, is_login)
+            except CredentialsRefusedError as error:
+                if is_login:
+                    raise ServerRefusedError(error.report) from None
+                if once:
+                    raise
+            await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
+
     async def _acquire_pooled(
         self, requester: ServerRequester, pool: Pool, hold: StatementHold, once: bool, waiter: PoolWaiter | None
     ) -> ServerConnection:
@@ -386,6 +410,9 @@ class Endpoint:
             if server is None:
                 try:
                     server = await self._acquire(requester, hold, once)
+                except CredentialsRefusedError:
+                    waiter = pool.requeue_on_server_full()
+                    continue
                 except _ConnectionReleasedError:
                     pool.release_slot()
                     continue
@@ -423,13 +450,18 @@ class Endpoint:
                     return await self._acquire(requester, hold, once)
                 await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
 
+    def _get_connect_slots(self, parameters: dict[str, str]) -> asyncio.Semaphore:
+        """Return separate slots for LDAP, so that a directory that hangs delays no other login."""
+        return self._ldap_slots if self.users.get_credentials(parameters).ldap_password else self._connect_slots
+
     async def _acquire(self, requester: ServerRequester, hold: StatementHold, once: bool) -> ServerConnection:
         await self.databases.wait_resumed(requester.server_parameters, hold.begin, once=once)
-        async with self._connect_slots:
+        async with self._get_connect_slots(requester.server_parameters):
             preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
             try:
+                check_not_paused(self.users.get_credentials(requester.server_parameters))
                 return await self._acquire_with_retry(requester, hold, once, preconnect)
-            except ServerFullError:
+            except (ServerFullError, CredentialsRefusedError):
                 if not once:
                     hold.begin()
                 raise
@@ -541,6 +573,9 @@ class Endpoint:
                         server.catalog = self.databases.get_catalog(server.database, self.kind)
                     await check_connection(server, timeout_ms, self.commit_verifier.confirm_epoch)
                 await self._replay_session_state(server, requester)
+        except CredentialsRefusedError as refused:
+            self._log_login_failure(target, parameters, refused.report)
+            raise
         except ServerUnavailableError as unavailable:
             self.report_outcome(target, unavailable.outcome)
             self._record_connect_failure(target, unavailable)
@@ -550,7 +585,7 @@ class Endpoint:
             limit_errors.pop(parameters["user"], None)
             return None
         except ServerRefusedError as error:
-            self._log_login_failure(target, parameters["user"], error.report)
+            self._log_login_failure(target, parameters, error.report)
             raise
         limit_errors.pop(parameters["user"], None)
         return server
@@ -604,14 +639,20 @@ class Endpoint:
             server.drop()
             raise
 
-    def _log_login_failure(self, target: ServerTarget, user: str, report: m.ErrorReport) -> None:
+    def _log_login_failure(self, target: ServerTarget, parameters: dict[str, str], report: m.ErrorReport) -> None:
         """Log, once per cause, that a server rejected credentials that the proxy had accepted."""
         if not report.sqlstate.startswith(_INVALID_AUTHORIZATION):
             return
+        user = parameters["user"]
+        credentials = self.users.get_credentials(parameters)
         reason = f"{report.text}; {report.detail}" if report.detail else report.text
         if self._login_errors.get((target.node, user)) != reason:
             fix = f"put the current password or SCRAM secret of role {user} in proxy.users_file"
-            if self.users.is_from_auth_query(user):
+            if credentials.ldap_password:
+                fix = f"check the LDAP server, or reconnect the clients of role {user} if its password has changed"
+            elif credentials.uses_certificate:
+                fix = f"check that proxy.server_tls_cert_file is valid, and that pg_ident.conf maps it to role {user}"
+            elif self.users.is_from_auth_query(user):
                 fix = f"reconnect the clients of role {user}: its password has changed since they logged in"
             log.warning("server.login_refused", port=self.kind, node=target.node, user=user, reason=reason, fix=fix)
         self._login_errors[target.node, user] = reason

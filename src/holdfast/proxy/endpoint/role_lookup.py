@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
 
 import aiohttp
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.model.api_version import build_api_url
@@ -20,6 +21,17 @@ from holdfast.system.cpu_wait import CpuAwareTimeout
 _SLOW_AGENT_DELAY_S: Final = 5.0
 """Time for which an agent that did not answer in time is asked last, so that it does not delay every login."""
 _HINT: Final = "set proxy.auth_token_file to a copy of the agents' api.auth_token_file"
+_Answer = TypeVar("_Answer", bound=BaseModel)
+
+
+@dataclass(frozen=True, slots=True)
+class AgentRequest:
+    """A GET request or, with a ``body``, a POST request. With ``agent_url``, no other agent may answer."""
+
+    path: str
+    query: dict[str, str] = field(default_factory=dict)
+    body: BaseModel | None = None
+    agent_url: str | None = None
 
 
 class RoleLookupError(Exception):
@@ -37,6 +49,13 @@ class RoleLookupClient:
         """The errors of the most recent round of requests, or empty."""
 
     async def fetch(self, name: str, token: str, timeout_ms: int, *, retry: bool) -> RoleLookup:
+        """Look a role up. See `ask`."""
+        request = AgentRequest(ROLE_PATH, {"name": name[: NAME_BYTES_MAX + 1]})
+        return await self.ask(request, RoleLookup, token, timeout_ms, retry=retry)
+
+    async def ask(
+        self, request: AgentRequest, answer_type: type[_Answer], token: str, timeout_ms: int, *, retry: bool
+    ) -> _Answer:
         """Return the first answer; ``timeout_ms`` applies to each request. Raises `RoleLookupError`.
 
         With ``retry``, keep asking until cancelled, unless the agents reject the token. A round in which a
@@ -46,12 +65,13 @@ class RoleLookupClient:
         while True:
             allowed_s = timeout.current_s
             problems, statuses, now_s = [], set[int](), time.monotonic()
-            for url in sorted(self._routing.list_agent_urls(), key=lambda u: self._slow_until_s.get(u, 0) > now_s):
+            urls = self._routing.list_agent_urls() if request.agent_url is None else [request.agent_url]
+            for url in sorted(urls, key=lambda u: self._slow_until_s.get(u, 0) > now_s):
                 try:
-                    status, body = await self._request(url, name, token, allowed_s)
+                    status, body = await self._request(url, request, token, allowed_s)
                     if status == 200:
                         self.last_error = ""
-                        return RoleLookup.model_validate_json(body)
+                        return answer_type.model_validate_json(body)
                     statuses.add(status)
                     problems.append(f"{url}: HTTP {status} {body[:200].decode(errors='replace')}")
                 except ValidationError:  # its text could contain the secret
@@ -68,24 +88,27 @@ class RoleLookupClient:
                 raise RoleLookupError(self.last_error)
             await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
 
-    async def _request(self, url: str, name: str, token: str, timeout_s: float) -> tuple[int, bytes]:
+    async def _request(self, url: str, request: AgentRequest, token: str, timeout_s: float) -> tuple[int, bytes]:
         """Ask one agent. The clients of a lost host log in just before its failover, and must not keep waiting."""
         primary = self._routing.get_primary()
-        request = self._get(url, name, token, timeout_s)
+        sending = self._send(url, request, token, timeout_s)
         if primary is None or primary.api_url != url:
-            return await request
-        response = await self._routing.run_while(lambda: self._routing.epoch == primary.epoch, request)
+            return await sending
+        response = await self._routing.run_while(lambda: self._routing.epoch == primary.epoch, sending)
         if response is None:
             raise ConnectionAbortedError("the primary is being replaced")
         return response
 
-    async def _get(self, url: str, name: str, token: str, timeout_s: float) -> tuple[int, bytes]:
+    async def _send(self, url: str, request: AgentRequest, token: str, timeout_s: float) -> tuple[int, bytes]:
         if self._http_session is None:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        query, headers = {"name": name[: NAME_BYTES_MAX + 1]}, {"Authorization": f"Bearer {token}"}
+        headers = {"Authorization": f"Bearer {token}"}
+        method = "GET" if request.body is None else "POST"
+        body = None if request.body is None else request.body.model_dump()
+        url = build_api_url(url, request.path)
         async with (
             CpuAwareTimeout(timeout_s),
-            self._http_session.get(build_api_url(url, ROLE_PATH), params=query, headers=headers) as response,
+            self._http_session.request(method, url, params=request.query, json=body, headers=headers) as response,
         ):
             return response.status, await response.read()
 

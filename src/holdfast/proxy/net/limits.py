@@ -31,6 +31,10 @@ PENDING_BYTES_MAX: Final = 16 * 1024
 CONCURRENT_AUTH_QUERIES_MAX: Final = 4
 """Concurrent authentication queries of one port for users seen before, and again for all other names."""
 
+CONCURRENT_DIRECTORY_LOGINS_MAX: Final = 4
+"""Concurrent LDAP checks of one port for each directory, and again its server logins for LDAP sessions. Each occupies
+a backend for as long as the directory does not answer."""
+
 PARAMETER_CACHE_MAX: Final = 1024
 """Distinct logins whose ParameterStatus values are cached for clients that connect while there is no primary."""
 

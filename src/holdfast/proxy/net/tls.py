@@ -33,6 +33,8 @@ class FrontendTlsContext(ssl.SSLContext):
     """The ``tls-server-end-point`` hash of the loaded certificate, if one is defined for it."""
     expires_at_s: dict[Path, float]
     """Unix time at which each certificate expires, including those for SNI, by file."""
+    trust_digest = ""
+    """The `ClientTrust.digest` of the CAs and revocation lists that verify clients, if they are the server's."""
 
 
 def watch_frontend_context(proxy: ListenerSettings) -> ssl.SSLContext | None:
@@ -55,7 +57,9 @@ def check_frontend_certificates(context: ssl.SSLContext | None, host_file: Path 
     ]
 
 
-def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | None:
+def create_frontend_context(
+    proxy: ListenerSettings, configure: Callable[[FrontendTlsContext], None] = lambda context: None
+) -> FrontendTlsContext | None:
     """Create the context for client connections, or return None if TLS is off. Raises `ConfigurationError`."""
     if proxy.tls_mode == "disable":
         return None
@@ -79,7 +83,9 @@ def create_frontend_context(proxy: ListenerSettings) -> FrontendTlsContext | Non
         )
         for name, files in proxy.tls_sni_certificates.items()
     }
+    configure(context)
     for sni_context in sni_contexts.values():
+        configure(sni_context)
         context.expires_at_s |= sni_context.expires_at_s
     if sni_contexts:
         context.sni_callback = partial(_select_context_by_sni, sni_contexts)
@@ -152,6 +158,9 @@ class ServerTls:
     mode: Mode
     ca_file: Path | None
     context: ssl.SSLContext = field(compare=False)
+    cert_file: Path | None = None
+    with_certificate: ServerTls | None = None
+    """The variant that presents ``proxy.server_tls_cert_file``."""
 
     @staticmethod
     def from_settings(proxy: ListenerSettings) -> ServerTls | None:
@@ -162,7 +171,23 @@ class ServerTls:
         contexts = FileCache(
             [proxy.server_tls_ca_file], partial(_create_server_context, mode, proxy.server_tls_ca_file)
         )
-        return ServerTls(mode, proxy.server_tls_ca_file, ReloadingContext(contexts.get))
+        variant = None
+        if (cert_file := proxy.server_tls_cert_file) is not None:
+            files = proxy.server_tls_ca_file, cert_file, proxy.server_tls_key_file
+            identified = FileCache(files, partial(_create_identified_context, mode, *files))
+            variant = ServerTls(mode, proxy.server_tls_ca_file, ReloadingContext(identified.get), cert_file)
+        return ServerTls(mode, proxy.server_tls_ca_file, ReloadingContext(contexts.get), with_certificate=variant)
+
+
+def _create_identified_context(mode: Mode, ca_file: Path | None, cert_file: Path, key: Path | None) -> ssl.SSLContext:
+    context = _create_server_context(mode, ca_file)
+    try:
+        context.load_cert_chain(cert_file, key, password="")
+    except OSError as error:
+        raise ConfigurationError(
+            f"setting proxy.server_tls_cert_file: {cert_file} and its key cannot be used: {error}"
+        ) from error
+    return context
 
 
 def _create_server_context(mode: Mode, ca_file: Path | None) -> ssl.SSLContext:

@@ -6,12 +6,14 @@ import asyncio
 import math
 import secrets
 import socket
+import ssl
 import struct
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from ipaddress import ip_address
 from typing import Final, Protocol, cast
 
 from holdfast.config.timeouts import SERVER_KEEPALIVE_COUNT, SERVER_KEEPALIVE_IDLE_S, ProxyTimeouts
@@ -20,16 +22,18 @@ from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import ProxyContactResult
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
+from holdfast.pgwire.md5 import compute_md5_response
 from holdfast.pgwire.replication import get_replication_mode
 from holdfast.pgwire.scram import AuthenticationError, ScramClient
 from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.proxy.errors import build_directory_mismatch_error
 from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, TCP_INFO_BYTES, DeadPeerDetector
 from holdfast.proxy.net.limits import WRITE_BUFFER_BYTES
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketTransport, connect, connect_unix
 from holdfast.proxy.net.tls import get_channel_binding_data, negotiate_server_tls
 from holdfast.proxy.pool.server_connection_base import ServerConnectionBase
-from holdfast.proxy.pool.users import KeysMissingError, UserRegistry
+from holdfast.proxy.pool.users import KeysMissingError, ServerCredentials, UserRegistry
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL, count_token_arguments
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
@@ -101,6 +105,17 @@ class ServerRefusedError(Exception):
         self.report = report
 
 
+class CredentialsRefusedError(ServerNotReadyError):
+    """The server has not accepted an LDAP password or the proxy's certificate.
+
+    Like a role's connection limit, this may pass, and concerns neither other roles nor open connections.
+    """
+
+    def __init__(self, report: m.ErrorReport) -> None:
+        super().__init__(report.text)
+        self.report = report
+
+
 class ServerHandler(Protocol):
     """The current user of a server connection."""
 
@@ -142,6 +157,9 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.on_end: Callable[[ServerConnection], None] | None = None
         self.has_ended = False
         self.has_responded = False
+        self.has_sent_password = False
+        """True if the server has asked for the cleartext password."""
+        self.awaits_directory = False
         self._parser = FrameDecoder()
         self._frames: deque[tuple[int, bytes]] = deque()
         self._waiter: asyncio.Future[None] | None = None
@@ -312,6 +330,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """Log in. Raises `ServerUnavailableError` or `ServerRefusedError`."""
         options = f"{_KEEPALIVE_OPTIONS} {parameters.get('options', '')}"  # the client's take precedence
         self.write(m.startup_message({**parameters, "options": options}))
+        credentials = users.get_credentials(parameters)
         scram = ScramClient(secrets.token_urlsafe(18), get_channel_binding_data(self._transport))
         while True:
             kind, body = await self._read_message(keep_notices=True)
@@ -323,17 +342,39 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                     raise ServerFullError(report)
                 if report.sqlstate in TRANSIENT_SQLSTATES:
                     raise ServerNotReadyError(report.text)
+                if self.awaits_directory:
+                    raise CredentialsRefusedError(report)
                 raise ServerRefusedError(report)
             if kind == m.BACKEND_KEY_DATA and len(body) >= 8:
                 self.process_id, self.cancel_key = int.from_bytes(body[:4], "big"), body[4:]
                 self.backend_state.process_id = self.process_id
             elif kind == m.AUTHENTICATION and len(body) >= 4:
-                self._authenticate(body, scram, parameters["user"], users)
+                self._authenticate(body, scram, parameters["user"], users, credentials)
             else:
                 raise ProtocolViolationError(f"unexpected message type {kind:#x} from server during startup")
 
-    def _authenticate(self, body: bytes, scram: ScramClient, user: str, users: UserRegistry) -> None:
+    @property
+    def is_encrypted(self) -> bool:
+        return self._transport is not None and self._transport.get_extra_info("ssl_object") is not None
+
+    def _send_ldap_password(self, password: bytes) -> None:
+        tls = self.target.tls
+        is_verified = tls is not None and tls.mode.startswith("verify")
+        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        if sock is None or sock.family == socket.AF_UNIX:  # opened before the password was known
+            raise ServerNotReadyError("LDAP logins need a TCP connection")
+        if not is_verified and not ip_address(sock.getpeername()[0]).is_loopback:
+            text = "the proxy does not send an LDAP password to a server without verified TLS"
+            raise ServerRefusedError(m.fatal("28000", text, hint='Set proxy.server_tls_mode to "verify-full".'))
+        self.write(m.message(m.PASSWORD, password + b"\0"))
+        self.has_sent_password = True
+        self.awaits_directory = True
+
+    def _authenticate(
+        self, body: bytes, scram: ScramClient, user: str, users: UserRegistry, credentials: ServerCredentials
+    ) -> None:
         (code,) = struct.unpack_from("!I", body)
+        self.awaits_directory = False
         try:
             if code == m.AUTH_SASL and (mechanism := scram.choose_mechanism(body[4:].decode("latin-1").split("\0"))):
                 self.write(m.sasl_initial_response(mechanism, scram.build_client_first()))
@@ -342,15 +383,22 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 self.write(m.message(m.PASSWORD, scram.build_client_final(users.get_keys(user, salt, iterations))))
             elif code == m.AUTH_SASL_FINAL:
                 scram.verify_server_final(body[4:])
+            elif code == m.AUTH_MD5 and credentials.md5_secret is not None:
+                self.write(m.message(m.PASSWORD, compute_md5_response(credentials.md5_secret, body[4:]) + b"\0"))
+            elif code == m.AUTH_CLEARTEXT and credentials.ldap_password is not None:
+                self._send_ldap_password(credentials.ldap_password)
             elif code != m.AUTH_OK:
                 raise ServerRefusedError(
                     m.fatal(
                         "28000",
                         f"server {self.target.node} requested an unsupported authentication method",
-                        hint="Use scram-sha-256 (or trust) for the proxy's address in the servers' pg_hba.conf.",
+                        hint="In the servers' pg_hba.conf, use scram-sha-256 for the proxy's address, or md5, ldap or "
+                        "cert if the client's rule has that method.",
                     )
                 )
         except KeysMissingError as missing:
+            if credentials.ldap_password is not None:
+                raise ServerRefusedError(build_directory_mismatch_error(self.target.node)) from missing
             raise ServerRefusedError(
                 m.fatal("28000", "could not log in to the server", detail=str(missing))
             ) from missing
@@ -520,11 +568,51 @@ async def log_in(
     connection.user = parameters["user"]
     connection.database = parameters.get("database") or connection.user
     connection.is_walsender = get_replication_mode(parameters) is not None
-    async with _drop_on_failure(connection, connect_timeout_ms):
+    credentials = users.get_credentials(parameters)
+    target = _select_transport(target, credentials)
+    async with _record_refusal(connection, credentials), _drop_on_failure(connection, connect_timeout_ms):
         SocketTransport(reactor, await _connect(reactor, target, connection.user), connection, WRITE_BUFFER_BYTES)
         await connection.login(parameters, users)
         connection.backend_state.application_name = parameters.get("application_name", "")
     return connection
+
+
+def _select_transport(target: ServerTarget, credentials: ServerCredentials) -> ServerTarget:
+    """Avoid the Unix socket, whose HBA rules differ, unless the clients use only SCRAM."""
+    if credentials.uses_certificate and target.tls is not None:
+        return replace(target, socket_dir="", tls=target.tls.with_certificate or target.tls)
+    return replace(target, socket_dir="") if credentials.ldap_password or credentials.md5_secret else target
+
+
+def check_not_paused(credentials: ServerCredentials) -> None:
+    """Raise `CredentialsRefusedError` if it is too early for another attempt."""
+    if credentials.is_paused:
+        raise CredentialsRefusedError(m.fatal("28000", credentials.refusal))
+
+
+@asynccontextmanager
+async def _record_refusal(connection: ServerConnection, credentials: ServerCredentials) -> AsyncIterator[None]:
+    """Keep the failure of a directory or of the proxy's certificate from counting as a failure of the server."""
+    check_not_paused(credentials)
+    try:
+        yield
+    except CredentialsRefusedError as error:
+        credentials.record_refusal(error.report.text)
+        raise
+    except ServerUnavailableError as error:
+        cause = error.__cause__
+        # With TLS 1.3, a server refuses a certificate after the handshake, and a reset can discard its alert.
+        is_cut_off = cause is None and not connection.has_responded
+        is_alert = isinstance(cause, ssl.SSLError) and "ALERT" in str(cause)
+        if connection.awaits_directory and isinstance(cause, TimeoutError):
+            text = "the LDAP server did not answer in time"
+        elif credentials.uses_certificate and (is_cut_off or is_alert):
+            text = f"server {connection.target.node} closed the connection after receiving proxy.server_tls_cert_file"
+        else:
+            raise
+        credentials.record_refusal(text)
+        raise CredentialsRefusedError(m.fatal("28000", text)) from error
+    credentials.record_success()
 
 
 async def check_connection(
@@ -540,8 +628,12 @@ async def check_connection(
 async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> AsyncIterator[None]:
     """Limit the wait, but let a primary finish a login that it has begun: no other server could do it sooner."""
     target = connection.target
+
+    def should_wait() -> bool:
+        return connection.awaits_directory or (target.is_primary and connection.has_responded)
+
     try:
-        async with timeout_unless(lambda: target.is_primary and connection.has_responded, timeout_ms / 1000):
+        async with timeout_unless(should_wait, timeout_ms / 1000):
             yield
     except (OSError, TimeoutError, ProtocolViolationError) as error:
         connection.drop()

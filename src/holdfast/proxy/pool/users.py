@@ -8,7 +8,7 @@ import math
 import re
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -16,8 +16,11 @@ from weakref import WeakValueDictionary
 import structlog
 
 from holdfast.config.settings import ListenerSettings
+from holdfast.config.timeouts import MAX_CREDENTIALS_PAUSE_S, MIN_CREDENTIALS_PAUSE_S
 from holdfast.model.errors import ConfigurationError
 from holdfast.model.role_lookup import HbaRule, RoleAccess
+from holdfast.pgwire.md5 import is_md5_secret
+from holdfast.pgwire.replication import ReplicationMode, get_replication_mode
 from holdfast.pgwire.scram import ITERATIONS, ScramKeys, ScramSecret, derive_keys
 from holdfast.proxy.net.limits import CACHED_USERS_MAX, KEYS_PER_CACHED_USER_MAX
 
@@ -46,6 +49,39 @@ class UserCredentials:
     """The user's memberships and privileges, if an agent has reported them."""
 
 
+@dataclass(slots=True, weakref_slot=True, eq=False)
+class ServerCredentials:
+    """The means, other than SCRAM keys, of logging in to servers for the sessions of one user and database.
+
+    They are never used to authenticate a client.
+    """
+
+    ldap_password: bytes | None = field(default=None, repr=False)
+    md5_secret: str | None = field(default=None, repr=False)
+    uses_certificate: bool = False
+    refusal: str = ""
+    """The error of the last attempt, if it has failed."""
+    _pause_s: float = 0.0
+    _paused_until_s: float = 0.0
+
+    @property
+    def is_paused(self) -> bool:
+        return time.monotonic() < self._paused_until_s
+
+    def record_refusal(self, text: str) -> None:
+        """Pause the attempts: the server reports a changed password and a failed directory in the same way."""
+        self.refusal = text
+        if not self.is_paused:  # concurrent failures count once
+            limit_s = MIN_CREDENTIALS_PAUSE_S if self.ldap_password is None else MAX_CREDENTIALS_PAUSE_S
+            self._pause_s = min(max(2 * self._pause_s, MIN_CREDENTIALS_PAUSE_S), limit_s)
+            self._paused_until_s = time.monotonic() + self._pause_s
+
+    def record_success(self) -> None:
+        self.refusal = ""
+        self._pause_s = 0.0
+        self._paused_until_s = 0.0
+
+
 class UserRegistry:
     """Users from the users file, and users looked up through the agents or with ``proxy.auth_query``.
 
@@ -59,6 +95,7 @@ class UserRegistry:
         self._users = users
         self._queried_users: WeakValueDictionary[str, UserCredentials] = WeakValueDictionary()
         self._cached_users: dict[str, UserCredentials] = {}
+        self._server_credentials: WeakValueDictionary[tuple[str, str], ServerCredentials] = WeakValueDictionary()
         self._mock_auth_key = secrets.token_bytes(32)
         self.hba_rules: tuple[HbaRule, ...] = ()
         """The server's ``pg_hba.conf`` rules, as an agent last reported them."""
@@ -128,7 +165,22 @@ class UserRegistry:
     def find_valid_user(self, name: str) -> UserCredentials | None:
         """Return a user's unexpired credentials. A session must keep the reference for its lifetime."""
         user = self._users.get(name) or self._cached_users.get(name)
-        return user if user is not None and time.time() < user.valid_until_s else None
+        if user is None or (user.password is None and user.secret is None):
+            return None
+        return user if time.time() < user.valid_until_s else None
+
+    def share_credentials(self, parameters: Mapping[str, str], verified: ServerCredentials) -> ServerCredentials:
+        """Use ``verified`` for the user and database in a startup message, for as long as the result is referenced."""
+        shared = self._server_credentials.setdefault(_get_login_key(parameters), verified)
+        shared.ldap_password = verified.ldap_password or shared.ldap_password
+        shared.md5_secret = verified.md5_secret or shared.md5_secret
+        shared.uses_certificate |= verified.uses_certificate
+        shared.record_success()
+        return shared
+
+    def get_credentials(self, parameters: Mapping[str, str]) -> ServerCredentials:
+        """Return the credentials for a startup message, which are empty if its clients use only SCRAM."""
+        return self._server_credentials.get(_get_login_key(parameters)) or ServerCredentials()
 
     def get_secret(self, name: str) -> tuple[ScramSecret, bool]:
         """Return the user's SCRAM secret and whether the user exists. Unknown users get a mock that never matches."""
@@ -167,9 +219,9 @@ class UserRegistry:
         """
         user = self._queried_users.get(name)
         self._cached_users.pop(name, None)
-        if text is None:
+        if text is None and not (access is not None and access.can_log_in):
             return
-        fetched = _parse_credentials(text, f"password of role {name!r}")
+        fetched = UserCredentials() if text is None else _parse_credentials(text, f"password of role {name!r}")
         if user is None:
             user = self._queried_users[name] = fetched
         elif fetched.password is None or fetched.password != user.password:  # otherwise keep the derived secret
@@ -206,6 +258,11 @@ class UserRegistry:
             raise KeysMissingError(f"proxy.users_file has no user {name!r}: add a line for it")
         if (existing := user.keys.get((salt, iterations))) is not None:
             return existing
+        if user.password is None and not user.keys and self.is_from_auth_query(name):
+            raise KeysMissingError(
+                f"the server requires a SCRAM password that user {name!r} has not logged in with: reconnect, and use "
+                "the same HBA method for the addresses of the clients and of the proxies"
+            )
         if user.password is None and self.is_from_auth_query(name):
             raise KeysMissingError(f"the password of user {name!r} has changed since login: reconnect")
         if user.password is None:
@@ -222,6 +279,12 @@ class UserRegistry:
         return keys
 
 
+def _get_login_key(parameters: Mapping[str, str]) -> tuple[str, str]:
+    user = parameters["user"]
+    is_physical = get_replication_mode(parameters) is ReplicationMode.PHYSICAL
+    return user, "" if is_physical else parameters.get("database") or user
+
+
 def _unquote(text: str) -> str:
     return text[1:-1].replace('""', '"') if text.startswith('"') and text.endswith('"') and len(text) > 1 else text
 
@@ -229,7 +292,7 @@ def _unquote(text: str) -> str:
 def _parse_credentials(secret: str, origin: str) -> UserCredentials:
     if not secret:
         raise ConfigurationError(f"{origin}: the password is empty; PostgreSQL refuses such a login")
-    if re.fullmatch(r"md5[0-9a-f]{32}", secret):
+    if is_md5_secret(secret):
         raise ConfigurationError(f"{origin}: md5 secrets are not supported; set the password again as scram-sha-256")
     if not secret.startswith("SCRAM-SHA-256$"):
         return UserCredentials(password=secret)

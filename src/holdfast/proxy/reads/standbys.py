@@ -34,7 +34,7 @@ from holdfast.proxy.pool.server_connection import (
     check_connection,
     log_in,
 )
-from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.pool.users import ServerCredentials, UserRegistry
 from holdfast.proxy.protocol.session_state import SessionState
 from holdfast.proxy.reads import standby_selection
 from holdfast.proxy.reads.canary import CanaryTraffic
@@ -267,6 +267,9 @@ class ReadReplicaSet:
     _members: list[ReadReplica] = field(default_factory=list)
     _primary_sampler: _LsnSampler | None = None
     _login: dict[str, str] = field(default_factory=dict)
+    _credentials: ServerCredentials | None = None
+    """A reference that keeps `_login` usable after its clients have left. None for LDAP."""
+    _is_login_refused: bool = False
     _has_login: asyncio.Event = field(default_factory=asyncio.Event)
     _connections_by_node: dict[str, WeakSet[ServerConnection]] = field(default_factory=dict)
     _sample_waiters: set[asyncio.Future[None]] = field(default_factory=set)
@@ -290,6 +293,11 @@ class ReadReplicaSet:
 
     def set_sampler_login(self, user: str, database: str) -> None:
         """Set the user and database for sampling connections, taken from a client's login."""
+        credentials = self.users.get_credentials({"user": user, "database": database})
+        if credentials.ldap_password and self._credentials is not None and not self._is_login_refused:
+            return  # the reads of other users must not depend on the directory
+        self._credentials = None if credentials.ldap_password else credentials
+        self._is_login_refused = False
         self._login = {**build_parameters(), "user": user, "database": database, "application_name": _APPLICATION_NAME}
         if not self._has_login.is_set():
             self._has_login.set()
@@ -302,7 +310,12 @@ class ReadReplicaSet:
     async def connect(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
         """Log in and check the server's role. Raises `ServerUnavailableError` or `ServerRefusedError`."""
         with self.login_timeouts.attempt(target, parameters) as timeout_ms:
-            connection = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
+            try:
+                connection = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
+            except ServerRefusedError:
+                if parameters is self._login:
+                    self._is_login_refused = True
+                raise
             return await check_connection(connection, timeout_ms)
 
     def reroute(self) -> None:
@@ -346,6 +359,7 @@ class ReadReplicaSet:
 
     def close(self) -> None:
         self._has_login.clear()
+        self._credentials = None
         sampler, self._primary_sampler = self._primary_sampler, None
         if sampler is not None:
             sampler.close()

@@ -306,11 +306,14 @@ class Routing(Versioned):
         return {target.node: self._records[target.node].api_url for target in self.list_standbys()}
 
     def list_agent_urls(self) -> list[str]:
-        """Return the URLs of the agents of the primary and the standbys. A primary in the other region comes last."""
-        urls = list(self.get_standby_agent_urls().values())
+        return [target.api_url for target in self.list_servers()]
+
+    def list_servers(self) -> list[ServerTarget]:
+        """Return the primary and the standbys, with their agents' URLs. A primary in the other region comes last."""
+        targets = [replace(target, api_url=self._records[target.node].api_url) for target in self.list_standbys()]
         if (primary := self.get_primary()) is not None:
-            urls.insert(len(urls) if primary.is_remote else 0, primary.api_url)
-        return urls
+            targets.insert(len(targets) if primary.is_remote else 0, primary)
+        return targets
 
     def is_switchover_pending(self) -> bool:
         state = self.primary_state

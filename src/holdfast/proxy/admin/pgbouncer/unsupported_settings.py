@@ -12,7 +12,7 @@ MIGRATION_ADVICE: Final[dict[str, str]] = {
     "application_name_add_host": "application_name is not modified; SHOW CLIENTS lists client addresses",
     "auth_hba_file": "host-based rules are not supported; restrict client addresses with a firewall",
     "auth_ident_file": "list users in proxy.users_file under their PostgreSQL role names",
-    "auth_ldap_options": "LDAP is not supported; list users in proxy.users_file",
+    "auth_ldap_options": "set proxy.auth_token_file, and add an ldap rule to the servers' HBA rules",
     "client_idle_timeout": "idle clients are not disconnected; with transaction pooling they use no server connection",
     "disable_pqexec": "the simple query protocol is always allowed",
     "idle_transaction_timeout": f"{_POLICY_COMMAND}idle_in_transaction_timeout_ms={{ms}}`",
@@ -24,7 +24,7 @@ MIGRATION_ADVICE: Final[dict[str, str]] = {
     "query_timeout": f"{_POLICY_COMMAND}statement_timeout_ms={{ms}}`",
     "reserve_pool_size": "add it to proxy.default_pool_size",
     "server_reset_query_always": "the proxy resets only the state that a session has changed",
-    "server_tls_cert_file": "the proxy presents no client certificate to servers; use password authentication",
+    "server_tls_cert_file": "proxy.server_tls_cert_file applies only to clients whose HBA rule needs a certificate",
     "transaction_timeout": "on PostgreSQL 17 or later, use ALTER DATABASE … SET transaction_timeout",
     "unix_socket_dir": "clients must use TCP",
 }
