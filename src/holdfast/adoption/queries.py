@@ -16,10 +16,11 @@ from typing import Any, Final
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from holdfast.adoption.types import FormerSlot, Parameter, ServerFacts, Slot, WalSenderInfo
+from holdfast.adoption.types import FormerSlot, LoginRole, Parameter, ServerFacts, Slot, WalSenderInfo
 from holdfast.config.settings import NodeSettings
 from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.postgres.authentication import IS_PRIVILEGED_SQL, RULES_QUERY, build_hba_rules
 from holdfast.postgres.config import CONF_FILE, REPLICATION_ROLE, read_secret
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
@@ -53,11 +54,16 @@ SELECT pg_is_in_recovery(), EXISTS (SELECT FROM pg_stat_wal_receiver WHERE statu
        (SELECT rolpassword FROM pg_authid WHERE rolname = 'postgres'),
        ARRAY(SELECT DISTINCT application_name FROM pg_stat_activity WHERE backend_type = 'client backend')
 """
+_LOGIN_ROLES_QUERY: Final = f"""
+SELECT rolname::text,
+       ARRAY(WITH RECURSIVE groups (id) AS
+                  (SELECT r.oid UNION SELECT roleid FROM pg_auth_members JOIN groups ON member = id)
+             SELECT pg_get_userbyid(id)::text FROM groups),
+       rolpassword IS NOT NULL OR rolname = 'postgres', {IS_PRIVILEGED_SQL}
+  FROM pg_authid r WHERE rolcanlogin AND rolname <> '{REPLICATION_ROLE}' ORDER BY 1
+"""
 _ACCESS_QUERY: Final = """
-SELECT ARRAY(SELECT rolname::text FROM pg_authid
-              WHERE rolcanlogin AND rolname <> 'postgres' AND starts_with(rolpassword, 'md5') ORDER BY 1),
-       ARRAY(SELECT DISTINCT auth_method FROM pg_hba_file_rules WHERE type <> 'local' AND auth_method IS NOT NULL),
-       ARRAY(SELECT 'pg_hba.conf line ' || line_number FROM pg_hba_file_rules WHERE type IS NULL),
+SELECT ARRAY(SELECT 'pg_hba.conf line ' || line_number FROM pg_hba_file_rules WHERE type IS NULL),
        (SELECT count(*) FROM pg_stat_activity JOIN pg_stat_ssl USING (pid) WHERE client_addr IS NOT NULL AND NOT ssl)
 """
 _UPSTREAM_QUERY: Final = "SELECT sender_host, sender_port FROM pg_stat_wal_receiver WHERE sender_host IS NOT NULL"
@@ -123,7 +129,8 @@ class RunningServer:
             position = WalPosition(int(segment[:8], 16), Lsn.parse(lsn))
             history = _require_history(layout, position.timeline)
         parameters, rows = await self.fetch(_PARAMETERS_QUERY), await self.fetch(_FILE_SETTINGS_QUERY)
-        ((md5_roles, hba_methods, hba_errors, unencrypted_count),) = await self.fetch(_ACCESS_QUERY)
+        roles = await self.fetch(_LOGIN_ROLES_QUERY)
+        ((hba_errors, unencrypted_count),) = await self.fetch(_ACCESS_QUERY)
         entries = [(Path(file).name, name, value) for file, name, value, _ in rows if name]
         return ServerFacts(
             is_standby=is_standby,
@@ -141,8 +148,8 @@ class RunningServer:
             senders=await self.list_senders(),
             applications=frozenset(applications),
             superuser_secret=secret,
-            md5_roles=tuple(md5_roles),
-            hba_methods=frozenset(hba_methods),
+            login_roles=tuple(LoginRole(name, frozenset(groups), *flags) for name, groups, *flags in roles),
+            hba_rules=build_hba_rules(await self.fetch(RULES_QUERY)),
             unencrypted_count=unencrypted_count,
             upstream=next(((host, port) for host, port in await self.fetch(_UPSTREAM_QUERY)), None),
             objects=await read_database_inventory(self.fetch),

@@ -6,9 +6,10 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from holdfast.adoption.types import AdoptionRecord, ServerFacts
+from holdfast.adoption.types import AdoptionRecord, LoginRole, ServerFacts
 from holdfast.model.inventory import format_names
 from holdfast.model.lsn import is_on_history
+from holdfast.model.role_lookup import HbaRule, find_unsupported_feature, may_apply_to_role
 
 RECOVERY_TARGETS: Final = tuple(f"recovery_target{suffix}" for suffix in ("", "_lsn", "_name", "_time", "_xid"))
 REPLICATION_SETTINGS: Final = frozenset({"primary_conninfo", "primary_slot_name", "synchronous_standby_names"})
@@ -141,19 +142,37 @@ def list_tls_overrides(facts: ServerFacts, *, keeps_certificate: bool, require_t
 
 
 def list_client_notes(facts: ServerFacts) -> list[str]:
-    """Describe the logins that keep working directly, but not through a proxy, which authenticates with SCRAM."""
+    """Describe the logins that keep working directly, but not through a proxy or only after preparation."""
     notes = ["the HBA rules must admit the proxies' hosts as well as their clients: see `holdfast config set --hba`"]
-    if facts.md5_roles:
-        notes.append(
-            f"roles with an MD5 password ({', '.join(facts.md5_roles)}) can log in only directly: to use a proxy, "
-            "set their passwords again after the adoption"
-        )
-    if methods := sorted(facts.hba_methods - {"scram-sha-256", "md5", "trust", "reject"}):
-        notes.append(
-            f"clients that authenticate with {', '.join(methods)} can log in only directly: a proxy requires a SCRAM "
-            "password, and an HBA rule that accepts it"
-        )
+    for rule in facts.hba_rules:
+        affected: dict[str, list[str]] = {}
+        for role in facts.login_roles:
+            if may_apply_to_role(rule, role.name, role.member_of) and (limit := _find_login_limit(rule, role)):
+                affected.setdefault(limit, []).append(role.name)
+        notes += [
+            f"pg_hba.conf line {rule.line} (roles {', '.join(names)}): {limit}" for limit, names in affected.items()
+        ]
     return notes
+
+
+def _find_login_limit(rule: HbaRule, role: LoginRole) -> str | None:
+    feature = find_unsupported_feature(rule)
+    is_certificate_enough = rule.method in ("cert", "trust") and rule.get_option("clientcert") == "verify-full"
+    if rule.type == "hostgssenc" and rule.method != "reject":
+        feature = "GSSAPI encryption"
+    elif rule.networks is None or any(entry.startswith("/") for entry in (*rule.users, *rule.databases)):
+        feature = feature or "host names and regular expressions"
+    elif is_certificate_enough and role.is_privileged:
+        feature = "a certificate as the only proof of a privileged role"
+    elif rule.method == "trust" and not (role.has_password or is_certificate_enough):
+        feature = "the method trust for a role without a password"
+    if feature is not None:
+        return f"a proxy does not support {feature}; connect directly, or change the rule"
+    if rule.method == "password":
+        return "a proxy cannot log in with the method password; use md5 or scram-sha-256 for the proxies' hosts"
+    if rule.needs_certificate:
+        return "a proxy needs proxy.server_tls_cert_file, and a rule or map that accepts that certificate"
+    return None
 
 
 def list_content_notes(facts: ServerFacts) -> list[str]:

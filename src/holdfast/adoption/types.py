@@ -12,6 +12,7 @@ from holdfast.model.cluster_state import Member
 from holdfast.model.inventory import DatabaseInventory
 from holdfast.model.json_record import JsonRecord
 from holdfast.model.lsn import TimelineHistory, WalPosition
+from holdfast.model.role_lookup import HbaRule
 from holdfast.model.server_view import Upstream
 
 
@@ -43,6 +44,17 @@ class WalSenderInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class LoginRole:
+    """A role with the LOGIN attribute. ``member_of`` includes the role itself."""
+
+    name: str
+    member_of: frozenset[str]
+    has_password: bool
+    is_privileged: bool
+    """True if it is a superuser, or can obtain the privileges of one."""
+
+
+@dataclass(frozen=True, slots=True)
 class ServerFacts:
     """The state of a running server. Parameter names are in lower case."""
 
@@ -64,10 +76,9 @@ class ServerFacts:
     applications: frozenset[str]
     """The ``application_name`` of every session."""
     superuser_secret: str | None
-    md5_roles: tuple[str, ...]
-    """The login roles, other than postgres, whose password is stored as an MD5 hash."""
-    hba_methods: frozenset[str]
-    """The authentication methods of the HBA rules for TCP connections."""
+    login_roles: tuple[LoginRole, ...]
+    hba_rules: tuple[HbaRule, ...]
+    """The rules for TCP connections."""
     unencrypted_count: int
     """The number of TCP connections without TLS."""
     upstream: tuple[str, int] | None

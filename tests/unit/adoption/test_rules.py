@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from holdfast.adoption import rules
-from holdfast.adoption.types import AdoptionRecord, Parameter, ServerFacts, Slot
+from holdfast.adoption.types import AdoptionRecord, LoginRole, Parameter, ServerFacts, Slot
 from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.inventory import DatabaseInventory, EventTrigger, Publication
 from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
 from holdfast.model.server_view import Upstream
+from tests.unit.proxy.test_hba_rules import parse_rule
 
 NODES = ("a", "b")
 HISTORY = (TimelineSwitch(1, Lsn(100)), TimelineSwitch(2, Lsn(200)))
@@ -32,7 +33,7 @@ STANDBY = ServerFacts(
     newest_timeline=3, parameters=PARAMETERS, file_settings={}, auto_settings={}, command_line={}, file_errors=(),
     slots=(), senders=(), applications=frozenset(), superuser_secret=None, objects=DatabaseInventory("postgres"),
     unlogged_databases=(),
-    schema_comment=None, patroni=None, md5_roles=(), hba_methods=frozenset(), unencrypted_count=2, upstream=None,
+    schema_comment=None, patroni=None, login_roles=(), hba_rules=(), unencrypted_count=2, upstream=None,
 )  # fmt: skip
 
 
@@ -115,11 +116,22 @@ def test_effects_of_tls_on_direct_clients_are_announced() -> None:
 
 
 def test_logins_that_a_proxy_cannot_serve_are_announced() -> None:
-    assert len(rules.list_client_notes(replace(STANDBY, hba_methods=frozenset({"md5", "reject"})))) == 1
-    facts = replace(STANDBY, md5_roles=("old",), hba_methods=frozenset({"ldap", "cert", "scram-sha-256"}))
-    _, passwords, methods = rules.list_client_notes(facts)
-    assert "(old)" in passwords
-    assert "with cert, ldap can" in methods
+    roles = (
+        LoginRole("alice", frozenset({"alice", "staff"}), has_password=False, is_privileged=False),
+        LoginRole("dba", frozenset({"dba"}), has_password=True, is_privileged=True),
+    )
+
+    def list_notes(rule: str) -> str:
+        facts = replace(STANDBY, login_roles=roles, hba_rules=(parse_rule(f"hostssl all {rule}"),))
+        return "\n".join(rules.list_client_notes(facts)[1:])
+
+    assert list_notes("all ::/0 md5") == list_notes("all ::/0 reject") == ""
+    assert "(roles alice): a proxy does not support the method gss" in list_notes("+staff ::/0 gss")
+    assert "(roles alice): a proxy does not support the method trust" in list_notes("all ::/0 trust")
+    assert "(roles alice, dba): a proxy does not support host names" in list_notes("all db.example md5")
+    certificates = list_notes("all ::/0 cert clientcert=verify-full clientname=CN")
+    assert "(roles alice): a proxy needs proxy.server_tls_cert_file" in certificates
+    assert "(roles dba): a proxy does not support a certificate" in certificates
 
 
 def test_hba_records_are_joined_and_relative_files_found() -> None:

@@ -90,14 +90,14 @@ class Hosts:
             paths = {"data_dir": self.get_data_dir(node), "bin_dir": self.installation.bin_dir, "socket_dir": home}
             postgres = {"port": self.ports[node], **{name: str(path) for name, path in paths.items()}}
             state, api = {"state_dir": str(home / "state")}, {"port": next(self.free_ports)}
-            self._edit(directory / "agent.toml", node=state, postgres=postgres, api=api)
+            self.edit_settings(directory / "agent.toml", node=state, postgres=postgres, api=api)
         directory = self.get_agent_file(NODES[0]).parent
         ports = {"write_port": self.proxy_port, "read_port": next(self.free_ports), "api_port": next(self.free_ports)}
-        self._edit(directory / "proxy.toml", proxy=ports)
+        self.edit_settings(directory / "proxy.toml", proxy=ports)
         for name in ("tls.crt", "tls.key"):
             self.write(self.root / "etcd-tls" / name, (directory / name).read_text())
 
-    def _edit(self, path: Path, **sections: Mapping[str, object]) -> None:
+    def edit_settings(self, path: Path, **sections: Mapping[str, object]) -> None:
         document: Any = tomlkit.parse(path.read_text())
         document["dcs"] = {"endpoints": [f"https://127.0.0.1:{self._etcd_tls_port}"]}
         for name, values in sections.items():

@@ -212,6 +212,7 @@ class _Scenario:
         hosts, values = self._hosts, {"work_mem": "9MB", "max_wal_size": "640MB"}
         self._report("changing the configuration, and logging in through a proxy")
         directory = hosts.get_agent_file(NODES[0]).parent
+        hosts.edit_settings(directory / "proxy.toml", proxy=self._source.proxy_settings)
         proxy = await hosts.spawn("proxy.log", (*HOLDFAST, "proxy", "--config", directory / "proxy.toml"))
         await hosts.run_command(self._primary, "config", "set", *map("=".join, values.items()))
         self._source.settings |= values
@@ -223,6 +224,10 @@ class _Scenario:
                 return bool((await connection.execute("SELECT 1 FROM writes LIMIT 1")).rowcount)
 
         await wait_for(can_query, "a login through the proxy")
+        for role, login in self._source.logins.items():
+            async with await hosts.connect(NODES[0], user=role, **login | options) as connection:
+                cursor = await connection.execute("SELECT session_user::text")
+                self._expect("the role of a login through the proxy", await cursor.fetchone(), (role,))
         proxy.terminate()
         await proxy.wait()
 

@@ -47,7 +47,9 @@ class SourceCluster(ABC):
         self.settings = {**PRESERVED_SETTINGS, "archive_command": f"cp %p {hosts.root}/archive/%f"}
         self.logins: dict[str, dict[str, object]] = {"app": {}, "legacy": {}}
         """The libpq options with which each role logs in directly."""
-        self.announcements = ["an MD5 password (legacy)"]
+        self.proxy_settings: dict[str, str] = {}
+        """The settings of ``[proxy]`` that those logins need."""
+        self.announcements: list[str] = []
         """Texts that the primary's dry run must contain."""
 
     @abstractmethod
@@ -124,7 +126,6 @@ class HandBuiltCluster(SourceCluster):
         main = {**files, "data_directory": hosts.get_data_dir(node), "port": hosts.ports[node]}
         main["unix_socket_directories"] = hosts.root / node
         hosts.write(etc / "postgresql.conf", format_settings("Main", {name: str(v) for name, v in main.items()}))
-        hosts.write(etc / "pg_ident.conf", "")
         hosts.write(etc / "start.conf", "auto\n")
         self.write_site_files(node, etc)
 
@@ -133,8 +134,9 @@ class HandBuiltCluster(SourceCluster):
         settings, rules = {**self.settings, "listen_addresses": ADDRESSES[node]}, list(_HBA)
         if "ssl" in settings:
             settings |= dict.fromkeys(("ssl_cert_file", "ssl_key_file"), str(self.hosts.root / "ssl" / "server.pem"))
-            rules.insert(1, "hostssl all certified all cert")
+            rules.insert(1, "hostssl all certified all cert map=site")
         self.hosts.write(etc / "conf.d" / "site.conf", format_settings("Site", settings))
+        self.hosts.write(etc / "pg_ident.conf", "site certified certified\nsite holdfast-proxy certified\n")
         self.hosts.write(etc / "pg_hba.conf", "\n".join([*rules, ""]))
 
     async def start_server(self, node: str, *options: str) -> None:
@@ -148,7 +150,10 @@ class HandBuiltCluster(SourceCluster):
         write_atomically(identity := directory / "client.pem", client.certificate_pem + client.key_pem, None)
         self.settings |= {"ssl": "on", "ssl_ca_file": str(directory / "ca.crt")}
         self.logins["certified"] = {"sslmode": "require", "sslcert": identity, "sslkey": identity}
-        self.announcements += ["server.pem is replaced", "authenticate with cert"]
+        self.announcements += ["server.pem is replaced", "(roles certified): a proxy needs"]
+        proxy = authority.issue("holdfast-proxy", [])
+        hosts.write(directory / "proxy.pem", proxy.certificate_pem + proxy.key_pem)
+        self.proxy_settings["server_tls_cert_file"] = str(directory / "proxy.pem")
 
 
 class PatroniCluster(SourceCluster):
