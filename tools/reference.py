@@ -34,6 +34,7 @@ from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.monitoring.statistics.metrics import STATISTICS_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
+from holdfast.proxy.peers import create_peer_route
 from holdfast.proxy.status import create_status_server
 from holdfast.response.metrics import RESPONSE_METRICS
 from holdfast.system.http_server import HttpServer
@@ -269,7 +270,8 @@ def render_api_pages() -> dict[str, str]:
         }
     )
     agent = AgentApi(settings.api, "", Mock(), build_service_routes(settings, Mock()), events={})
-    servers: dict[str, HttpServer] = {"agent": agent.server, "proxy": create_status_server(Mock())}
+    peer_route = create_peer_route(Mock(), Mock())
+    servers: dict[str, HttpServer] = {"agent": agent.server, "proxy": create_status_server(Mock(), peer_route)}
     pages = {}
     lines = [NOTICE, "# HTTP routes", "", "See [HTTP API](../admin/http-api.md) for versions, rights and errors."]
     for name, server in servers.items():

@@ -544,6 +544,14 @@ class ProxyTimeouts(BaseModel):
     """Pause between samples of a backend whose cancel request could interrupt synchronous replication."""
     cancel_sample_timeout_ms: int = Field(1000, ge=100, le=60_000)
     """Time for the agent to supply such a sample, after which the proxy asks the server itself."""
+    peer_request_timeout_ms: int = Field(10_000, ge=100, le=60_000)
+    """Time for another proxy process to look up cancel keys or to release server connections."""
+    peer_lookup_interval_ms: int = Field(10, ge=1, le=1000)
+    """Shortest average interval between the lookups of cancel keys that a process sends to all others together."""
+    reclaim_idle_ms: int = Field(200, ge=10, le=1000)
+    """Time for which a pool must not need a connection to give it up when the server is full."""
+    reclaim_timeout_ms: int = Field(2000, ge=1500, le=60_000)
+    """Time for which a refused login waits for pools to release connections, and a pool does not take them back."""
     quorum_lsn_interval_ms: int = Field(3, ge=0, le=1000)
     """Shortest interval between requests for the quorum LSN; bounds the load on the primary's agent."""
     relay_quorum_lsn_interval_ms: int = Field(20, ge=0, le=1000)

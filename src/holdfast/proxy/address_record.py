@@ -36,6 +36,7 @@ class AddressPublisher:
             address = replace(address, virtual_write_address=f"{proxy.virtual_address}:{proxy.write_port}")
         home_cluster = None if home is None else home.cluster.name
         self._address = replace(address, home_cluster=home_cluster, process_id=process_id, worker=worker)
+        self.service_name = address.name
         self.name = self._address.process_name
         self.key = DcsKeys(settings.cluster.name).proxy_address(self.name)
         self.record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)

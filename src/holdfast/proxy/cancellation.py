@@ -11,6 +11,7 @@ import asyncio
 import math
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import aiohttp
@@ -172,7 +173,8 @@ class Cancellation:
         try:
             if self._observer is None:
                 login = {"user": server.user, "database": server.database}
-                self._observer = await log_in(endpoint.reactor, server.target, login, endpoint.users, timeout_ms)
+                connect = partial(log_in, endpoint.reactor, server.target, login, endpoint.users, timeout_ms)
+                self._observer = await endpoint.reclaimer.retry_login(connect, held=1)
             async with asyncio.timeout(timeout_ms / 1000):
                 rows = await self._observer.query(_WAIT_SQL, str(server.process_id))
         except (ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError) as error:

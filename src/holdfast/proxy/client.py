@@ -141,6 +141,7 @@ class ProxyClient(asyncio.Protocol):
         self._may_send_ahead = False
         self._data_future: asyncio.Future[None] | None = None
         self._task: asyncio.Task[None] | None = None
+        self._cancel_task: asyncio.Task[None] | None = None
         self._is_lost = False
         self._is_paused = False
         self._can_restart_login = self._must_restart_login = False
@@ -258,6 +259,8 @@ class ProxyClient(asyncio.Protocol):
 
     def close_for_shutdown(self, *, is_overdue: bool) -> None:
         """Close the connection, unless a transaction is in progress and the shutdown has time left."""
+        if self._cancel_task is not None and not is_overdue:
+            return
         session = self.session
         if session is None:
             self._end_login(replace(_SHUTTING_DOWN, sqlstate="57P03"))  # libpq then tries its next host
@@ -339,6 +342,8 @@ class ProxyClient(asyncio.Protocol):
 
     def _reject(self, report: m.ErrorReport | None) -> None:
         """Send ``report`` and close without waiting for the client to read it."""
+        if self._cancel_task is not None:
+            self._cancel_task.cancel()  # from now on it could hit the client's next statement
         self.close(report)
         self.abort()
 
@@ -416,7 +421,8 @@ class ProxyClient(asyncio.Protocol):
                     self.write(b"N")
                 case CancelRequest(process_id, secret):
                     # Closing the connection confirms delivery. Shielded, because some clients do not wait for that.
-                    await asyncio.shield(self._context.begin_cancel(process_id, secret))
+                    self._cancel_task = self._context.begin_cancel(process_id, secret)
+                    await asyncio.shield(self._cancel_task)
                     return None
                 case UnsupportedVersion(major, minor):
                     text = f"unsupported frontend protocol {major}.{minor}: 3.0 to 3.{MAX_MINOR_VERSION} are supported"

@@ -18,6 +18,7 @@ from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketListener
 from holdfast.proxy.status import ProxyStatusSource, create_status_server
 from holdfast.security.tls import get_server_context
+from holdfast.system.http_server import HttpRoute
 from holdfast.system.pending_connections import PendingConnections
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
@@ -34,11 +35,12 @@ class ListenPorts:
         on_accept: Callable[[EndpointKind, socket.socket], None],
         status_source: ProxyStatusSource,
         pending: PendingConnections,
+        peer_route: HttpRoute,
     ) -> None:
         self._pending_logins = pending
         self._reactor = reactor
         self._on_accept = on_accept
-        self.status_server = create_status_server(status_source, is_stopping=lambda: not self.listeners)
+        self.status_server = create_status_server(status_source, peer_route, is_stopping=lambda: not self.listeners)
         self._sockets: dict[str, Sequence[socket.socket]] = {}
         self._served_workers: set[int] = set()
         self.listeners: list[SocketListener] = []

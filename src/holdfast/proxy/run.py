@@ -31,6 +31,7 @@ from holdfast.model.errors import ConfigurationError, HostEnvironmentError, Stor
 from holdfast.model.findings import HealthFinding
 from holdfast.model.first_response import IncidentKind
 from holdfast.model.latency import LATENCY_BOUNDS_S
+from holdfast.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.model.ramp import RampAction, RampRequest
 from holdfast.model.traffic_series import TrafficSeries
 from holdfast.monitoring.budget_ledger import BudgetLedger
@@ -62,10 +63,12 @@ from holdfast.proxy.net.limits import (
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketTransport
 from holdfast.proxy.net.tls import ServerTls, check_frontend_certificates, watch_frontend_context
+from holdfast.proxy.peers import PEER_HANDLER, PeerTokens, ProxyPeers, create_peer_route
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import PoolLimits
+from holdfast.proxy.pool.reclaim import ConnectionReclaimer
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
@@ -161,6 +164,21 @@ class Proxy:
         reconnect = self.admin_console.commands.reconnect_matching
         self._canary = CanaryController(keys, self.replicas, self.observer, self._sessions.values(), reconnect)
 
+    def _create_peers(self) -> None:
+        """Create the access to the other proxy processes, or use that of the home proxy."""
+        if self._home is self:
+            self._peer_tokens = PeerTokens(lambda: self.settings)
+            self._peers: ProxyPeers = ProxyPeers(
+                self.settings, self._address.service_name, self.group, self._peer_tokens
+            )
+            self._reclaimer: ConnectionReclaimer = ConnectionReclaimer(
+                self._peers.request_release, lambda: {session.pool for session in self.active._sessions.values()}
+            )
+            self.group.handlers[PEER_HANDLER] = self.answer_peer
+        else:
+            self._peers = self._home._peers
+            self._reclaimer = self._home._reclaimer
+
     def _create_frontend(self, home: Proxy | None, name: str) -> None:
         """Create the parts that do not depend on the cluster, or use those of ``home``."""
         if home is None:
@@ -171,7 +189,10 @@ class Proxy:
             )
             self.replication: ReplicationSessions = ReplicationSessions(self.endpoints[EndpointKind.WRITE])
             self.mover: ClusterMover = ClusterMover(self, name, self._read_settings, self.group.number)
-            self.ports: ListenPorts = ListenPorts(self._reactor, self._accept_client, self.mover, self.pending_logins)
+            route = create_peer_route(self._peer_tokens, lambda worker, request: self.answer_peer(request))
+            self.ports: ListenPorts = ListenPorts(
+                self._reactor, self._accept_client, self.mover, self.pending_logins, route
+            )
             self._reload_findings: list[HealthFinding] = []
             self._failed_tasks: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
         else:
@@ -187,6 +208,7 @@ class Proxy:
         """Create the state of both ports, and the standbys and the quarantine that they share."""
         users, timeouts = self.users, settings.timeouts
         self.databases.on_hazards_added = partial(self.group.notify_siblings, "expire_catalogs")
+        self._create_peers()
         limits = PoolLimits.from_settings(settings)
         self.replicas = ReadReplicaSet(
             self._reactor,
@@ -195,6 +217,7 @@ class Proxy:
             LoginTimeouts(timeouts.server_connect_timeout_ms),
             replace(limits, size=self.group.divide(limits.size)),
             self._refresh_routing,
+            self._reclaimer,
         )
         admissions = {endpoint_kind: Admission(self._record_event, self.group) for endpoint_kind in EndpointKind}
         self.quarantine = Quarantine(
@@ -365,6 +388,8 @@ class Proxy:
         await self.replication.close()
         await self._stop_tasks()
         await self.mover.close()
+        await self._reclaimer.close()
+        await self._peers.close()
         for client in list(self.clients):
             client.abort()  # discard output that the client has not read
         self._reactor.close()
@@ -444,6 +469,7 @@ class Proxy:
                 self._address.record.rewrite()  # the previous process has withdrawn it
             if self._home is self:
                 self.mover.apply_dcs_change(change)
+                self._peers.apply_dcs_change(change)
             self._apply_dcs_change(change)
 
     def _apply_dcs_change(self, change: WatchEvent) -> None:
@@ -608,9 +634,28 @@ class Proxy:
         guest = cast("Proxy | None", self.mover.guest)
         return self._home._sessions.get(key) or (guest._sessions.get(key) if guest else None)
 
+    def _has_cancel_key(self, process_id: int, secret: bytes) -> bool:
+        return (
+            self._find_session(process_id, secret) is not None
+            or self.admin_console.has_cancel_key(process_id, secret)
+            or self.replication.has_cancel_key(process_id, secret)
+        )
+
+    async def answer_peer(self, request: PeerRequest) -> PeerReply:
+        """Execute another process's request. It is never passed on, so it cannot loop."""
+        active = self.active
+        if request.cancel is not None:
+            await active._cancel(*request.cancel)
+        found = frozenset(position for position, key in enumerate(request.lookup) if active._has_cancel_key(*key))
+        has_released = request.shortage is not None and await self._reclaimer.release(request.shortage)
+        return PeerReply(found=found, has_released=has_released)
+
     def begin_cancel(self, process_id: int, secret: bytes) -> asyncio.Task[None]:
         """Forward a cancel request in a task, which ends on delivery and outlives the requesting connection."""
-        task = asyncio.create_task(self._cancel(process_id, secret))
+        if self._has_cancel_key(process_id, secret):
+            task = asyncio.create_task(self._cancel(process_id, secret))
+        else:
+            task = asyncio.create_task(self._peers.cancel((process_id, secret)))
         self._cancel_tasks.add(task)
         task.add_done_callback(self._cancel_tasks.discard)
         return task

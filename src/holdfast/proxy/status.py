@@ -16,12 +16,13 @@ from holdfast.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.monitoring.tls_metrics import TLS_METRICS
 from holdfast.security.tls import read_expiry
-from holdfast.system.http_server import HttpServer, cache_under_load
+from holdfast.system.http_server import HttpRoute, HttpServer, cache_under_load
 
 _OPERATIONS = {
     "GET /health": Operation("Return 200 if the proxy has or recently had a primary and is not stopping, else 503."),
     "GET /status": Operation("Return the state of the proxy's routing, pools and admission control."),
     "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
+    "POST /peer": Operation("Internal: forward cancel requests, or release connections. Needs the proxies' own token."),
 }
 
 
@@ -42,7 +43,9 @@ def render_proxy_metrics(status: dict[str, object], policy: Policy, tls: TlsSett
     return metrics + render_metrics(TLS_METRICS, read_expiry(tls))
 
 
-def create_status_server(source: ProxyStatusSource, is_stopping: Callable[[], bool] = lambda: False) -> HttpServer:
+def create_status_server(
+    source: ProxyStatusSource, peer_route: HttpRoute, is_stopping: Callable[[], bool] = lambda: False
+) -> HttpServer:
     """Create the server. ``/health`` is 200 while the proxy is healthy, else 503; the others are always 200."""
 
     def health() -> web.Response:
@@ -59,7 +62,8 @@ def create_status_server(source: ProxyStatusSource, is_stopping: Callable[[], bo
             "/health": health,
             "/status": lambda: web.json_response(body=status()),
             "/metrics": lambda: web.Response(body=metrics(), headers=HEADERS),
-        }
+        },
+        [peer_route],
     )
-    add_openapi_page(server, "Holdfast proxy", _OPERATIONS)
+    add_openapi_page(server, "Holdfast proxy", _OPERATIONS, needs_operator=lambda route: False)
     return server

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import AsyncIterator
+from functools import partial
 
 import psycopg
 import pytest
 
 from holdfast.config.connection_strings import build_connection_strings
+from holdfast.drill.adoption.hosts import wait_for
 from holdfast.drill.hosts.cluster import HostCluster
 from holdfast.drill.hosts.host import Host
 from holdfast.drill.hosts.probes import fetch, probe_connection
@@ -49,6 +51,13 @@ async def find_proxy(cluster: HostCluster, connection: ClosableConnection) -> Ho
 
 async def test_restart_aborts_no_transaction_and_power_loss_releases_clients(cluster: HostCluster, dsn: str) -> None:
     assert await fetch(dsn.replace(":5000", ":5001"), "SHOW transaction_read_only") == [("on",)]
+    async with await ClosableConnection.connect(dsn, autocommit=True) as connection:
+        statement = asyncio.create_task(connection.execute("SELECT pg_sleep(60)"))
+        await wait_for(partial(cluster.sql, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), "the sleep")
+        await connection.cancel_safe()  # arrives at the next proxy
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await statement
+
     async with await ClosableConnection.connect(dsn) as connection:
         await connection.execute("CREATE TABLE kept AS SELECT 1")
         host = await find_proxy(cluster, connection)

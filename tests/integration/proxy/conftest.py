@@ -14,12 +14,14 @@ from tests.support.proxy.fixtures import (
     template,
     unused_port,
 )
+from tests.support.proxy.peers import proxies
 
 __all__ = [
     "bin_dir",
     "cluster",
     "make_server",
     "pair",
+    "proxies",
     "pytest_asyncio_loop_factories",
     "reactor",
     "running_cluster",

@@ -68,10 +68,13 @@ class AdminConsole:
         session = self._sessions[process_id] = ConsoleSession(client, login, self, secret, is_admin=is_admin)
         return session
 
-    def cancel(self, process_id: int, secret: bytes) -> None:
+    def has_cancel_key(self, process_id: int, secret: bytes) -> bool:
         session = self._sessions.get(process_id)
-        if session is not None and hmac.compare_digest(session.secret, secret):
-            session.cancel()
+        return session is not None and hmac.compare_digest(session.secret, secret)
+
+    def cancel(self, process_id: int, secret: bytes) -> None:
+        if self.has_cancel_key(process_id, secret):
+            self._sessions[process_id].cancel()
 
     async def show(self, table: str) -> tuple[list[ConsoleRow], list[str]]:
         """Return the rows of a table for all workers, and notices."""

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from enum import StrEnum
+from functools import partial
 
 import structlog
 
@@ -44,6 +45,7 @@ from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter
+from holdfast.proxy.pool.reclaim import ConnectionReclaimer
 from holdfast.proxy.pool.registry import PoolManager, make_pool_key
 from holdfast.proxy.pool.server_connection import (
     ServerConnection,
@@ -52,6 +54,7 @@ from holdfast.proxy.pool.server_connection import (
     ServerUnavailableError,
     check_connection,
     log_in,
+    refuse_reserved_slot,
     send_cancel,
 )
 from holdfast.proxy.pool.users import UserRegistry
@@ -127,6 +130,7 @@ class Endpoint:
     _full_retry_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FULL_SERVER_RETRIERS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
+    _full_standbys: set[str] = field(default_factory=set)
     _last_connect_error: str = ""
     _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
     _last_login_parameters: dict[str, str] | None = None
@@ -155,6 +159,10 @@ class Endpoint:
         )
         self.auth_query = AuthQueryRunner(self)
         self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()
+
+    @property
+    def reclaimer(self) -> ConnectionReclaimer:
+        return self.replicas.reclaimer
 
     def configure(self, settings: ProxySettings) -> None:
         self.settings = settings
@@ -220,7 +228,19 @@ class Endpoint:
         if self.kind is EndpointKind.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
             return False
         can_use_primary = not target.is_primary and self._get_primary() is not None
-        return can_use_primary or any(map(self._is_healthy, self.routing.list_standbys()))
+        standbys = (standby for standby in self.routing.list_standbys() if standby.node not in self._full_standbys)
+        return can_use_primary or any(map(self._is_healthy, standbys))
+
+    def _mark_standby_full(self, node: str) -> None:
+        """Let sessions stay on their fallback server for a while. They would otherwise try to leave it endlessly."""
+
+        def expire() -> None:
+            self._full_standbys.discard(node)
+            self.replicas.on_change()
+
+        if node not in self._full_standbys:
+            self._full_standbys.add(node)
+            asyncio.get_running_loop().call_later(ProxyTimeouts().reclaim_timeout_ms / 1000, expire)
 
     def _is_healthy(self, target: ServerTarget) -> bool:
         is_avoided = self.replicas.is_behind(target) or self.replicas.exceeds_canary_share(target)
@@ -358,6 +378,7 @@ class Endpoint:
                     server = await self._acquire_dedicated(requester, hold, once, is_login)
                     if requester.pool is not None and server is not requester.server:
                         requester.pool.add_connection(server, replaces_existing=True)
+                        self.reclaimer.register(requester.pool, server)
                     return server
         except TimeoutError:
             user = requester.server_parameters["user"]
@@ -395,19 +416,24 @@ class Endpoint:
         while True:
             server = await pool.reserve(waiter)
             waiter = None
+            if server is None and self.reclaimer.is_yielding(pool):
+                waiter = pool.requeue_on_server_full()
+                continue
             if server is None:
                 try:
                     server = await self._acquire(requester, hold, once)
                 except _ConnectionReleasedError:
                     pool.release_slot()
                     continue
-                except ServerFullError:
-                    waiter = self.pools.requeue_on_server_full(pool)
+                except ServerFullError as error:
+                    waiter = pool.requeue_on_server_full()
+                    self._request_release(error, pool).add_done_callback(partial(_grow_if_released, pool))
                     continue
                 except BaseException:
                     pool.release_slot()
                     raise
                 pool.add_connection(server)
+                self.reclaimer.register(pool, server)
                 return server
             try:
                 await self._replay_session_state(server, requester)
@@ -418,12 +444,15 @@ class Endpoint:
                 return server
             server.close()
 
+    def _request_release(self, error: ServerFullError, pool: Pool | None) -> asyncio.Task[bool]:
+        return self.reclaimer.request(error, None if pool is None else self.reclaimer.count_connections(pool))
+
     async def _acquire_dedicated(
         self, requester: ServerRequester, hold: StatementHold, once: bool, is_login: bool
     ) -> ServerConnection:
         """Open an unpooled connection. Retries at a connection limit do not block others: it may be per user."""
         try:
-            return await self._acquire(requester, hold, once)
+            return await self.reclaimer.retry_login(partial(self._acquire, requester, hold, once))
         except ServerFullError as limit_error:
             if is_login:
                 raise ServerRefusedError(limit_error.report) from None
@@ -431,8 +460,10 @@ class Endpoint:
                 raise
         async with self._full_retry_slots:
             while True:
-                with suppress(ServerFullError):
+                try:
                     return await self._acquire(requester, hold, once)
+                except ServerFullError as error:
+                    self.reclaimer.request(error, held=1)  # an established session also has a claim on busy pools
                 await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
 
     async def _acquire(self, requester: ServerRequester, hold: StatementHold, once: bool) -> ServerConnection:
@@ -552,12 +583,17 @@ class Endpoint:
                         self.databases.connections.add(server)
                         server.catalog = self.databases.get_catalog(server.database, self.kind)
                     await check_connection(server, timeout_ms, self.commit_verifier.confirm_epoch)
+                    if requester.pool is not None and requester.pool.open_count > 1:  # the first may be an operator's
+                        await refuse_reserved_slot(server, timeout_ms)
                 await self._replay_session_state(server, requester)
         except ServerUnavailableError as unavailable:
             self.report_outcome(target, unavailable.outcome)
             self._record_connect_failure(target, unavailable)
             if isinstance(unavailable, ServerFullError):
                 limit_errors[parameters["user"]] = unavailable.report.text
+                if not target.is_primary:  # the caller does not see the error if another server accepts
+                    self._request_release(unavailable, requester.pool)
+                    self._mark_standby_full(target.node)
                 raise
             limit_errors.pop(parameters["user"], None)
             return None
@@ -635,6 +671,11 @@ class Endpoint:
         if reason != self._last_connect_error:
             log.info("server.connect_failed", port=self.kind, node=target.node, epoch=target.epoch, reason=reason)
         self._last_connect_error = reason
+
+
+def _grow_if_released(pool: Pool, request: asyncio.Task[bool]) -> None:
+    if not request.cancelled() and request.result():
+        pool.expire()
 
 
 class _ConnectionReleasedError(Exception):

@@ -17,7 +17,7 @@ from pydantic import JsonValue
 from holdfast.admission.sustained_conditions import PoolUtilization
 from holdfast.config.traffic_classes import DEFAULT_CLASS
 from holdfast.proxy.group import WorkerGroup
-from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules, PoolWaiter
+from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
 from holdfast.proxy.routing.route_cache import RouteCache
 
 POLL_INTERVAL_S = 1.0
@@ -81,15 +81,6 @@ class PoolManager:
 
     def has_waiters(self, traffic_class: str) -> bool:
         return any(pool.waiting_count for pool in self if pool.traffic_class == traffic_class)
-
-    def requeue_on_server_full(self, pool: Pool) -> PoolWaiter:
-        """Call `Pool.requeue_on_server_full` after closing an idle connection of another pool of the same login."""
-        login = pool.key.user, pool.key.database  # startup parameters may differ by traffic class
-        sibling = next((p for p in self if p.idle and p is not pool and (p.key.user, p.key.database) == login), None)
-        if sibling is not None:
-            unused = next(iter(sibling.idle))
-            sibling.close_idle(lambda server: server is unused)
-        return pool.requeue_on_server_full()
 
     def set_limits(self, limits: PoolLimits) -> None:
         self.limits = limits

@@ -18,6 +18,7 @@ from holdfast.config.timeouts import SERVER_KEEPALIVE_COUNT, SERVER_KEEPALIVE_ID
 from holdfast.model.errors import ProtocolViolationError
 from holdfast.model.lsn import Lsn
 from holdfast.model.node_report import ProxyContactResult
+from holdfast.model.proxy_peers import ConnectionShortage
 from holdfast.pgwire import messages as m
 from holdfast.pgwire.frames import FrameDecoder
 from holdfast.pgwire.replication import get_replication_mode
@@ -51,6 +52,12 @@ ROLE_CHECK_SQL: Final = (
     f"{TOKEN_SUPPORT_SQL}; commit"
 )
 """One row for each setting; then the role, WAL file name (which begins with the timeline), LSN and token support."""
+_USES_RESERVE_SQL: Final = (
+    "begin isolation level read committed; set local statement_timeout = 0; set local search_path = pg_catalog; "
+    "select count(*) > current_setting('max_connections')::int "
+    "- current_setting('superuser_reserved_connections')::int "
+    "from pg_stat_get_activity(null) where backend_type = 'client backend'; commit"
+)
 
 DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
 _KEEPALIVE_OPTIONS: Final = (
@@ -88,9 +95,18 @@ class ServerNotReadyError(ServerUnavailableError):
 class ServerFullError(ServerNotReadyError):
     """The connection limit of the server, the role or the database is reached."""
 
-    def __init__(self, report: m.ErrorReport) -> None:
+    def __init__(self, report: m.ErrorReport, server: ServerConnection) -> None:
         super().__init__(report.text)
         self.report = report
+        self.is_walsender = server.is_walsender
+        """True if the limit is max_wal_senders, towards which no pool counts."""
+        # Unlike the message, the name of the reporting function is not translated.
+        self.shortage = ConnectionShortage(
+            host=server.target.host,
+            port=server.target.port,
+            user=server.user if report.routine == "InitializeSessionUserId" else None,
+            database=server.database if report.routine == "CheckMyDatabase" else None,
+        )
 
 
 class ServerRefusedError(Exception):
@@ -320,7 +336,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
             if kind == m.ERROR:
                 report = m.read_error_report(body)
                 if report.sqlstate == _TOO_MANY_CONNECTIONS:
-                    raise ServerFullError(report)
+                    raise ServerFullError(report, self)
                 if report.sqlstate in TRANSIENT_SQLSTATES:
                     raise ServerNotReadyError(report.text)
                 raise ServerRefusedError(report)
@@ -534,6 +550,18 @@ async def check_connection(
     async with _drop_on_failure(connection, connect_timeout_ms):
         await connection.check(ask_agent)
     return connection
+
+
+async def refuse_reserved_slot(connection: ServerConnection, timeout_ms: int) -> None:
+    """Close a superuser's connection and raise `ServerFullError` if the server would have refused another role."""
+    if connection.parameters.get("is_superuser") != "on":
+        return
+    async with _drop_on_failure(connection, timeout_ms):
+        rows = await connection.query(_USES_RESERVE_SQL)
+    if rows[0][0] == b"t":
+        connection.close()
+        text = "remaining connection slots are reserved for the agent and for administrators"
+        raise ServerFullError(m.fatal(_TOO_MANY_CONNECTIONS, text), connection)
 
 
 @asynccontextmanager

@@ -55,6 +55,7 @@ class StandbyPools:
         connect: Callable[[dict[str, str]], Awaitable[ServerConnection]],
         get_removal_reason: Callable[[], str | None],
         clock: Callable[[], float] = time.monotonic,
+        on_open: Callable[[Pool, ServerConnection], None] = lambda pool, server: None,
     ) -> None:
         """Create the pools. ``get_removal_reason`` returns None for as long as the standby may serve reads."""
         self._incarnation = incarnation
@@ -63,6 +64,7 @@ class StandbyPools:
         self._connect = connect
         self._get_removal_reason = get_removal_reason
         self._clock = clock
+        self._on_open = on_open
         self._pools: dict[PoolKey, Pool] = {}
         self._backoffs: dict[PoolKey, _Backoff] = {}
         self._open_ticks: WeakKeyDictionary[ServerConnection, tuple[int, int]] = WeakKeyDictionary()
@@ -151,6 +153,7 @@ class StandbyPools:
         self._backoffs.pop(pool.key, None)
         self._open_ticks[server] = start_tick, next(self._ticks)
         pool.add_connection(server)
+        self._on_open(pool, server)
         pool.put(server)
         self._incarnation.request_sample()
 

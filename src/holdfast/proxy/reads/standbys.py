@@ -27,8 +27,10 @@ from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import Pool, PoolLimits
+from holdfast.proxy.pool.reclaim import ConnectionReclaimer
 from holdfast.proxy.pool.server_connection import (
     ServerConnection,
+    ServerFullError,
     ServerRefusedError,
     ServerUnavailableError,
     check_connection,
@@ -220,6 +222,7 @@ class ReadReplica:
             replicas.ticks,
             lambda parameters: replicas.connect(target, parameters),
             lambda: None if replicas.contains(self) else _REMOVED_REASON,
+            on_open=replicas.reclaimer.register,
         )
 
     def abort_pending_reads(self, reason: str) -> None:
@@ -256,6 +259,7 @@ class ReadReplicaSet:
     limits: PoolLimits = field(default_factory=lambda: PoolLimits(20, 600, 3600, 0))
     on_change: Callable[[], None] = lambda: None
     """Callback for the exclusion or readmission of a standby."""
+    reclaimer: ConnectionReclaimer = field(default_factory=ConnectionReclaimer)
     primary: standby_selection.PrimaryWalTracker = field(default_factory=standby_selection.PrimaryWalTracker)
     counters: ReadCounters = field(default_factory=ReadCounters)
     eligibility_cache: EligibilityCache = field(default_factory=EligibilityCache)
@@ -302,7 +306,12 @@ class ReadReplicaSet:
     async def connect(self, target: ServerTarget, parameters: dict[str, str]) -> ServerConnection:
         """Log in and check the server's role. Raises `ServerUnavailableError` or `ServerRefusedError`."""
         with self.login_timeouts.attempt(target, parameters) as timeout_ms:
-            connection = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
+            try:
+                connection = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
+            except ServerFullError as error:
+                is_sampler = parameters.get("application_name") == _APPLICATION_NAME  # no read is routed without it
+                self.reclaimer.request(error, held=1 if is_sampler else None)
+                raise
             return await check_connection(connection, timeout_ms)
 
     def reroute(self) -> None:

@@ -171,6 +171,9 @@ class ReplicationSessions:
                 text = f"terminating replication connection because {reason}"
                 session.terminate(m.fatal("57P01", text, hint=_RESUME_HINT))
 
+    def has_cancel_key(self, process_id: int, secret: bytes) -> bool:
+        return any(s.process_id == process_id and hmac.compare_digest(s.cancel_key, secret) for s in self)
+
     async def cancel(self, process_id: int, secret: bytes) -> None:
         """Forward a cancel request if it has the key of a replication connection."""
         for session in self:

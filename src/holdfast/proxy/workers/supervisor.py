@@ -19,9 +19,11 @@ import structlog
 from holdfast.config.settings import ProxySettings
 from holdfast.config.timeouts import WorkerTimeouts
 from holdfast.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.proxy.file_limit import count_connections, raise_file_limit
 from holdfast.proxy.group import SharedGauges, WorkerGauge
 from holdfast.proxy.net.channel import CallHandler, Channel
+from holdfast.proxy.peers import PEER_HANDLER, PeerTokens, create_peer_route
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import API_PORT_SETTING, bind_ports
 from holdfast.proxy.status import create_status_server
@@ -71,7 +73,8 @@ class _WorkerSupervisor:
 
     async def run(self, api_sockets: Sequence[socket.socket]) -> None:
         status_tls = get_server_context(self._console.state.settings.proxy.tls)
-        server = create_status_server(self._status, self._stopping.is_set)
+        peer_route = create_peer_route(PeerTokens(lambda: self._console.state.settings), self._answer_peer)
+        server = create_status_server(self._status, peer_route, self._stopping.is_set)
         server.prepare = self._status.prepare
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, partial(self._stop, is_immediate=False))
@@ -195,7 +198,13 @@ class _WorkerSupervisor:
     async def _set_status(self, text: str) -> None:
         systemd.set_status(text)
 
-    async def _relay(self, caller: WorkerSlot, only: int | None, method: str, arguments: Sequence[object]) -> list[Any]:
+    async def _answer_peer(self, worker: int, request: PeerRequest) -> PeerReply:
+        replies: list[PeerReply] = await self._relay(None, worker, PEER_HANDLER, [request])
+        return replies[0] if replies else PeerReply()
+
+    async def _relay(
+        self, caller: WorkerSlot | None, only: int | None, method: str, arguments: Sequence[object]
+    ) -> list[Any]:
         targets = [
             slot
             for slot in self._slots
