@@ -54,6 +54,7 @@ async def run_on_hosts(
             volumes=dict(drill.volumes),
             pooling=drill.pooling,
             separate_proxies=drill.separate_proxies,
+            proxy_workers=drill.proxy_workers,
         )
         async with cluster_context as cluster:
             result = None

@@ -33,6 +33,7 @@ from holdfast.drill.hosts.volumes import Volume, VolumeKind
 from holdfast.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast.drill.primary_crash import PRIMARY_CRASH
 from holdfast.drill.proxy_upgrade import PROXY_UPGRADE
+from holdfast.drill.proxy_workers import PROXY_WORKERS
 from holdfast.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
 from holdfast.drill.snapshot_rollback import SNAPSHOT_ROLLBACK
 from holdfast.drill.zone_loss import ZONE_LOSS
@@ -517,6 +518,7 @@ CATALOGUE: dict[str, Drill] = {
         ZONE_LOSS,
         HOST_REBOOT,
         PROXY_UPGRADE,
+        PROXY_WORKERS,
         SNAPSHOT_ROLLBACK,
         *OVERLOAD_DRILLS,
     )

@@ -192,6 +192,8 @@ class Drill:
     pooling: PoolMode = "session"
     separate_proxies: bool = False
     """Run two proxies on their own hosts, so that client connections outlive the host of any node."""
+    proxy_workers: int | None = None
+    """The value of ``proxy.workers``, if it is not the default."""
     nodes: int = 3
     has_phases: bool = True
     """False if the first step does other work before it changes the primary, which would count as detection time."""

@@ -103,7 +103,7 @@ def test_asynchronous_crash_drill_reports_and_restores_lost_rows(tmp_path: Path)
     "name",
     [
         "parameter-change", "membership", "zone-loss", "certificate-rotation", "host-reboot", "snapshot-rollback",
-        "proxy-upgrade",
+        "proxy-upgrade", "proxy-workers",
     ],
 )  # fmt: skip
 def test_operational_drill_passes(name: str, tmp_path: Path) -> None:

@@ -72,6 +72,7 @@ class HostCluster(ClusterClient):
         self.vip: str | None = json.loads((directory / "inventory.json").read_text())["vip"]
         self.link_delay: LinkDelayProcess | None = None
         """The control of the jitter on all links, if the cluster was created `with_link_delay`."""
+        self.proxy_workers: int | None = None
         self._parameters = parameters
         self._pooling = pooling
         self._is_standby_region = home is not None
@@ -84,6 +85,8 @@ class HostCluster(ClusterClient):
                 _add_setting(agent, "postgres", f'parameters."{name}"', value)
         if self._pooling != "session" and (proxy := source / "config/proxy.toml").exists():
             _add_setting(proxy, "proxy", "pool_mode", self._pooling)
+        if self.proxy_workers is not None and (proxy := source / "config/proxy.toml").exists():
+            _add_setting(proxy, "proxy", "workers", self.proxy_workers)
         shutil.copytree(source, host.path(f"/root/{host.name}"))
 
     def _find_file(self, host: str, name: str) -> Path:
@@ -292,7 +295,7 @@ def _rotate(names: Sequence[str], first: int) -> tuple[str, ...]:
     return (*names[first:], *names[:first])
 
 
-def _add_setting(path: Path, section: str, name: str, value: str) -> None:
+def _add_setting(path: Path, section: str, name: str, value: str | int) -> None:
     before, after = path.read_text().split(f"\n[{section}]\n")
     path.write_text(f"{before}\n[{section}]\n{name} = {json.dumps(value)}\n{after}")
 
@@ -321,14 +324,16 @@ async def host_cluster(
     pooling: PoolMode = "session",
     volumes: Mapping[str, Volume] | None = None,
     separate_proxies: bool = False,
+    proxy_workers: int | None = None,
     with_vip: bool = False,
     with_link_delay: bool = False,
     home: HostCluster | None = None,
 ) -> AsyncIterator[HostCluster]:
     """Provide a healthy cluster with the hosts n1, n2 and so on, on a new test bed. Raises `HoldfastError`.
 
-    Without `install`, the hosts are booted, and the caller runs `HostCluster.install`. Only `parameters` and `pooling`
-    change the output of ``holdfast init``. With `separate_proxies`, the proxies run on `PROXY_HOSTS` instead of the
+    Without `install`, the hosts are booted, and the caller runs `HostCluster.install`. Only `parameters`, `pooling` and
+    `proxy_workers` change the output of ``holdfast init``.
+    With `separate_proxies`, the proxies run on `PROXY_HOSTS` instead of the
     nodes. With `home`, the cluster is to become its standby region. `volumes` require `namespaces.enter_namespace`.
     `with_vip` gives the proxies a virtual address, which a host other than the primary holds at first.
     """
@@ -350,6 +355,7 @@ async def host_cluster(
         _run_init(directory, create_hosts(names), *options)
         cluster = HostCluster(bed, directory, parameters or {}, pooling, home)
         stack.push_async_callback(cluster.close)
+        cluster.proxy_workers = proxy_workers
         if with_link_delay:
             links = [host.tap_link for host in bed.hosts.values() if host.tap_link is not None]
             cluster.link_delay = stack.enter_context(contextlib.closing(LinkDelayProcess(links, 0.0, seed=1)))
