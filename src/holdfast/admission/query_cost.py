@@ -15,11 +15,12 @@ from holdfast.model.server_activity import ServerActivity
 
 EXPENSIVE_MS: Final = 10.0
 """Cost from which an execution may be throttled: several time slices of a scheduler."""
-DOMINANT_MS: Final = 2.0
-"""The same for a query that causes most of the load, in a class whose service has collapsed."""
+PREFERRED_MS: Final = 50.0
+"""The same for a class of more than the default weight, which must keep its priority while it has a backlog."""
+MODERATE_MS: Final = 2.0
+"""Cost beside which the proxy's own work for a queued statement is small."""
 INFREQUENT: Final = -1
 """The statement hash of the limit that infrequent queries share."""
-_DOMINANT_SHARE: Final = 0.7
 _READING_TTL_MS: Final = 2000.0
 _TOLERATED_AFTER: Final = 4
 """Cheap executions after which one expensive execution does not change the prediction for a session."""
@@ -85,7 +86,7 @@ class CostMeter:
 
 
 def find_expensive(
-    executions: Sequence[Execution], cpus: float, degraded_classes: Container[str] = ()
+    executions: Sequence[Execution], cpus: float, preferred_classes: Container[str] = ()
 ) -> dict[QueryKey, float]:
     """Return the queries of a saturated server that need a limit, and the cost from which it applies to an execution.
 
@@ -95,14 +96,11 @@ def find_expensive(
     by_key: dict[QueryKey, list[Execution]] = defaultdict(list)
     for execution in executions:
         by_key[execution.key].append(execution)
-    total_load = sum(execution.load for execution in executions)
     thresholds_ms = {}
     lone_keys = []
     expensive_load = 0.0
     for key, group in by_key.items():
-        threshold_ms = EXPENSIVE_MS
-        if key.traffic_class in degraded_classes and sum(e.load for e in group) >= _DOMINANT_SHARE * total_load:
-            threshold_ms = DOMINANT_MS
+        threshold_ms = PREFERRED_MS if key.traffic_class in preferred_classes else EXPENSIVE_MS
         loads = [execution.load for execution in group if execution.cost_ms >= threshold_ms]
         expensive_load += sum(loads)
         if len(loads) > 1:

@@ -12,7 +12,7 @@ from holdfast.model.formatting import pluralize
 _THROTTLE_REASONS: Mapping[str, str] = {
     ThrottleRule.EXPENSIVE: "it saturated a server, at about {cost_ms} ms of CPU time per execution",
     ThrottleRule.DEADLOCKS: "its executions kept deadlocking",
-    ThrottleRule.PRIORITY: "it saturated a server and slowed down a class of higher weight",
+    ThrottleRule.PRIORITY: "it gives way to a class of higher weight, during an overload or after a promotion",
 }
 
 

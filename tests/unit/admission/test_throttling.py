@@ -7,9 +7,9 @@ import random
 import pytest
 
 from holdfast.admission.query_cost import (
-    DOMINANT_MS,
     EXPENSIVE_MS,
     INFREQUENT,
+    PREFERRED_MS,
     CostHistory,
     CostMeter,
     Execution,
@@ -181,10 +181,9 @@ def test_many_expensive_queries_with_small_shares_are_all_found() -> None:
     assert list(find_expensive([Execution(key, 1, 30) for key in keys * 4], 2)) == keys
 
 
-def test_moderate_cost_is_enough_if_the_query_has_degraded_its_class() -> None:
-    executions = [Execution(SCAN, 1, 3)] * 80
-    assert find_expensive(executions, 2) == {}
-    assert find_expensive(executions, 2, ["normal"]) == {SCAN: DOMINANT_MS}
+def test_class_of_higher_weight_is_limited_only_at_a_higher_cost() -> None:
+    assert find_expensive([Execution(SCAN, 1, 20)] * 80, 2, ["normal"]) == {}
+    assert find_expensive([Execution(SCAN, 1, 60)] * 80, 2, ["normal"]) == {SCAN: PREFERRED_MS}
 
 
 def test_seconds_before_an_overload_was_noticed_do_not_become_the_baseline() -> None:

@@ -80,6 +80,7 @@ class Admission(AdmissionBase):
         self._pressure = QueuePressure()
         self._waited_at_step_start = 0
         self.is_server_unavailable: Callable[[], bool] = lambda: False
+        self.on_promotion: Callable[[], None] = lambda: None
         self._has_work = asyncio.Event()
         self.ramp_active = asyncio.Event()
         self._load, self._load_received_ms = UNKNOWN_LOAD, -math.inf
@@ -236,6 +237,7 @@ class Admission(AdmissionBase):
             self._set_limit()
         if is_first or is_remote or not self._policy.admission:
             return
+        self.on_promotion()
         concurrency = self.ramp.baseline if self.ramp is not None else self.own_baseline + self.sibling_baseline
         if self.ramp is None:
             self._baseline_latency_ms = self._baseline.latency_ms
@@ -307,6 +309,8 @@ class Admission(AdmissionBase):
 
     def _advance_ramp(self, ramp: Ramp, now_ms: float) -> None:
         waited = self.limiter.queued_total - self._waited_at_step_start + self.limiter.count_eligible(now_ms)
+        if not self.limiter.durations_ms and self.is_server_unavailable():
+            waited += 1  # held statements ask for admission only after their login
         load = self._load if self._load_received_ms > ramp.step_started_ms else UNKNOWN_LOAD
         health = RampStepHealth(compute_median(self.limiter.durations_ms), self._baseline_latency_ms, waited, load)
         decision = evaluate_ramp(ramp, now_ms, health, self._policy.max_concurrent_statements)

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from holdfast.admission.query_cost import DOMINANT_MS, EXPENSIVE_MS
+from holdfast.admission.query_cost import EXPENSIVE_MS, MODERATE_MS
 from holdfast.config.timeouts import ProxyTimeouts
 from holdfast.pgwire import messages as m
 from holdfast.proxy.throttle.admission_base import SHARED_BUCKET, UNLIMITED, SessionUsage, StatementCounter
@@ -153,7 +153,7 @@ class BurstLimiter:
         burst = self.waiting[bucket]
         evidence = burst.evidence
         is_unmeasured = evidence.completed < self.counter.min_window and self.counter.running[bucket] > 0
-        completed_max = self._cpus * _TIMEOUTS.burst_wait_timeout_ms / DOMINANT_MS
+        completed_max = self._cpus * _TIMEOUTS.burst_wait_timeout_ms / MODERATE_MS
         if evidence.has_saturated and self.counter.min_window <= evidence.completed <= completed_max:
             burst.is_confirmed = True
             burst.evidence = _Evidence()

@@ -19,9 +19,9 @@ from uuid import uuid4
 
 from holdfast.admission.limiter import ClassQueue, Permit
 from holdfast.admission.query_cost import (
-    DOMINANT_MS,
     EXPENSIVE_MS,
     INFREQUENT,
+    MODERATE_MS,
     CostHistory,
     CostMeter,
     Execution,
@@ -33,6 +33,7 @@ from holdfast.admission.rejection import RETRY_MAX_MS, compute_retry_ms
 from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
 from holdfast.config.policy import Policy, ThrottlingMode
 from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.config.traffic_classes import DEFAULT_CLASS
 from holdfast.model.first_response import IncidentKind, WriteRestriction
 from holdfast.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.pgwire import messages as m
@@ -141,6 +142,7 @@ class Throttle:
         has_pool_waiters: Callable[[str], bool],
         log_in: LogIn,
     ) -> None:
+        admission.on_promotion = self.on_promotion
         self.bursts = BurstLimiter()
         self.counter = self.bursts.counter
         self.routed_sessions: dict[ThrottledSession, None] = {}
@@ -160,6 +162,7 @@ class Throttle:
         """By throttled class, the last time at which it had too much work."""
         self._deadlocks: dict[QueryKey, tuple[int, int]] = {}
         self._servers: dict[str, _Server] = {}
+        self._last_cpus = 0.0
         self._restriction: WriteRestriction | None = None
         self._restriction_epoch, self._restriction_ms = 0, -math.inf
         self._budget = self._class_limit = 1.0
@@ -187,7 +190,7 @@ class Throttle:
         if self.has_limits or self.bursts.waiting:
             return True
         return any(
-            server.activity.is_saturated and max(server.costs_ms.values(), default=0) >= DOMINANT_MS
+            server.activity.is_saturated and max(server.costs_ms.values(), default=0) >= MODERATE_MS
             for server in self._servers.values()
         )
 
@@ -381,6 +384,7 @@ class Throttle:
     def _apply_sample(self, name: str, activity: ServerActivity, requested_ms: float, now_ms: float) -> None:
         server = self._servers.setdefault(name, _Server(activity))
         server.activity = activity
+        self._last_cpus = activity.cpus
         server.sampled_ms = now_ms
         self._sampled_ms = now_ms
         statements = []
@@ -433,9 +437,10 @@ class Throttle:
 
     def _limit_expensive(self, statements: Sequence[_RunningStatement], server: _Server) -> None:
         texts = {statement.execution.key: statement.sql for statement in statements}
-        degraded = [name for name, monitor in self._monitors.items() if monitor.ratio < _REQUEUE_RATIO]
+        weights = {name: queue.settings.weight for name, queue in self._admission.limiter.queues.items()}
+        preferred = [name for name, weight in weights.items() if weight > weights[DEFAULT_CLASS]]
         executions = [s.execution for s in statements if not s.session.permit.is_throttled]
-        for key, threshold_ms in find_expensive(executions, server.activity.cpus, degraded).items():
+        for key, threshold_ms in find_expensive(executions, server.activity.cpus, preferred).items():
             if key in self._by_key:  # executions that seemed cheap beside the others saturate the server as well
                 limit = self._by_key[key].limit
                 limit.record_cost(limit.threshold_ms)
@@ -590,12 +595,14 @@ class Throttle:
                     load += loads[name] / count
         is_quiet = load + sum(report.throttled_load for report in others) <= QUIET_SHARE * cpus
         is_quiet |= bool(samples) and sum(activity.load for activity, _ in samples) / count < (cpus - 1) / 2
+        is_outage = self._admission.is_server_unavailable()
+        is_quiet &= not is_outage
         best = replace(self.report, protected_weight=0, protected_per_s=0.0, service_ratio=TARGET_RATIO)
         for name, queue in queues.items():
             monitor, is_blocked = self._monitors[name], self._is_blocked(name, queue)
-            monitor.add(
-                queue.completed, queue.completed_ms, interval_ms / 1000, is_quiet=is_quiet, is_blocked=is_blocked
-            )
+            if queue.completed or not is_outage:  # otherwise the class would lose its baseline and its priority
+                interval_s = interval_ms / 1000
+                monitor.add(queue.completed, queue.completed_ms, interval_s, is_quiet=is_quiet, is_blocked=is_blocked)
             queue.completed, queue.completed_ms = 0, 0.0
             if monitor.per_s and (queue.settings.weight, -monitor.ratio) > (best.protected_weight, -best.service_ratio):
                 best = ThrottleReport(best.proxy, 0, 0, queue.settings.weight, monitor.per_s, monitor.ratio)
@@ -631,7 +638,10 @@ class Throttle:
         """Limit the classes that saturate the server with cheap work while a class of higher weight suffers."""
         cpus, now_ms = self._cpus, _now_ms()
         is_saturated = 2 * sum(activity.is_saturated for activity, _ in samples) > len(samples)
-        if self._classes_needed_ms:
+        is_idle = sum(activity.load for activity, _ in samples) < len(samples) * cpus / 4
+        if self._classes_needed_ms and is_idle and not self._admission.is_server_unavailable():
+            self._class_limit = min(2 * self._class_limit, 64 * cpus)  # whatever delays the others, it is not this load
+        elif self._classes_needed_ms:
             self._class_limit = adjust_budget(self._class_limit, ratio, max(1, cpus / 2 / proxies), 64 * cpus)
         else:
             self._class_limit = max(1, 2 * cpus / proxies)
@@ -645,6 +655,23 @@ class Throttle:
                 self._classes_needed_ms[name] = now_ms
                 self._record("throttle.started", ThrottleRule.PRIORITY, name, None)
             if name in self._classes_needed_ms and self.mode is ThrottlingMode.ON:
+                queue.throttle_limit = int(self._class_limit)
+
+    def on_promotion(self) -> None:
+        """Serve the backlog of the class with the highest weight first. Measuring its delay would take seconds."""
+        if self.mode is not ThrottlingMode.ON or not self._last_cpus:
+            return
+        queues = self._admission.limiter.queues
+        active = {name: queue for name, queue in queues.items() if self._monitors[name].per_s}
+        weight = max((queue.settings.weight for queue in active.values()), default=0)
+        self._class_limit = max(1.0, self._last_cpus)
+        self._sampled_ms = _now_ms()
+        for name, queue in queues.items():
+            is_used = name in active or name == DEFAULT_CLASS
+            if is_used and queue.settings.weight < weight:
+                if name not in self._classes_needed_ms:
+                    self._record("throttle.started", ThrottleRule.PRIORITY, name, None)
+                self._classes_needed_ms[name] = _now_ms()
                 queue.throttle_limit = int(self._class_limit)
 
     def _expire_waiting(self, query: _ThrottledQuery, now_ms: float) -> None:

@@ -1,0 +1,57 @@
+"""The ramp and the priority of classes across the outage before a promotion."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from holdfast.admission.ramp import start_ramp
+from holdfast.model.ramp import RampAction
+from holdfast.model.server_activity import ServerActivity
+from holdfast.proxy.throttle import throttle as throttle_module
+from holdfast.proxy.throttle.admission import Admission
+from holdfast.proxy.throttle.orphans import OrphanedStatements
+from holdfast.proxy.throttle.throttle import Throttle
+
+
+@pytest.mark.parametrize(("active_class", "limits"), [("critical", [4, 8]), ("normal", [0, 0])])
+def test_higher_weight_has_priority_at_once_after_a_long_outage(
+    monkeypatch: pytest.MonkeyPatch, active_class: str, limits: list[int]
+) -> None:
+    clock = Mock(return_value=0.0)
+    monkeypatch.setattr(throttle_module, "_now_ms", clock)
+    admission = Admission()
+    throttle = Throttle(admission, OrphanedStatements(admission, Mock()), lambda _: False, Mock())
+    queues = admission.limiter.queues
+
+    def run_second(*, is_serving: bool) -> None:
+        clock.return_value += 1000
+        admission.is_server_unavailable = lambda: not is_serving
+        queues[active_class].completed = 100 * is_serving
+        queues[active_class].completed_ms = 200.0 * is_serving
+        throttle.update(ServerActivity(4, {}) if is_serving else None)
+
+    admission.on_primary_serving(1)
+    for second in range(20):
+        run_second(is_serving=second < 5)
+    admission.on_primary_serving(2)
+    assert queues["normal"].throttle_limit == limits[0]
+    run_second(is_serving=True)
+    assert queues["normal"].throttle_limit == limits[1]
+    for _ in range(5):
+        run_second(is_serving=True)
+    assert not throttle.has_limits
+
+
+@pytest.mark.parametrize(("is_logging_in", "step"), [(True, 0), (False, 1)])
+def test_ramp_does_not_advance_while_held_clients_log_in(
+    monkeypatch: pytest.MonkeyPatch, is_logging_in: bool, step: int
+) -> None:
+    monkeypatch.setattr("holdfast.proxy.throttle.admission._now_ms", lambda: 1500.0)
+    admission = Admission()
+    admission.is_server_unavailable = lambda: is_logging_in
+    admission.ramp = start_ramp(200, start_percent=10, window_ms=60_000, now_ms=0)
+    admission.apply_ramp_request(RampAction.RESUME)
+    assert admission.ramp is not None
+    assert admission.ramp.step == step
