@@ -90,8 +90,8 @@ def find_expensive(
 ) -> dict[QueryKey, float]:
     """Return the queries of a saturated server that need a limit, and the cost from which it applies to an execution.
 
-    There are none unless expensive executions alone need more than all CPUs. A query that only one session runs gets no
-    limit of its own.
+    There are none unless expensive executions alone need more than the ``cpus`` that all ``executions`` receive.
+    A query that only one session runs gets no limit of its own.
     """
     by_key: dict[QueryKey, list[Execution]] = defaultdict(list)
     for execution in executions:

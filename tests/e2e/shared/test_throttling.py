@@ -1,4 +1,4 @@
-"""With the default policy, a query that saturates the primary is throttled, and sleeps and lock waits are not."""
+"""With the default policy, a query that saturates a server is throttled, and sleeps and lock waits are not."""
 
 from __future__ import annotations
 
@@ -23,21 +23,23 @@ CLIENTS = 3 * len(os.sched_getaffinity(0)) + 2
 
 
 @pytest.mark.skipif(CLIENTS > 100, reason="saturating this machine takes too many connections")
-async def test_status_names_the_query_that_saturates_the_primary(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("port", ["write", "read"])
+async def test_status_names_the_query_that_saturates_a_server(cluster: LocalCluster, port: str) -> None:
     stop = asyncio.Event()
 
     async def run_client() -> None:
-        async with await connect(cluster.write_dsn) as connection:
+        async with await connect(cluster.read_dsn if port == "read" else cluster.write_dsn) as connection:
             while not stop.is_set():
                 assert await (await connection.execute(EXPENSIVE)).fetchone() == (500_000,)
 
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as clients:
-        for _ in range(CLIENTS):
+        for _ in range(CLIENTS + 2 * (port == "read")):
             clients.create_task(run_client())
         lines: list[str] = []
         while not any("generate_series" in line for line in lines):
             await asyncio.sleep(0.2)
             lines = [line for line in (await read_status(cluster)).proxy_restrictions if line.startswith("THROTTLED")]
+            lines = [line for line in lines if ("read-only port" in line) == (port == "read")]
         stop.set()
     assert "ms of CPU time per execution" in lines[0]
 

@@ -402,3 +402,16 @@ async def test_burst_of_expensive_writes_that_all_differ_is_limited(overload: Ov
     await overload.sample_until(lambda: overload.count("waiting") == 5)
     await overload.wait_until_blocked(4)
     assert await overload.finish() == [1] * 9
+
+
+async def test_query_is_throttled_although_most_of_it_runs_through_other_proxies(overload: Overload) -> None:
+    for number in range(2):
+        await overload.start(SLOW.format(number))
+    await overload.wait_until_blocked(2)
+    loads = dict.fromkeys([*range(-38, 0), *await overload.list_blocked()], 1.0)
+
+    def is_throttled() -> bool:
+        overload.throttle.update(ServerActivity(16, loads))
+        return overload.throttle.has_limits
+
+    await until(is_throttled)

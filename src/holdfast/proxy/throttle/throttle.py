@@ -440,7 +440,9 @@ class Throttle:
         weights = {name: queue.settings.weight for name, queue in self._admission.limiter.queues.items()}
         preferred = [name for name, weight in weights.items() if weight > weights[DEFAULT_CLASS]]
         executions = [s.execution for s in statements if not s.session.permit.is_throttled]
-        for key, threshold_ms in find_expensive(executions, server.activity.cpus, preferred).items():
+        # Other proxy processes are taken to run a similar mix of statements.
+        cpus = server.activity.cpu_share * sum(statement.execution.load for statement in statements)
+        for key, threshold_ms in find_expensive(executions, cpus, preferred).items():
             if key in self._by_key:  # executions that seemed cheap beside the others saturate the server as well
                 limit = self._by_key[key].limit
                 limit.record_cost(limit.threshold_ms)
@@ -448,14 +450,14 @@ class Throttle:
                 self._add_query(key, _INFREQUENT_QUERIES, ThrottleRule.EXPENSIVE)
             elif has_data_statement(texts[key]):
                 self._add_query(key, fingerprint(texts[key]), ThrottleRule.EXPENSIVE, threshold_ms)
-        self._limit_shared_window(statements, server)
+        self._limit_shared_window(statements, cpus)
 
-    def _limit_shared_window(self, statements: Sequence[_RunningStatement], server: _Server) -> None:
+    def _limit_shared_window(self, statements: Sequence[_RunningStatement], cpus: float) -> None:
         """Presume that the unknown statements of a burst are as expensive as the first of them."""
         shared = [statement.execution for statement in statements if statement.session.usage.bucket == SHARED_BUCKET]
         expensive = [execution for execution in shared if execution.cost_ms >= EXPENSIVE_MS]
         waiting = self.bursts.list_sharing()
-        if len(waiting) < self.counter.min_window or sum(e.load for e in expensive) <= server.activity.cpus:
+        if len(waiting) < self.counter.min_window or sum(e.load for e in expensive) <= cpus:
             return
         for execution in expensive:
             key = execution.key._replace(statement_hash=INFREQUENT)
@@ -712,7 +714,8 @@ class Throttle:
         counter.cheap_sessions = {h: history.cheap for h, history in self._histories.items()}
         counter.restricts_writes = self.write_restriction is not None
         counter.is_enforcing = counter.restricts_writes or (bool(self._queries) and is_on)
-        self.bursts.set_server_cpus(self._cpus if is_on and self._servers else None)
+        worker_cpus = self._cpus / self._admission.group.count
+        self.bursts.set_server_cpus(worker_cpus if is_on and self._servers else None)
 
     def _get_count(self, statement_hash: int) -> int:
         return self.counter.executions[statement_hash % HASH_BUCKETS]
