@@ -78,12 +78,8 @@ class BurstLimiter:
 
     def join(self, statement_hash: int, usage: SessionUsage) -> Waiter:
         """Queue a statement whose window is full. The caller may cancel the result."""
-        bucket = self.counter.get_bucket(statement_hash)
-        if bucket not in self.waiting:
-            self.waiting[bucket] = _Burst(self._start_timer(bucket))
-            self.started.set()
         statement = _WaitingStatement(asyncio.get_running_loop().create_future(), statement_hash, usage)
-        self.waiting[bucket].queue.append(statement)
+        self._enqueue(self.counter.get_bucket(statement_hash), statement)
         self.wait_count += 1
         return statement.waiter
 
@@ -134,6 +130,11 @@ class BurstLimiter:
                 burst.evidence = _Evidence()
                 self._admit(bucket, min(len(burst.queue), max(running, self.counter.min_window)))
 
+    def wake_stalled(self) -> None:
+        """Refill the empty windows. A woken statement passes on no turn if it is rejected, or counted elsewhere."""
+        for bucket in [bucket for bucket in self.waiting if not self.counter.running[bucket]]:
+            self._wake(bucket, self._count_free(bucket))
+
     def shrink_windows(self) -> None:
         """Halve what the windows have gained, so that they follow the concurrency that is still needed."""
         for bucket in self._widened:
@@ -144,6 +145,23 @@ class BurstLimiter:
         """Forget soon what other statements have needed, because it says nothing about the next unknown query."""
         window = self.counter.windows[SHARED_BUCKET]
         self.counter.windows[SHARED_BUCKET] = min(window, max(window // 2, self.counter.running[SHARED_BUCKET]))
+
+    def _enqueue(self, bucket: int, statement: _WaitingStatement) -> None:
+        if bucket not in self.waiting:
+            self.waiting[bucket] = _Burst(self._start_timer(bucket))
+            self.started.set()
+        self.waiting[bucket].queue.append(statement)
+
+    def _move_known_queries(self) -> None:
+        """Move the next statements of the shared queue to their own windows, if their queries now have one."""
+        queue = self.waiting[SHARED_BUCKET].queue
+        new_buckets = []
+        while queue and (bucket := self.counter.get_bucket(queue[0].statement_hash)) != SHARED_BUCKET:
+            if bucket not in self.waiting:
+                new_buckets.append(bucket)
+            self._enqueue(bucket, queue.popleft())
+        for bucket in new_buckets:
+            self._wake(bucket, self._count_free(bucket))
 
     def _start_timer(self, bucket: int) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(_TIMEOUTS.burst_wait_timeout_ms / 1000, self._on_timeout, bucket)
@@ -170,6 +188,8 @@ class BurstLimiter:
         burst.evidence.completed += 1
         is_growing = duration_ms < EXPENSIVE_MS and not (burst.is_confirmed or burst.evidence.has_saturated)
         self._widen(bucket, is_growing)
+        if bucket == SHARED_BUCKET:
+            self._move_known_queries()
         self._wake(bucket, min(1 + is_growing, self._count_free(bucket)))
 
     def _count_free(self, bucket: int) -> int:

@@ -86,6 +86,7 @@ async def poll_activity(throttle: Throttle, admission: Admission, routing: Routi
                         pending.add(server)
                         tasks.create_task(sample(server, url))
             throttle.update(None)
+            throttle.bursts.wake_stalled()
             await _pause(throttle)
 
 

@@ -13,7 +13,7 @@ from tests.support.project_files import ROOT
 COMMON_EVENTS = (
     *("session pooling", "transaction pooling", "commit", "state check", "wait_for", "pool wait", "hold"),
     *("fault crash", "fault cut", "fault terminate"),
-    *("routed read", "routed transaction", "read retry", "replay replayed", "admission wait"),
+    *("routed read", "routed transaction", "read retry", "replay replayed", "admission wait", "burst wait"),
     *("ERROR 08007", "FATAL 08007", "ERROR 57P01", "FATAL 57P01", "ERROR 57014"),
 )
 """Events that a few hundred sessions nearly always have."""

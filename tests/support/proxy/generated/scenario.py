@@ -131,6 +131,8 @@ class Scenario:
         self.proxy = Proxy(settings, self.dcs, _USERS)
         if random.random() < 0.8:
             self._make_statements_frequent()
+        if not self._is_overloaded and random.random() < 0.3:
+            self._narrow_burst_windows()
         self.proxy.services.propagates = True
         self.proxy._start_tasks()  # `start` would also bind the ports
         await self.network.sleep(1)
@@ -140,6 +142,13 @@ class Scenario:
         for scope in (*EndpointKind, *(f"standby {name}" for name in self.servers.nodes)):
             counts = self.proxy.databases.get_catalog("app", scope).counts
             counts[:] = b"\xff" * len(counts)
+
+    def _narrow_burst_windows(self) -> None:
+        """Keep every window at one execution, because so few clients would seldom fill a real one."""
+        for endpoint in self.proxy.endpoints.values():
+            bursts = endpoint.throttle.bursts
+            bursts.counter.min_window = 1
+            vars(bursts).update(set_server_cpus=lambda cpus: None, _widen=lambda bucket, count: None)
 
     async def _run_clients(self, clients: list[Client]) -> None:
         self._faults.rate = 0 if self._is_healthy else self.random.choice((0.001, 0.003, 0.008))
@@ -179,6 +188,7 @@ class Scenario:
             amounts = {
                 "admission permits": limiter.in_flight or limiter.waiting,
                 "running statements": endpoint.throttle.counter.running_count,
+                "burst queues": len(endpoint.throttle.bursts.waiting),
                 "throttle permits": sum(q["running"] + q["waiting"] for q in endpoint.throttle.status()["limits"]),
                 "quarantine permits": sum(q["in_flight"] + q["waiting"] for q in endpoint.quarantine.status()),
                 "held statements": endpoint.held_count,
@@ -239,6 +249,7 @@ class Scenario:
             coverage["hold"] += endpoint.counters.statements_held
             coverage["hold timeout"] += endpoint.counters.holds_failed
             coverage["forwarded cancel"] += endpoint.counters.cancels
+            coverage["burst wait"] += endpoint.throttle.bursts.wait_count
             coverage["requeue"] += endpoint.throttle.requeued_count
             coverage["resolved as committed"] += endpoint.commit_tracker.resolved_committed
             coverage["resolved as aborted"] += endpoint.commit_tracker.resolved_aborted
