@@ -213,6 +213,38 @@ async def test_pool_is_limited_in_total_and_available_to_each_worker(service: Pr
 
 
 @pytest.mark.extended
+async def test_stopped_worker_does_not_keep_the_whole_pool(service: ProxyService) -> None:
+    await service.set_policy({"classes": {"normal": {"queue_timeout_ms": 60_000}}})
+    await service.start(pool_mode="transaction", default_pool_size=2)
+    other, *stopped = [await service.connect(number) for number in (2, 1, 1)]
+    for client in stopped:
+        await client.execute("begin")
+    pid = await service.find_pid(1)
+    os.kill(pid, signal.SIGSTOP)
+    assert await fetch(other, "select 1") == 1
+    os.kill(pid, signal.SIGCONT)
+    for client in stopped:
+        await client.execute("commit")
+    await service.wait_for_status(lambda status: status["pools"]["write"][0]["open"] <= 2)
+    assert await measure_concurrency([other, *stopped]) <= 2
+
+
+@pytest.mark.extended
+async def test_function_changed_through_another_worker_leaves_no_state_in_the_pool(service: ProxyService) -> None:
+    await service.start(pool_mode="transaction", default_pool_size=2)
+    author, caller, other = [await service.connect(number) for number in (1, 2, 2)]
+    define = "create or replace function changed() returns void language plpgsql as 'begin {} end'"
+    await author.execute(define.format("").encode())
+    for _ in range(300):  # a frequent statement is not followed by a check of its own
+        await caller.execute("select changed()")
+    await author.execute(define.format("set work_mem = 7168;").encode())
+    await service.console("show pools")  # reaches the second worker after the announcement
+    await caller.execute("select changed()")
+    assert await fetch(other, "show work_mem") == "4MB"
+    await author.execute("drop function changed")
+
+
+@pytest.mark.extended
 async def test_drop_database_closes_the_idle_connections_of_other_workers(service: ProxyService) -> None:
     await service.start(pool_mode="transaction")
     owner = await service.connect(1, user="trusted", password="anything")

@@ -101,10 +101,10 @@ class ServiceStatus:
         self._database_order |= dict.fromkeys(databases)
         status["databases"] = {name: databases[name] for name in self._database_order if name in databases}
         status["workers"] = [self._describe(slot, documents.get(slot.number, {})) for slot in self._slots]
-        status["findings"] += [str(_build_finding(slot)) for slot in self._slots if not self._is_responsive(slot)]
+        status["findings"] += [str(_build_finding(slot)) for slot in self._slots if not self.is_responsive(slot)]
         return status
 
-    def _is_responsive(self, slot: WorkerSlot) -> bool:
+    def is_responsive(self, slot: WorkerSlot) -> bool:
         heartbeat_s = self._gauges.read(WorkerGauge.HEARTBEAT_MS)[slot.number - 1] / 1000
         return slot.has_started and time.monotonic() - heartbeat_s < WorkerTimeouts.unresponsive_s
 
@@ -114,7 +114,7 @@ class ServiceStatus:
             "pid": slot.pid,
             "restarts": slot.restarts,
             "clients": document.get("clients", 0),
-            "responsive": self._is_responsive(slot),
+            "responsive": self.is_responsive(slot),
         }
 
     def metrics(self) -> bytes:

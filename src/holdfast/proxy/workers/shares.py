@@ -3,13 +3,16 @@
 A worker admits statements within its *share* of a limit without asking. A unit is granted to another worker only after
 its holder has reported it free, so the shares never add up to more than the limit. Contested units are divided by
 max-min fairness, and workers take turns if there are more of them than units.
+
+The exception is a worker that does not respond. At most an equal part is reserved for it, because the clients of all
+other workers would otherwise wait while the service appears healthy.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Hashable, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -52,6 +55,8 @@ class ShareLedger:
 
     def __init__(self, workers: int) -> None:
         self._workers = workers
+        self.unresponsive: Collection[int] = ()
+        """The numbers of the workers that cannot be expected to give up a share."""
         self._limits: dict[Hashable, dict[int, _ShareClaim]] = {}
 
     def report(self, number: int, usages: Mapping[Hashable, LimitUsage], now_s: float) -> dict[Hashable, int]:
@@ -82,12 +87,15 @@ class ShareLedger:
             if self._compute_share(claims, number, now_s) != claim.share
         }
 
+    def _count_reserved(self, number: int, claim: _ShareClaim, total: int) -> int:
+        return min(claim.held, total // self._workers) if number in self.unresponsive else claim.held
+
     def _compute_share(self, claims: Mapping[int, _ShareClaim], number: int, now_s: float) -> int:
         own = claims[number]
         waiting = {n: other for n, other in claims.items() if n != number and other.count_missing(now_s)}
         # The totals differ while a change spreads, and between the steps of two ramps.
         total = min(claim.usage.total for claim in (own, *waiting.values()))
-        available = total - sum(other.held for other in claims.values() if other is not own)
+        available = total - sum(self._count_reserved(n, other, total) for n, other in claims.items() if n != number)
         has_turn = own.usage.wanted > 0 and now_s - own.turn_started_s < TURN_S
 
         def is_denied(unit: int) -> bool:

@@ -215,6 +215,7 @@ class _WorkerSupervisor:
 
     async def _grant_shares(self, slot: WorkerSlot, usages: Mapping[Hashable, LimitUsage]) -> dict[Hashable, int]:
         now_s = time.monotonic()
+        self._shares.unresponsive = {other.number for other in self._slots if not self._status.is_responsive(other)}
         shares = self._shares.report(slot.number, usages, now_s)
         self._awaited_reports.discard(slot.number)
         outdated = self._shares.list_outdated(now_s) - self._awaited_reports - {slot.number}

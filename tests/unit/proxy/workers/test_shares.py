@@ -65,6 +65,18 @@ def test_stopped_worker_keeps_its_share_but_not_its_place_in_the_queue() -> None
     assert workers.report(0, 9) == 4
 
 
+@pytest.mark.parametrize(("total", "rest"), [(1, 1), (4, 2)])
+def test_unresponsive_worker_keeps_only_an_equal_part(total: int, rest: int) -> None:
+    workers = Workers(total, 2)
+    assert workers.settle([9, 0]) == [total, 0]
+    workers.now_s += DEMAND_EXPIRY_S
+    assert workers.report(1, 9) == 0
+    workers.ledger.unresponsive = {0}
+    assert workers.report(1, 9) == rest
+    workers.ledger.unresponsive = ()
+    assert workers.report(0, 9) == total - rest
+
+
 def test_bucket_holds_one_second_of_tokens_and_at_least_one() -> None:
     ledger = RateLedger()
     assert [ledger.reserve("fast", 4, 2, 100) for _ in range(4)] == [0, 0, 0.5, 1]
