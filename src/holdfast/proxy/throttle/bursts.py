@@ -89,6 +89,11 @@ class BurstLimiter:
         if bucket != SHARED_BUCKET:
             self._widen(bucket, self.counter.running[bucket])
 
+    def discount(self, usages: Iterable[SessionUsage]) -> None:
+        """Make room in the shared window for executions of throttled queries, which must not delay other queries."""
+        count = sum(usage.running_hash >= 0 and usage.bucket == SHARED_BUCKET for usage in usages)
+        self.counter.windows[SHARED_BUCKET] = max(self.counter.windows[SHARED_BUCKET], count)
+
     def list_sharing(self) -> list[SessionUsage]:
         """Return the sessions that wait for the shared window."""
         burst = self.waiting.get(SHARED_BUCKET)

@@ -368,6 +368,8 @@ class Throttle:
             self._control(now_ms)
         for query in list(self._queries.values()):
             self._start_waiting(query)
+        limits = (limit for limit, query in self._queries.items() if query.key.statement_hash != INFREQUENT)
+        self.bursts.discount(permit.holder.usage for limit in limits for permit in limit.running)
         self._update_tables()
 
     def forget_server(self, name: str) -> None:
