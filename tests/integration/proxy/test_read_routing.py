@@ -13,6 +13,7 @@ from holdfast.config.policy import Policy, ReadRoute
 from holdfast.model.cluster_state import NodeState
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.session.session import Session
 from holdfast.sql.readonly import READ_ONLY_FUNCTIONS
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.servers import USER, Server
@@ -130,6 +131,23 @@ async def test_token_wait_can_be_canceled(pair: Pair) -> None:
             await reading
         await reader.execute("set holdfast.wait_for = ''")
         await wait_for_standby_read(pair, reader)
+
+
+async def test_canceled_read_does_not_report_the_standbys_error(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    track_response = Session._track_response
+
+    def cancel_first(session: Session, data: bytes) -> None:
+        if b"C22012" in data:
+            session.cancel()
+        track_response(session, data)
+
+    monkeypatch.setattr(Session, "_track_response", cancel_first)
+    async with await pair.cluster.connect(options=AUTO) as reader:
+        await reader.execute("create view primary_only as select 1 / (not pg_is_in_recovery())::int")
+        await wait_for_standby_read(pair, reader)
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await read_on_standby(pair, reader, "select * from primary_only")
+        assert await fetch(reader, "select 1") == 1
 
 
 async def test_a_read_on_a_standby_can_be_cancelled(pair: Pair) -> None:

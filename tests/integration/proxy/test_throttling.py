@@ -314,15 +314,14 @@ async def test_read_with_rows_in_the_server_buffer_is_queued_again_without_an_er
     assert await overload.finish() == [7, 7, 7]
 
 
-async def start_burst(overload: Overload, sql: str, *preamble: str) -> tuple[Connection, asyncio.Task[Any]]:
-    """Fill the window of a server with one CPU, and return one more execution, which waits."""
+async def start_burst(overload: Overload, sql: str) -> None:
+    """Fill the window of a server with one CPU, and start one more execution, which waits."""
     overload.throttle.update(ServerActivity(1, {}))
     for _ in range(3):
         await overload.start(sql)
     await overload.wait_until_blocked(3)
-    excess = await overload.start(sql, *preamble)
+    await overload.start(sql)
     await until(lambda: bool(overload.throttle.bursts.waiting))
-    return excess
 
 
 async def test_burst_of_expensive_writes_never_reaches_the_server_at_once(overload: Overload) -> None:
@@ -352,15 +351,22 @@ async def test_burst_is_sent_if_the_agent_does_not_answer(overload: Overload, mo
     assert overload.throttle.bursts.wait_count == 1
 
 
-async def test_cancel_during_a_burst_keeps_the_savepoints(overload: Overload) -> None:
-    preamble = ("begin", "insert into written values (1)", "savepoint s")
-    connection, task = await start_burst(overload, SLOW.format("x"), *preamble)
-    while not task.done():  # as on a direct connection, the signal may arrive before the statement
-        await connection.cancel_safe()
-        await asyncio.wait([task], timeout=1)
-    assert isinstance(task.exception(), psycopg.errors.QueryCanceled)
+@pytest.mark.parametrize("is_burst", [True, False], ids=["burst", "limit"])
+async def test_one_cancel_ends_a_wait_and_keeps_the_savepoints(overload: Overload, is_burst: bool) -> None:
+    connection = await overload.connect()
+    await connection.execute("select pg_advisory_lock(5)")
+    await connection.execute("begin; insert into written values (1); savepoint s; insert into written values (2)")
+    await (start_burst(overload, SLOW.format("x")) if is_burst else overload.begin())
+    task = asyncio.create_task(connection.execute(SLOW.format("x").encode(), binary=is_burst))  # covers both protocols
+    await until(lambda: len(overload.throttle.bursts.list_sharing()) == 2 or overload.count("waiting") == 1)
+    await connection.cancel_safe()
+    with pytest.raises(psycopg.errors.QueryCanceled):
+        await task
+    assert connection.info.transaction_status is psycopg.pq.TransactionStatus.INERROR
     await connection.execute("rollback to s; commit")
-    assert await fetch(connection, "select count(*) from written") == 1
+    await overload.finish()
+    assert await fetch(connection, "select array_agg(id) from written") == [1]
+    assert await fetch(connection, "select pg_advisory_unlock(5)")
 
 
 async def test_cheap_executions_of_a_throttled_query_do_not_wait(overload: Overload) -> None:

@@ -53,6 +53,7 @@ from holdfast.proxy.protocol.commit_tracking import (
     build_read_only_messages,
 )
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
+from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
@@ -81,7 +82,7 @@ from holdfast.proxy.session.confirmation import Confirmation
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, Wait, WaitResult
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.fatal_errors import find_fatal_error, is_meant_for_session, qualify_termination
-from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.injected_messages import build_hidden_failure, register_injected
 from holdfast.proxy.session.listen import RESTORED_NOTICE
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight
@@ -335,7 +336,6 @@ class Session(FastPath):
         """Handle a cancel request: end a wait in the proxy, or return the server whose statement is running."""
         self.timer.is_cancelled = True
         self.fall_back()
-        self._leave_burst()
         self.attempt.sent = None
         if self._interruption is not None:
             self._interruption.cancel()
@@ -355,16 +355,6 @@ class Session(FastPath):
             self._cancel_wait()
             self._resume_after_wait(Reject(_CANCEL_ERROR))
         return None
-
-    def _leave_burst(self) -> None:
-        """Send a statement that waits inside a transaction, because only the server's error keeps its savepoints."""
-        throttling = self._admission_control.throttling
-        if throttling is None or not throttling.is_in_burst or self._wait_task is None:
-            return
-        if self.server is not None and self.response_queue.status == m.IN_TRANSACTION:
-            self._wait_task.cancel()
-            throttling.release()
-            self._resume_after_wait(None)
 
     def _is_behind_own_query(self) -> bool:
         """Return whether the client's only unanswered statement waits for a query between transactions."""
@@ -477,6 +467,7 @@ class Session(FastPath):
     def _attach_routed(self, work: RoutedWork) -> None:
         self._attach(work.server, work)
         self.endpoint.throttle.routed_sessions[self] = None
+        self.usage.transaction_began_ms = time.monotonic() * 1000  # the work may end before its first statement
         if work.text:  # a single read does not pass through the stages
             self._admission_control.count_statement(work.text)
 
@@ -917,6 +908,12 @@ class Session(FastPath):
         if queue.head is not None:  # the client would attribute the error to an earlier statement, which may commit
             self.rejection = report
             return Stall()
+        is_in_block = self.server is not None and queue.status == m.IN_TRANSACTION and queue.is_between_statements
+        if report is _CANCEL_ERROR and is_in_block:  # only an error on the server keeps the savepoints
+            self.rejection = report
+            if self.record is not None:
+                self.record.discard(IneligibleReason.CANCELED)
+            return Stall(build_hidden_failure(report))
         is_awaited_error = self._unreported_loss is not None
         self._unreported_loss = None  # any error tells the client that its transaction has failed
         response = self._find_fallback(report, request)
@@ -1117,6 +1114,10 @@ class Session(FastPath):
         read.is_withheld = False
         output = self.attempt.withheld
         self.attempt.withheld = b""
+        if has_error and replies.completed_count and self.timer.is_cancelled:  # the primary might have succeeded
+            for kind, start, end in iter_messages(output):
+                if kind == m.ERROR:
+                    return output[:start] + _CANCEL_ERROR.encode() + output[end:]
         return output
 
     def _confirm_retried_read(self, output: bytes) -> bytes:

@@ -133,11 +133,6 @@ class SessionThrottling:
             pass
         return rejection
 
-    @property
-    def is_in_burst(self) -> bool:
-        """True if the statement waits only for a burst window, and so may be sent at any time."""
-        return self._is_in_burst
-
     def _request(self, texts: Sequence[bytes]) -> None:
         """Take the permit that the statements of a batch need, if any, or else create the waiter."""
         session = self._session
