@@ -145,7 +145,7 @@ class ProxyPeers:
     async def cancel(self, key: CancelKey) -> None:
         """Return when the process that has issued the key has delivered the request, or when none has claimed it.
 
-        A lookup has no effect, so one that a process reads late cannot cancel a later statement.
+        A lookup cancels nothing, and the request applies only to the statement that the lookup has found.
         """
         peers = [peer for peer in self._list_peers() if len(peer.queue) < LOOKUP_KEYS_MAX]
         if not peers or len(key[1]) not in _SECRET_LENGTHS_BYTES:

@@ -651,8 +651,14 @@ class Proxy:
         """Execute another process's request. It is never passed on, so it cannot loop."""
         active = self.active
         if request.cancel is not None:
-            await active._cancel(*request.cancel)
+            session = active._find_session(*request.cancel)
+            if session is None or session.timer.is_cancelled:
+                await active._cancel(*request.cancel)
         found = frozenset(position for position, key in enumerate(request.lookup) if active._has_cancel_key(*key))
+        for position in found:
+            if (session := active._find_session(*request.lookup[position])) is not None:
+                # The client's next statement clears this, so a request that its sender has abandoned cannot hit it.
+                session.timer.is_cancelled = True
         has_released = request.shortage is not None and await self._reclaimer.release(request.shortage)
         return PeerReply(found=found, has_released=has_released)
 

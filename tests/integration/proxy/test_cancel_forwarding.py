@@ -145,3 +145,22 @@ async def test_lookup_requires_a_certificate_and_the_token(proxies: Proxies) -> 
     ):
         async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {bearer}"}) as http:
             assert (await http.post(url, data=body, ssl=context)).status == status
+
+
+@pytest.mark.parametrize("pool_mode", ["session", "transaction"])
+async def test_late_request_does_not_cancel_the_next_statement(
+    proxies: Proxies, shared_primary: Server, pool_mode: str
+) -> None:
+    owner = await proxies.start(pool_mode=pool_mode)
+    client = await proxies.connect(owner)
+    (key,) = owner._sessions
+    blocker = await proxies.cluster.connect(port=str(shared_primary.port))
+    query = "select 1 from pg_advisory_xact_lock(602)"
+    async with blocker:
+        for request in (PeerRequest(lookup=(key,)), PeerRequest(cancel=key)) * 2:
+            async with blocker.transaction():
+                await fetch(blocker, query)
+                statement = asyncio.create_task(fetch(client, query))
+                await wait_until_active(shared_primary, query)
+                await owner.answer_peer(request)
+            assert await statement == 1
