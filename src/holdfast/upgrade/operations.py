@@ -22,7 +22,6 @@ from holdfast.config.timeouts import Timeouts, UpgradeCopyTimeouts
 from holdfast.model.cluster_config import ClusterConfig
 from holdfast.model.dcs_keys import DcsKeys
 from holdfast.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
-from holdfast.model.hba import has_secret
 from holdfast.model.lsn import Lsn
 from holdfast.ops.cluster_config import change_config, read_config
 from holdfast.pgwire.scram import ITERATIONS, derive_keys
@@ -108,7 +107,7 @@ async def plan_upgrade(
             with suppress(HoldfastError):  # the first error matters
                 await end_move(source, source)
         raise
-    if rules.list_node_hba(server) != node.settings.postgres.hba:
+    if not rules.has_same_node_hba(server, node.settings.postgres.hba):
         result.notices.append(
             "the target's postgres.hba differs from the source's, and applies after the source's rules"
         )
@@ -221,13 +220,11 @@ class _TargetBuilder:
         if self._upgrade.plan.target_major >= 18:  # previously, max_replication_slots was also this limit
             parameters.setdefault("max_active_replication_origins", server.settings["max_replication_slots"])
         hba = (await read_config(source)).config.hba
-        if (node_hba := rules.list_node_hba(server)) != self._host.node.settings.postgres.hba:
-            if any(map(has_secret, node_hba)):
-                raise HoldfastError(
-                    "cannot copy the primary's postgres.hba: a password in it would be readable in etcd; "
-                    "give this node exactly the same postgres.hba, without comments"
-                )
-            hba += node_hba
+        own = self._host.node.settings.postgres
+        if refusals := list(rules.check_authentication(server, own.hba, own.parameters)):  # the primary may be another
+            raise preflight.UpgradeRefusedError(refusals)
+        if not rules.has_same_node_hba(server, own.hba):
+            hba += rules.list_node_hba(server)
         config = ClusterConfig().revise(parameters, hba, get_requester(source).author, round(time.time() * 1000))
         keys = DcsKeys(target.name)
         await target.dcs().put(keys.config, config.to_json())

@@ -102,6 +102,7 @@ async def check_source(
             untrusted_code += refusals
     result = PreflightResult(tuple(db.name for db in databases if not db.is_empty_template), untrusted_code)
     result.refusals += rules.check_server(server)
+    result.refusals += rules.check_authentication(server, node.settings.postgres.hba, node.settings.postgres.parameters)
     for name, status in (await fetch_statuses(source)).items():
         if status is None or "wal_level" in status.pending_restart:
             result.refusals.append(Refusal(f"node {name} is down or has a pending restart", "see `holdfast status`"))

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from holdfast.config.policy import Policy
+from holdfast.model.hba import has_secret, split_records
 from holdfast.model.inventory import DatabaseInventory
 from holdfast.pgwire.scram import ScramSecret, derive_keys
 from holdfast.upgrade.objects import NAME
@@ -136,6 +137,29 @@ def list_node_hba(server: ServerFacts) -> tuple[str, ...]:
     """Return the rules of ``postgres.hba`` on the source's primary."""
     lines = (line.strip() for line in server.hba.partition(_NODE_HBA_HEADING)[2].splitlines())
     return tuple(line for line in lines if line and not line.startswith("#"))
+
+
+def has_same_node_hba(server: ServerFacts, target_hba: Sequence[str]) -> bool:
+    """Return whether ``postgres.hba`` is the same on both sides, apart from comments and white space."""
+    source = split_records("\n".join(list_node_hba(server)))
+    return list(source.values()) == list(split_records("\n".join(target_hba)).values())
+
+
+def check_authentication(
+    server: ServerFacts, target_hba: Sequence[str], target_parameters: Mapping[str, object]
+) -> Iterator[Refusal]:
+    """Yield what logins need, but cannot be copied and is missing from the target's ``[postgres]`` settings."""
+    if not has_same_node_hba(server, target_hba) and any(map(has_secret, list_node_hba(server))):
+        problem = "the primary's postgres.hba has a password, which a copy in etcd would expose"
+        yield Refusal(problem, "give every node of the target the same postgres.hba")
+    words = [field[0].replace('"', "") for rule in split_records(server.hba).values() for field in rule[4:] if field]
+    if not any(word == "cert" or word.startswith("clientcert=") for word in words):
+        return
+    present = {name.lower() for name, value in target_parameters.items() if value}
+    for name in ("ssl_ca_file", "ssl_crl_file", "ssl_crl_dir"):
+        if server.settings.get(name) and name not in present:
+            problem = f"HBA rules require client certificates, but {name} is not copied to the target"
+            yield Refusal(problem, "install the files and set it in postgres.parameters on every node of the target")
 
 
 def adapt_policy(policy: Policy, nodes: Collection[str]) -> Policy:

@@ -91,3 +91,22 @@ def test_parameters_keep_their_precedence_over_the_agents_defaults() -> None:
 def test_target_policy_is_not_paused_and_has_no_foreign_nodes_or_zones() -> None:
     policy = Policy(paused=True, ramp_window_s=5, nodes={"n1": NodeTags(priority=3, zone="a"), "old": NodeTags()})
     assert rules.adapt_policy(policy, ("n1", "n2")) == Policy(ramp_window_s=5, nodes={"n1": NodeTags(priority=3)})
+
+
+def test_rule_with_a_password_must_already_be_on_the_target() -> None:
+    rule = "host all all all ldap ldapbindpasswd=hunter2"
+    server = replace(SERVER, hba=f"local all all peer\n# postgres.hba\n# staff\n{rule}\n")
+    assert not list(rules.check_authentication(server, ("# staff", f" {rule} # directory"), {}))
+    (refusal,) = rules.check_authentication(server, ("host all all all md5", rule), {})
+    assert "hunter2" not in str(refusal)
+
+
+@pytest.mark.parametrize("method", ["cert map=m", "md5 clientcert=verify-ca"])
+def test_target_needs_the_ca_and_the_revocation_list_of_clients(method: str) -> None:
+    files = {"ssl_ca_file": "company.crt", "ssl_crl_file": "company.crl"}
+    server = replace(SERVER, settings=SETTINGS | files, hba="hostssl cert cert all md5 # cert")
+    assert not list(rules.check_authentication(server, (), {}))
+    server = replace(server, hba=f"hostssl all all all {method}")
+    assert not list(rules.check_authentication(server, (), files))
+    (refusal,) = rules.check_authentication(server, (), {"SSL_CA_FILE": "company.crt"})
+    assert "ssl_crl_file" in refusal.problem
