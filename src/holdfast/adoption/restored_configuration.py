@@ -152,7 +152,10 @@ class ConfigurationInstaller:
         elif rules and set(own) - set(normalized):
             self.notes.append("postgres.hba of each node follows the source's HBA rules, and may admit more clients")
         rejected = await find_rejected(rules, lambda kept: self._find_error(parameters, kept)) if rules else {}
-        exposed = "its password would be readable in etcd; move the rule to postgres.hba on every node"
+        exposed = (
+            "its password would be readable in etcd; put it and the later rules into postgres.hba on every node, "
+            "and then remove their cluster-wide versions with `holdfast config unset --hba`"
+        )
         rejected = dict.fromkeys(filter(has_secret, rules), exposed) | rejected
         for index, rule in enumerate(rules):
             if rule not in rejected:

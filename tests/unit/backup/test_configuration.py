@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from holdfast.adoption.restored_configuration import adapt_policy
+from holdfast.adoption.restored_configuration import ConfigurationInstaller, adapt_policy
 from holdfast.backup import configuration
 from holdfast.backup.configuration import ConfigurationVersion, StoredConfiguration
 from holdfast.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint
@@ -128,3 +128,16 @@ def test_name_of_a_version_cannot_be_derived_from_the_settings() -> None:
     position = WalPosition(1, Lsn(1))
     assert guess == stored
     assert ConfigurationVersion.build(guess, position, 0) != ConfigurationVersion.build(stored, position, 0)
+
+
+@pytest.mark.parametrize("is_on_node", [False, True])
+async def test_restored_rule_with_a_password_is_not_stored_in_the_dcs(is_on_node: bool) -> None:
+    general = "hostssl all all all scram-sha-256"
+    rules = ('hostssl all +staff all ldap ldapbasedn="dc=example" "ldapbindpasswd=hunter2"', general)
+    instance = mock.Mock()
+    instance.settings.hba = rules if is_on_node else (general,)
+    installer = ConfigurationInstaller(instance, ServerFiles(hba=rules))
+    with mock.patch.object(installer, "_find_error", return_value=None):
+        assert await installer._select_hba({}) == ([] if is_on_node else ["hostssl all +staff all reject"])
+    assert "hunter2" not in str(installer.notes)
+    assert ("config unset --hba" in str(installer.notes)) != is_on_node
