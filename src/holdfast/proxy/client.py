@@ -601,7 +601,7 @@ class ProxyClient(asyncio.Protocol):
         if rule.needs_certificate:
             tls = cast(asyncio.Transport, self._transport).get_extra_info("ssl_object")
             await self._verify(
-                user, "certificate", lambda v: v.check_certificate(user, rule, tls, is_sole_proof=method == "cert")
+                user, "certificate", lambda v: v.check_certificate(attempt, rule, tls, is_sole_proof=method == "cert")
             )
         if method == "md5":
             salt = secrets.token_bytes(MD5_SALT_BYTES)

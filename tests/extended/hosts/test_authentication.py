@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import socket
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -14,12 +15,12 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.drill.hosts.cluster import READ_PORT, WRITE_PORT, HostCluster
+from holdfast.drill.hosts.cluster import READ_PORT, WRITE_PORT, HostCluster, host_cluster
 from holdfast.security.pki import CertificateAuthority
 from tests.support.e2e.fixtures import connect
 from tests.support.logins import CompanyCa, Directory, needs_slapd, present
 from tests.support.project_files import ROOT
-from tests.support.proxy.cluster import fetch
+from tests.support.proxy.cluster import fetch, until
 from tests.support.proxy.logins import BOB, LEGACY, MD5_SECRET
 from tests.support.tls import write_credentials
 
@@ -27,6 +28,13 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(900), needs_slapd]
 
 PAGE = (ROOT / "docs/admin/authentication.md").read_text()
 ROLES, LDAP, ON_NODES, ON_PROXIES, CERTIFICATES, REVOKE = re.findall(r"```(?:sh|sql)\n(.*?)```", PAGE, re.DOTALL)
+
+
+@pytest.fixture
+async def cluster(network: None) -> AsyncIterator[HostCluster]:
+    async with host_cluster(progress=print, proxy_workers=2) as cluster:
+        yield cluster
+        print(cluster.bed.format_logs(80))
 
 
 async def run_on_hosts(cluster: HostCluster, script: str, files: dict[str, Path]) -> None:
@@ -70,8 +78,18 @@ async def test_documented_logins_survive_the_loss_of_the_primary_host(cluster: H
         sessions = [
             await stack.enter_async_context(await connect(make_conninfo(cluster.app_dsn([survivor], port), **client)))
             for client in (alice, BOB, LEGACY)
-            for port in (WRITE_PORT, READ_PORT)
+            for port in (WRITE_PORT, READ_PORT) * 3  # the kernel chooses the workers
         ]
+
+        async def is_sleeping() -> bool:
+            return bool(await cluster.sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+
+        for session in sessions[::2]:
+            statement = asyncio.create_task(fetch(session, "SELECT pg_sleep(600)"))
+            await until(is_sleeping)
+            await session.cancel_safe()
+            with pytest.raises(psycopg.errors.QueryCanceled):
+                await statement
 
         ca.revoke(certificate)
         await run_on_hosts(cluster, REVOKE, {"company.crl": ca.crl_file})
@@ -83,6 +101,12 @@ async def test_documented_logins_survive_the_loss_of_the_primary_host(cluster: H
         for session in sessions:
             assert await fetch(session, "SELECT session_user") == session.info.user
             assert await fetch(session, "SHOW cluster_name") != primary
+        renewed = {"user": "alice", **present(ca.issue("CN=alice@example.com"))}
+        dsn = cluster.app_dsn([survivor], WRITE_PORT)
+        for client in (renewed, BOB, LEGACY) * 3:
+            await (await connect(make_conninfo(dsn, **client))).close()
+            with pytest.raises(psycopg.OperationalError):
+                await connect(make_conninfo(dsn, **alice))
         logs = cluster.hosts[survivor].read_log()
         assert "sesame" not in logs
         assert MD5_SECRET not in logs

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import shutil
 import signal
+import socket
+import ssl
 import subprocess
 from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
 
 import psycopg
 import pytest
@@ -15,6 +18,7 @@ from structlog.testing import capture_logs
 from holdfast.model.cluster_state import NodeState
 from holdfast.model.role_lookup import LoginCheck, Md5Check
 from holdfast.pgwire import messages as m
+from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.endpoint.client_trust import ClientTrustCache
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, CONCURRENT_DIRECTORY_LOGINS_MAX
@@ -328,7 +332,7 @@ async def test_sessions_survive_a_failover_while_the_directory_is_down(
             await logins.publish(standby, NodeState.PRIMARY, 2)
             statements = [asyncio.create_task(fetch(session, "select session_user")) for session in sessions]
             assert await asyncio.gather(*statements[2:]) == ["legacy", "legacy", "alice", "alice"]
-            await until(lambda: proxy.users.get_credentials({"user": "bob", "database": "app"}).is_paused)
+            await until(lambda: proxy.users.get_credentials({"user": "bob", "database": "app"}).is_paused("n2"))
             site.directory.start(bob="sesame")
             assert await asyncio.gather(*statements[:2]) == ["bob", "bob"]
 
@@ -366,3 +370,87 @@ async def test_replication_connections_use_the_same_methods(site: Site, logins: 
         for mode in ("on", "database"):
             await logins.connect(replication=mode, **client)
             assert "authentication failed" in str(await logins.attempt(replication=mode, user=client["user"]))
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_client_that_offers_a_tls_session_is_verified_again(
+    site: Site, logins: Logins, version: ssl.TLSVersion
+) -> None:
+    site.configure(CERT_RULE)
+    await logins.start_proxy()
+    certificates = [site.ca.issue(ALICE), site.ca.issue(ALICE), CompanyCa(site.home / version.name).issue(ALICE)]
+    contexts = [ssl.create_default_context(cafile=site.tls.ca_file) for _ in certificates]
+    for context, certificate in zip(contexts, certificates, strict=True):
+        context.maximum_version = version
+        context.load_cert_chain(certificate)
+    sessions: dict[ssl.SSLContext, ssl.SSLSession | None] = {}
+
+    def is_admitted(context: ssl.SSLContext) -> bool:
+        sock = stack.enter_context(socket.create_connection(("127.0.0.1", logins.cluster.write_port)))
+        sock.sendall(TLS_REQUEST)
+        assert sock.recv(1) == b"S"
+        try:
+            tls = context.wrap_socket(sock, server_hostname="127.0.0.1", session=sessions.get(context))
+            stack.enter_context(tls).sendall(m.startup_message({"user": "alice", "database": "app"}))
+            response = tls.recv(9)
+        except OSError:
+            return False
+        sessions[context] = tls.session
+        return response == m.authentication(m.AUTH_OK)
+
+    with ExitStack() as stack:  # OpenSSL keeps the session of an open connection
+        assert [await asyncio.to_thread(is_admitted, context) for context in contexts * 2] == [True, True, False] * 2
+        site.ca.revoke(certificates[1])
+        assert [await asyncio.to_thread(is_admitted, context) for context in contexts * 2] == [True, False, False] * 2
+
+
+async def test_certificate_is_refused_if_the_memberships_are_unknown(
+    site: Site, logins: Logins, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.configure(CERT_RULE)
+    proxy = await logins.start_proxy()
+    alice = present(site.ca.issue(ALICE))
+    await logins.connect(user="alice", **alice)  # the pool keeps its connection
+    site.configure("host all +staff all reject", "hostssl all all all cert map=m")
+    monkeypatch.setattr(proxy.users, "get_access", lambda name: None)  # as after an eviction from the cache
+    assert await logins.attempt(user="alice", **alice)
+
+
+@needs_slapd
+@pytest.mark.extended
+@pytest.mark.parametrize("pool_mode", ["session", "transaction"])
+async def test_ldap_login_needs_no_spare_connection(site: Site, logins: Logins, pool_mode: str) -> None:
+    site.configure(f"host all bob all {site.simple_bind}")
+    site.directory.start(bob="sesame")
+    await logins.start_proxy(pool_mode=pool_mode)
+    sessions = []
+    for count in range(1, 5):
+        site.primary.query(f"alter role bob connection limit {count if pool_mode == 'session' else 1}")
+        sessions.append(await logins.connect(**BOB))
+        assert {await fetch(session, "select session_user") for session in sessions} == {"bob"}
+    assert await logins.attempt(user="bob", password="wrong")
+
+
+@needs_slapd
+@pytest.mark.extended
+@pytest.mark.parametrize("pool_mode", ["session", "transaction"])
+async def test_standby_without_the_directory_affects_no_other_server(
+    template: Server, cluster: Cluster, pool_mode: str
+) -> None:
+    with open_site(template) as site:
+        async with open_logins(site, cluster) as logins:
+            standby = site.add_server("n2")
+            standby.wait_for("select to_regrole('legacy') is not null")
+            site.configure(f"host all bob all {site.simple_bind}")
+            rules = standby.data / "pg_hba.conf"
+            rules.write_text(rules.read_text().replace(f"ldapport={site.directory.port}", "ldapport=1"))
+            site.reload()
+            site.directory.start(bob="sesame")
+            await logins.publish(standby, NodeState.STANDBY)
+            proxy = await logins.start_proxy(pool_mode=pool_mode)
+            await until(lambda: bool(proxy.routing.list_standbys()))
+            sessions = [await logins.connect(read=read, **BOB) for read in (False, True)]
+            await until(lambda: "LDAP authentication failed" in (site.home / "n2.log").read_text())
+            proxy.admin_console.commands.reconnect(None)
+            for session in sessions * 2:
+                assert await fetch(session, "select pg_is_in_recovery()") is False

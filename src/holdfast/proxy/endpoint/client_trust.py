@@ -8,7 +8,7 @@ import ssl
 import time
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import structlog
 from asn1crypto import pem
@@ -40,6 +40,7 @@ class ClientTrustCache:
         self._trust = ClientTrust()
         self._base: ssl.SSLContext | None = None
         self._context: FrontendTlsContext | None = None
+        self._initial_context: ssl.SSLContext | None = None
         self._refresh_task: asyncio.Task[None] | None = None
         self._wait_until_s = 0.0
         self._log_limit = LogRateLimiter()
@@ -54,7 +55,11 @@ class ClientTrustCache:
             self._wait_until_s = time.monotonic() + periods * settings.timeouts.server_connect_timeout_ms / 1000
             self._refresh_task = asyncio.create_task(self._refresh(current, settings, token), name="client-trust")
         await asyncio.wait([self._refresh_task], timeout=max(0.0, self._wait_until_s - time.monotonic()))
-        return self._context if self._context is not None and self._base is current else base
+        if self._context is None or self._base is not current:
+            return base
+        if (self._initial_context or self._context).session_stats()["number"]:
+            self._initial_context = _create_initial_context(self._context)
+        return self._initial_context or self._context
 
     async def _refresh(self, base: ssl.SSLContext, settings: ProxySettings, token: str) -> None:
         request = AgentRequest(TRUST_PATH, {"known": self._trust.digest})
@@ -74,6 +79,7 @@ class ClientTrustCache:
         self._trust = trust
         self._base = base
         self._context = context
+        self._initial_context = None
 
     def close(self) -> None:
         if self._refresh_task is not None:
@@ -90,6 +96,29 @@ def check_login_certificate(path: Path | None) -> list[HealthFinding]:
     except (OSError, ValueError):  # logged when the file is next used
         return []
     return list(check_expiry(f"certificate {path}", expires_at_s, "Replace the file and its key."))
+
+
+def _create_initial_context(context: FrontendTlsContext) -> ssl.SSLContext:
+    """Return a context with an empty session cache, which passes each handshake on to ``context``.
+
+    A TLS 1.2 client can resume a session without a ticket, and would then be refused. The ssl module cannot disable
+    that cache, and a full copy of ``context`` would duplicate the revocation lists.
+    """
+
+    def switch(tls: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: object) -> None:
+        tls.context = context
+        if context.sni_callback is not None:
+            context.sni_callback(cast(ssl.SSLObject, tls), name or "", context)
+
+    initial = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    initial.sni_callback = switch
+    # A connection keeps these values of its first context.
+    initial.minimum_version = context.minimum_version
+    initial.options = context.options
+    initial.num_tickets = context.num_tickets
+    initial.verify_mode = context.verify_mode
+    initial.verify_flags = context.verify_flags
+    return initial
 
 
 def _load_trust(trust: ClientTrust, context: FrontendTlsContext) -> None:

@@ -239,9 +239,11 @@ class Endpoint:
         target = server.target
         if self.kind is EndpointKind.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
             return False
-        can_use_primary = not target.is_primary and self._get_primary() is not None
+        is_paused = self.users.get_credentials({"user": server.user, "database": server.database}).is_paused
+        primary = None if target.is_primary else self._get_primary()
+        can_use_primary = primary is not None and not is_paused(primary.node)
         standbys = (standby for standby in self.routing.list_standbys() if standby.node not in self._full_standbys)
-        return can_use_primary or any(map(self._is_healthy, standbys))
+        return can_use_primary or any(self._is_healthy(standby) and not is_paused(standby.node) for standby in standbys)
 
     def _mark_standby_full(self, node: str) -> None:
         """Let sessions stay on their fallback server for a while. They would otherwise try to leave it endlessly."""
@@ -409,9 +411,10 @@ class Endpoint:
             database, user = pool.key.database, pool.key.user
         if self.databases.is_database_paused(database):
             return build_database_paused_error(database, hold_timeout_ms)
-        refusal = self.users.get_credentials({"user": user, "database": database}).refusal
-        if refusal and self.can_serve():
-            return build_credentials_refused_error(refusal)
+        pauses = self.users.get_credentials({"user": user, "database": database}).pauses
+        nodes = [target.node for target in self._list_targets()] if pauses and self.can_serve() else []
+        if nodes and all(node in pauses for node in nodes):
+            return build_credentials_refused_error(pauses[nodes[0]].refusal)
         queue_timeout_ms = min(hold_timeout_ms, self.admission.queue_timeout_ms(traffic_class))
         limit_error = self.databases.get(database).connection_limit_errors.get(user)
         if (
@@ -507,7 +510,6 @@ class Endpoint:
         async with self._get_connect_slots(requester.server_parameters):
             preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
             try:
-                check_not_paused(self.users.get_credentials(requester.server_parameters))
                 return await self._acquire_with_retry(requester, hold, once, preconnect)
             except (ServerFullError, CredentialsRefusedError):
                 if not once:
@@ -548,7 +550,8 @@ class Endpoint:
                 delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
 
     async def _try_all_targets(self, requester: ServerRequester, preconnect: Preconnect) -> ServerConnection | None:
-        """Return the first connection that succeeds. Raises `ServerFullError` if none does and a server is full."""
+        """Return the first connection that succeeds. If none does, raise any limit or credentials error."""
+        refusal = None
         version, limit_error = self.routing.version, None
         self._round_robin_index += 1
         for target in self._list_targets():
@@ -566,18 +569,25 @@ class Endpoint:
                 server = await self._try_while_routed(target, requester, preconnect)
             except ServerFullError as error:
                 server, limit_error = None, error
+            except CredentialsRefusedError as error:
+                server = None
+                refusal = error
             if server is not None:
                 return server
             if self.routing.version != version:
                 break
         if limit_error is not None:
             raise limit_error
+        if refusal is not None:
+            raise refusal
         return None
 
     async def _try_while_routed(
         self, target: ServerTarget, requester: ServerRequester, preconnect: Preconnect
     ) -> ServerConnection | None:
         """Try a server, and cancel the attempt as soon as it is no longer a target: it may never respond."""
+        # Before the circuit breaker, which would take the error for a response.
+        check_not_paused(self.users.get_credentials(requester.server_parameters), target.node)
         attempt_task = asyncio.create_task(self._try_target(target, requester, preconnect))
         server: ServerConnection | None = None
         try:
@@ -666,6 +676,7 @@ class Endpoint:
         if self._last_login_parameters is None:
             return
         try:
+            check_not_paused(self.users.get_credentials(self._last_login_parameters), target.node)
             with self.breakers.attempt(target) as may_try:
                 if may_try:
                     with self._login_timeouts.attempt(target, self._last_login_parameters) as timeout_ms:

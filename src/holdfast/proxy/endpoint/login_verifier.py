@@ -6,7 +6,7 @@ import asyncio
 import ssl
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
@@ -38,6 +38,7 @@ from holdfast.proxy.errors import build_auth_query_error, build_directory_mismat
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX, CONCURRENT_DIRECTORY_LOGINS_MAX
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.tls import FrontendTlsContext
+from holdfast.proxy.pool.reclaim import ConnectionReclaimer
 from holdfast.proxy.pool.server_connection import (
     CredentialsRefusedError,
     ServerFullError,
@@ -56,6 +57,18 @@ class LoginRefusedError(Exception):
 class _VerifierEndpoint(ConnectionProvider, Protocol):
     @property
     def reactor(self) -> Reactor: ...
+
+    @property
+    def reclaimer(self) -> ConnectionReclaimer: ...
+
+
+def _require_role(attempt: LoginAttempt) -> None:
+    """Refuse a login whose rule was selected without the role's memberships.
+
+    This includes a long name, which the server would truncate to that of a role with other rules.
+    """
+    if attempt.user not in attempt.member_of:
+        raise LoginRefusedError("the role does not exist or cannot log in")
 
 
 class LoginVerifier:
@@ -76,8 +89,11 @@ class LoginVerifier:
         for task in self._tasks:
             task.cancel()
 
-    async def check_certificate(self, user: str, rule: HbaRule, tls: ssl.SSLSocket, *, is_sole_proof: bool) -> None:
+    async def check_certificate(
+        self, attempt: LoginAttempt, rule: HbaRule, tls: ssl.SSLSocket, *, is_sole_proof: bool
+    ) -> None:
         """Check that the certificate of a handshake satisfies ``rule``."""
+        _require_role(attempt)
         digest = tls.context.trust_digest if isinstance(tls.context, FrontendTlsContext) else ""
         certificate = tls.getpeercert(binary_form=True)
         if digest and (certificate is None or tls.session_reused):
@@ -90,7 +106,7 @@ class LoginVerifier:
         check = CertificateCheck(
             trust_digest=digest, name=name, map=rule.get_option("map"), is_sole_proof=is_sole_proof
         )
-        await self._ask_agents(LoginCheck(role=user, proof=check))
+        await self._ask_agents(LoginCheck(role=attempt.user, proof=check))
 
     async def check_md5(self, user: str, salt: bytes, response: bytes) -> str | None:
         """Check a client's response, and return the role's MD5 hash."""
@@ -123,13 +139,11 @@ class LoginVerifier:
 
     async def check_ldap(self, attempt: LoginAttempt, directory: str, credentials: ServerCredentials) -> None:
         """Have a server check the password against the directory that the client's own rule names."""
-        # This also refuses a long name, which the server would truncate to that of a role with other rules.
-        if attempt.user not in attempt.member_of:
-            raise LoginRefusedError("the role does not exist or cannot log in")
+        _require_role(attempt)
         slots = self._directory_slots[directory]
         await slots.acquire()
         # The slot outlasts a client that leaves, as does the backend that waits for the directory.
-        task = asyncio.create_task(self._try_servers(attempt, directory, credentials), name="ldap-login")
+        task = asyncio.create_task(self._check_password(attempt, directory, credentials), name="ldap-login")
         self._tasks.add(task)
 
         def finish(_: object) -> None:
@@ -140,6 +154,17 @@ class LoginVerifier:
 
         task.add_done_callback(finish)
         await asyncio.shield(task)
+
+    async def _check_password(self, attempt: LoginAttempt, directory: str, credentials: ServerCredentials) -> None:
+        """Ask the pools for a connection if all servers are full. A pooled client needs it only for this check."""
+        pool_mode = self._endpoint.settings.proxy.get_pool_mode(attempt.user, attempt.database)
+        held = 0 if pool_mode == "transaction" else None
+        try:
+            await self._endpoint.reclaimer.retry_login(
+                partial(self._try_servers, attempt, directory, credentials), held
+            )
+        except ServerFullError as error:
+            raise ServerRefusedError(error.report) from None
 
     async def _try_servers(self, attempt: LoginAttempt, directory: str, credentials: ServerCredentials) -> None:
         timeout_ms = self._endpoint.settings.timeouts.server_connect_timeout_ms
@@ -159,7 +184,7 @@ class LoginVerifier:
                     except (ServerUnavailableError, RoleLookupError, ProtocolViolationError, TimeoutError):
                         continue
                 if limit_error is not None:
-                    raise ServerRefusedError(limit_error.report)
+                    raise limit_error
                 timeout_ms = min(2 * timeout_ms, max_timeout_ms)
                 await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
 
@@ -192,6 +217,9 @@ class LoginVerifier:
                     ((host,),) = await server.query("select pg_catalog.inet_client_addr()")
                 own = replace(own, host=ip_address(host.decode()) if host else None)
                 is_checked = is_checked_by_directory(role.hba_rules, own, directory)
+            with suppress(TimeoutError):  # the session may need this backend's place under a connection limit
+                async with asyncio.timeout(timeout_ms / 1000):
+                    await server.log_out()
         finally:
             server.close()
         if not (is_checked and server.has_sent_password):

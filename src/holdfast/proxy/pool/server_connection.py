@@ -11,7 +11,7 @@ import struct
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final, Protocol, cast
@@ -293,6 +293,13 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """Send Terminate, but keep reading until the server finishes its work and disconnects."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(m.TERMINATE_MESSAGE)
+
+    async def log_out(self) -> None:
+        """End a connection that has no handler, and wait until its backend has exited."""
+        self.send_terminate()
+        with suppress(ServerUnavailableError):
+            while True:
+                await self._read_message()
 
     def drop(self) -> None:
         """Close immediately without notifying the handler."""
@@ -600,20 +607,21 @@ def _select_transport(target: ServerTarget, credentials: ServerCredentials) -> S
     return replace(target, socket_dir="") if credentials.ldap_password or credentials.md5_secret else target
 
 
-def check_not_paused(credentials: ServerCredentials) -> None:
-    """Raise `CredentialsRefusedError` if it is too early for another attempt."""
-    if credentials.is_paused:
-        raise CredentialsRefusedError(m.fatal("28000", credentials.refusal))
+def check_not_paused(credentials: ServerCredentials, node: str) -> None:
+    """Raise `CredentialsRefusedError` if it is too early for another attempt on ``node``."""
+    if credentials.is_paused(node):
+        raise CredentialsRefusedError(m.fatal("28000", credentials.pauses[node].refusal))
 
 
 @asynccontextmanager
 async def _record_refusal(connection: ServerConnection, credentials: ServerCredentials) -> AsyncIterator[None]:
     """Keep the failure of a directory or of the proxy's certificate from counting as a failure of the server."""
-    check_not_paused(credentials)
+    node = connection.target.node
+    check_not_paused(credentials, node)
     try:
         yield
     except CredentialsRefusedError as error:
-        credentials.record_refusal(error.report.text)
+        credentials.record_refusal(node, error.report.text)
         raise
     except ServerUnavailableError as error:
         cause = error.__cause__
@@ -623,12 +631,12 @@ async def _record_refusal(connection: ServerConnection, credentials: ServerCrede
         if connection.awaits_directory and isinstance(cause, TimeoutError):
             text = "the LDAP server did not answer in time"
         elif credentials.uses_certificate and (is_cut_off or is_alert):
-            text = f"server {connection.target.node} closed the connection after receiving proxy.server_tls_cert_file"
+            text = f"server {node} closed the connection after receiving proxy.server_tls_cert_file"
         else:
             raise
-        credentials.record_refusal(text)
+        credentials.record_refusal(node, text)
         raise CredentialsRefusedError(m.fatal("28000", text)) from error
-    credentials.record_success()
+    credentials.record_success(node)
 
 
 async def check_connection(

@@ -49,6 +49,15 @@ class UserCredentials:
     """The user's memberships and privileges, if an agent has reported them."""
 
 
+@dataclass(frozen=True, slots=True)
+class LoginPause:
+    """A server's refusal of `ServerCredentials`, and the monotonic time until which they are not tried again."""
+
+    refusal: str
+    duration_s: float
+    until_s: float
+
+
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class ServerCredentials:
     """The means, other than SCRAM keys, of logging in to servers for the sessions of one user and database.
@@ -59,27 +68,23 @@ class ServerCredentials:
     ldap_password: bytes | None = field(default=None, repr=False)
     md5_secret: str | None = field(default=None, repr=False)
     uses_certificate: bool = False
-    refusal: str = ""
-    """The error of the last attempt, if it has failed."""
-    _pause_s: float = 0.0
-    _paused_until_s: float = 0.0
+    pauses: dict[str, LoginPause] = field(default_factory=dict)
+    """By node, if the last attempt there has failed. Only that node may lack the directory or the CA."""
 
-    @property
-    def is_paused(self) -> bool:
-        return time.monotonic() < self._paused_until_s
+    def is_paused(self, node: str) -> bool:
+        return node in self.pauses and time.monotonic() < self.pauses[node].until_s
 
-    def record_refusal(self, text: str) -> None:
+    def record_refusal(self, node: str, text: str) -> None:
         """Pause the attempts: the server reports a changed password and a failed directory in the same way."""
-        self.refusal = text
-        if not self.is_paused:  # concurrent failures count once
-            limit_s = MIN_CREDENTIALS_PAUSE_S if self.ldap_password is None else MAX_CREDENTIALS_PAUSE_S
-            self._pause_s = min(max(2 * self._pause_s, MIN_CREDENTIALS_PAUSE_S), limit_s)
-            self._paused_until_s = time.monotonic() + self._pause_s
+        if self.is_paused(node):  # concurrent failures count once
+            return
+        duration_s = MIN_CREDENTIALS_PAUSE_S
+        if node in self.pauses and self.ldap_password is not None:
+            duration_s = min(2 * self.pauses[node].duration_s, MAX_CREDENTIALS_PAUSE_S)
+        self.pauses[node] = LoginPause(text, duration_s, time.monotonic() + duration_s)
 
-    def record_success(self) -> None:
-        self.refusal = ""
-        self._pause_s = 0.0
-        self._paused_until_s = 0.0
+    def record_success(self, node: str) -> None:
+        self.pauses.pop(node, None)
 
 
 class UserRegistry:
@@ -175,7 +180,7 @@ class UserRegistry:
         shared.ldap_password = verified.ldap_password or shared.ldap_password
         shared.md5_secret = verified.md5_secret or shared.md5_secret
         shared.uses_certificate |= verified.uses_certificate
-        shared.record_success()
+        shared.pauses.clear()
         return shared
 
     def get_credentials(self, parameters: Mapping[str, str]) -> ServerCredentials:
