@@ -35,7 +35,7 @@ class _WaitingStatement(NamedTuple):
 
 @dataclass(slots=True)
 class _Evidence:
-    """What the executions within a window have done since it was last doubled or confirmed."""
+    """Measurements of the executions within a window since it was last doubled or confirmed."""
 
     completed: int = 0
     samples: int = 0
@@ -90,7 +90,7 @@ class BurstLimiter:
             self._widen(bucket, self.counter.running[bucket])
 
     def discount(self, usages: Iterable[SessionUsage]) -> None:
-        """Make room in the shared window for executions of throttled queries, which must not delay other queries."""
+        """Widen the shared window by the executions of throttled queries, which must not delay other queries."""
         count = sum(usage.running_hash >= 0 and usage.bucket == SHARED_BUCKET for usage in usages)
         self.counter.windows[SHARED_BUCKET] = max(self.counter.windows[SHARED_BUCKET], count)
 
@@ -99,7 +99,7 @@ class BurstLimiter:
         burst = self.waiting.get(SHARED_BUCKET)
         return [] if burst is None else [statement.usage for statement in burst.queue if not statement.waiter.done()]
 
-    def hand_over(self, statement_hash: int | None) -> None:
+    def transfer(self, statement_hash: int | None) -> None:
         """Wake the statements of a query that now has a limit, or with None, those of the shared window.
 
         The latest go first, because they are the least likely to have caused the overload.

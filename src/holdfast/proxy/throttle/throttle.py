@@ -467,7 +467,7 @@ class Throttle:
                 self._add_query(key, _INFREQUENT_QUERIES, ThrottleRule.EXPENSIVE)
         for usage in waiting:
             usage.is_suspect = True
-        self.bursts.hand_over(None)
+        self.bursts.transfer(None)
 
     def _add_query(
         self, key: QueryKey, query: Fingerprint, rule: ThrottleRule, threshold_ms: float = EXPENSIVE_MS
@@ -481,7 +481,7 @@ class Throttle:
         limit = QueryLimit(rule, _now_ms(), self._cpus, self._budget, threshold_ms=threshold_ms)
         self._queries[limit] = self._by_key[key] = _ThrottledQuery(key, query, limit)
         self._update_tables()
-        self.bursts.hand_over(key.statement_hash)
+        self.bursts.transfer(key.statement_hash)
         self._record("throttle.started", rule, key.traffic_class, query)
 
     def _record_cost(self, statement: _RunningStatement, server: _Server, now_ms: float) -> None:
