@@ -13,11 +13,8 @@ from typing import Final, NamedTuple
 
 TARGET_RATIO: Final = 0.96
 LATENCY_FACTOR: Final = 1.75
-LATENCY_SLACK_MS: Final = 3.0
-"""Mean latency may reach ``LATENCY_FACTOR * baseline + LATENCY_SLACK_MS`` while throughput holds.
-
-The slack is a time slice of the scheduler, for which even one expensive execution can delay a short transaction.
-"""
+LATENCY_SLACK_MS: Final = 0.5
+"""Mean latency may reach ``LATENCY_FACTOR * baseline + LATENCY_SLACK_MS`` while throughput holds."""
 MIN_BUDGET_SHARE: Final = 0.03
 """Share of the CPUs that throttled queries always get."""
 QUIET_SHARE: Final = 0.05
