@@ -24,6 +24,7 @@ from holdfast.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.impact import ImpactMonitor
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX, PENDING_LOGINS_MIN
+from holdfast.proxy.peers import PeerTokens
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.run import Proxy
 from holdfast.system.http_server import HttpRoute, HttpServer
@@ -164,7 +165,9 @@ async def test_unknown_users_neither_delay_known_ones_nor_churn_backends(
 
 async def test_http_port_serves_only_the_listed_pages(cluster: Cluster) -> None:
     api = (await cluster.start()).ports.status_server
-    assert (set(api.pages), api.routes) == ({"/health", "/status", "/metrics", "/openapi.json"}, ())
+    assert set(api.pages) == {"/health", "/status", "/metrics", "/openapi.json"}
+    # test_cancel_forwarding.py checks that this route refuses anonymous requests.
+    assert [(route.path, type(route.tokens)) for route in api.routes] == [("/peer", PeerTokens)]
 
 
 async def test_commit_tracking_reports_a_missing_or_wrong_token(
