@@ -590,7 +590,9 @@ class Throttle:
         self, samples: Sequence[tuple[ServerActivity, Counter[str]]], others: list[ThrottleReport], interval_ms: float
     ) -> ThrottleReport:
         """Assess the service of each class in the last interval."""
-        cpus, queues, count = self._cpus, self._admission.limiter.queues, max(1, len(samples))
+        cpus = self._cpus
+        queues = self._admission.limiter.queues
+        count = max(1, len(samples))
         weight = max(report.protected_weight for report in (self.report, *others))
         load = sum(limit.take_used_ms() for limit in self._queries) / interval_ms
         for activity, loads in samples:
@@ -623,7 +625,8 @@ class Throttle:
 
     def _share_budget(self, reports: Sequence[ThrottleReport], weight: int, ratio: float, minimum: float) -> None:
         """Divide the budget equally among the queries of all proxies that have statements waiting."""
-        cpus, queues = self._cpus, self._admission.limiter.queues
+        cpus = self._cpus
+        queues = self._admission.limiter.queues
         # Enough to keep every CPU busy while a proxy starts the next statement.
         full = 2 * cpus
         is_paced = sum(r.protected_per_s for r in reports if r.protected_weight == weight) >= _PACED_PER_S
@@ -640,7 +643,8 @@ class Throttle:
         self, samples: Sequence[tuple[ServerActivity, Counter[str]]], weight: int, ratio: float, proxies: int
     ) -> None:
         """Limit the classes that saturate the server with cheap work while a class of higher weight suffers."""
-        cpus, now_ms = self._cpus, _now_ms()
+        cpus = self._cpus
+        now_ms = _now_ms()
         is_saturated = 2 * sum(activity.is_saturated for activity, _ in samples) > len(samples)
         is_idle = sum(activity.load for activity, _ in samples) < len(samples) * cpus / 4
         if self._classes_needed_ms and is_idle and not self._admission.is_server_unavailable():
