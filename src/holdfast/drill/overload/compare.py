@@ -332,6 +332,7 @@ class OverloadMeasurement:
         self._report(_format_trial(scenario, trial, protected=protected))
         self._report(f"other clients: {trial.others_tps}/s; in all, {_format_outcomes([*chain(*other.values())])}")
         self._report(str(trial.servers))
+        self._report(f"median/p99 latency in ms, by second: {_format_latencies(results, started_ms, to_s)}")
         return trial
 
     async def _report_throttling(self) -> None:
@@ -479,6 +480,12 @@ def _format_trial(scenario: OverloadScenario, trial: OverloadTrial, *, protected
 
 def _format_stats(stats: ClientStats, unit: str) -> str:
     return f"{stats.tps:.0f} {unit}/s, median {stats.p50_ms:.1f} ms, 99th percentile {stats.p99_ms:.1f} ms"
+
+
+def _format_latencies(results: Sequence[StatementResult], from_ms: float, duration_s: float) -> str:
+    bounds_ms = (from_ms + 1000 * second for second in range(int(duration_s) + 1))
+    seconds = (ClientStats.from_results(results, *window) for window in pairwise(bounds_ms))
+    return " ".join(f"{stats.p50_ms:.0f}/{stats.p99_ms:.0f}" if stats.tps else "-" for stats in seconds)
 
 
 def _format_outcomes(results: Sequence[StatementResult]) -> str:

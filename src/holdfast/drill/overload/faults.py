@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import mmap
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 import psycopg
@@ -14,10 +16,11 @@ from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.overload.cpu_affinity import get_available_cpus
 from holdfast.drill.scenario import DrillAction, DrillContext, FaultTarget
 from holdfast.model.errors import HoldfastError
-from holdfast.sandbox.processes import find_descendants
+from holdfast.system.procfs import read_kernel_file
 
 OOM_KILLER_KEY: Final = "oom killer"
-POLL_INTERVAL_S = 0.05
+POLL_INTERVAL_S = 0.1
+_POLLS_PER_SEARCH: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +63,13 @@ class LimitMemory(DrillAction):
         context.cleanups.append(stop)
 
     async def _watch(self, context: DrillContext, killed: list[str]) -> None:
-        while True:
+        # Searching all processes at each poll would take a third of the CPU that the measured clients use.
+        for poll in itertools.count():
             await asyncio.sleep(POLL_INTERVAL_S)
-            for node in context.cluster.nodes:
-                postmaster = context.host_cluster.postmaster(node)
-                if postmaster is None:
-                    continue
-                if any(_read_anon_rss_mib(pid) > self.max_mib for pid in find_descendants(postmaster.pid)):
+            if poll % _POLLS_PER_SEARCH == 0:
+                postmasters = {node: context.host_cluster.postmaster(node) for node in context.cluster.nodes}
+            for node, postmaster in postmasters.items():
+                if postmaster is not None and _read_largest_child_mib(postmaster.pid) > self.max_mib:
                     try:
                         await context.cluster.kill_postgres(node)
                     except HoldfastError:  # already exited
@@ -75,13 +78,14 @@ class LimitMemory(DrillAction):
                     context.record_evidence(f"{node} ran out of memory: SIGKILL of all PostgreSQL processes")
 
 
-def _read_anon_rss_mib(pid: int) -> float:
-    try:
-        status = Path(f"/proc/{pid}/status").read_text()
-    except OSError:
-        return 0.0
-    lines = [line for line in status.splitlines() if line.startswith("RssAnon:")]
-    return int(lines[0].split()[1]) / 1024 if lines else 0.0
+def _read_largest_child_mib(pid: int) -> float:
+    """Return the largest anonymous resident memory among a process's children (proc_pid_statm(5))."""
+    pages = 0
+    with suppress(OSError, ValueError):  # a process has exited
+        for child in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split():
+            resident, shared = read_kernel_file(f"/proc/{int(child)}/statm").split()[1:3]
+            pages = max(pages, int(resident) - int(shared))
+    return pages * mmap.PAGESIZE / 2**20
 
 
 @dataclass(frozen=True, slots=True)

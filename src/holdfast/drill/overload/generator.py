@@ -20,8 +20,10 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from typing import Any, TypeVar
 
 import psycopg
+from psycopg.abc import PQGen
 
 from holdfast.drill.load.client_group import (
     CLIENT_TIMEOUT,
@@ -39,7 +41,15 @@ RECONNECT_S = 0.02
 MAX_CONCURRENT_CONNECTS = 8
 READY = "ready"
 
-Connection = psycopg.AsyncConnection[tuple[object, ...]]
+_WAIT_INTERVAL_S = 60.0
+_Result = TypeVar("_Result")
+
+
+class Connection(psycopg.AsyncConnection[tuple[object, ...]]):
+    """A connection that does not wake ten times a second, which takes a tenth of a CPU for 300 waiting clients."""
+
+    async def wait(self, gen: PQGen[_Result], interval: float = _WAIT_INTERVAL_S, *args: Any, **kwargs: Any) -> _Result:
+        return await super().wait(gen, interval, *args, **kwargs)
 
 
 class ClientGroupRunner:
@@ -115,7 +125,7 @@ class ClientGroupRunner:
             await asyncio.sleep(RECONNECT_S)
 
     async def _connect(self) -> Connection:
-        return await psycopg.AsyncConnection.connect(
+        return await Connection.connect(
             self._dsn,
             autocommit=True,
             prepare_threshold=None,

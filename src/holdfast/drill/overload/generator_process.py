@@ -66,7 +66,10 @@ async def spawn_generator(
     """
     command = (sys.executable, "-m", "holdfast.drill.overload.generator")
     pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, limit=MAX_REPORT_BYTES)
+    # The scheduler divides a CPU among sessions (sched(7)), so measured clients must not share one with the drill.
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=pipe, stdout=pipe, limit=MAX_REPORT_BYTES, start_new_session=not idle_priority
+    )
     generator = GeneratorProcess(process)
     try:
         if idle_priority:
