@@ -19,8 +19,8 @@ def test_only_segments_without_wal_beyond_the_end_are_removed(tmp_path: Path) ->
         return name
 
     (tmp_path / "00000003.history").touch()
-    kept = {create(1020, 0), create(1022, 1022), create(1023, 7), create(1024, 8), create(1027, 1027)}
-    create(1025, 9)
-    create(1026, 0)
+    kept = {create(1020, 0), create(1022, 1022), create(1023, 7), create(1032, 8), create(1035, 1035)}
+    create(1033, 9)
+    create(1034, 0)
     remove_spare_segments(tmp_path, Lsn(1022 * SEGMENT_BYTES + 100), SEGMENT_BYTES)
     assert {path.name for path in tmp_path.iterdir()} == kept | {"00000003.history"}

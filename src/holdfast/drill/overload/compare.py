@@ -20,10 +20,10 @@ from holdfast.drill.load.client_group import (
     StatementResult,
 )
 from holdfast.drill.overload import ramp_check
-from holdfast.drill.overload.cold_cache import clear_standby_caches
 from holdfast.drill.overload.cpu_affinity import get_available_cpus, isolate_server_cpu, read_idle_time_s
 from holdfast.drill.overload.dataset import PAYMENT_SQL, SALE_SQL, create_shop_tables
 from holdfast.drill.overload.generator_process import GeneratorProcess, spawn_generator
+from holdfast.drill.overload.preparation import clear_standby_caches, recycle_wal
 from holdfast.drill.overload.server_load import compute_peak_load, sample_server_load, terminate_leftovers
 from holdfast.drill.results.result import PeakServerLoad, RampResult
 from holdfast.drill.scenario import DrillAction, DrillContext
@@ -197,6 +197,8 @@ class CompareProtection(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         await create_shop_tables(context.cluster.write_dsn, context.workload.schema)
+        if self.scenarios[0].max_failovers:
+            await recycle_wal(context)
         measurement, comparisons = OverloadMeasurement(context), []
         context.cleanups.append(lambda: apply_policy(context, {}))
         async with measurement.keep_servers_pinned():

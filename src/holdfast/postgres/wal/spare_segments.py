@@ -15,8 +15,11 @@ from pathlib import Path
 from holdfast.config.timeouts import Timeouts
 from holdfast.model.lsn import Lsn
 
-_KEPT_SEGMENTS = 2
-"""Segments after the current one that PostgreSQL may recycle for the first commits on the new timeline."""
+RECYCLED_SEGMENTS = 10
+"""Segments after the current one that PostgreSQL recycles for the new timeline.
+
+Without them, all commits wait while each new segment is created, just when full-page writes fill segments quickly.
+"""
 _MAX_OPEN_FILES = 256
 _PAGE_ADDRESS = struct.Struct("=8xQ")
 """``xlp_pageaddr`` in ``XLogPageHeaderData`` (access/xlog_internal.h)."""
@@ -31,7 +34,7 @@ def remove_spare_segments(wal_dir: Path, end: Lsn, segment_bytes: int) -> None:
     with contextlib.suppress(OSError, struct.error):
         for path in wal_dir.glob("[0-9A-F]" * 24):
             start = int(path.name[8:16], 16) * 2**32 + int(path.name[16:], 16) * segment_bytes
-            if start > end + _KEPT_SEGMENTS * segment_bytes and len(descriptors) < _MAX_OPEN_FILES:
+            if start > end + RECYCLED_SEGMENTS * segment_bytes and len(descriptors) < _MAX_OPEN_FILES:
                 descriptors.append(os.open(path, os.O_RDONLY))
                 if _PAGE_ADDRESS.unpack(os.pread(descriptors[-1], _PAGE_ADDRESS.size, 0)) != (start,):
                     path.unlink()
