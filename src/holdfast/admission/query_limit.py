@@ -66,6 +66,8 @@ class QueryLimit:
     waiting_with_locks: dict[ThrottlePermit, None] = field(default_factory=dict)
     needed_ms: float = field(init=False)
     """The last time at which a statement had to wait, or too many were running."""
+    completed_count: int = 0
+    """Expensive executions that have completed since the share was last set."""
     _used_ms: float = 0.0
     _credit_ms: float = 0.0
     _updated_ms: float = field(init=False)
@@ -101,6 +103,15 @@ class QueryLimit:
         """Return the load integrated over the time since the last call."""
         used_ms, self._used_ms = self._used_ms, 0.0
         return used_ms
+
+    def set_share(self, share: float, *, is_alone: bool) -> None:
+        """Set the share for the next second. ``is_alone`` means that there is no other work to protect.
+
+        Concurrent scans share their reads and start fewer parallel workers. A query that is alone may therefore run
+        as many executions as it has just completed, which leaves the server free within a second if it is needed.
+        """
+        self.share = max(share, self.completed_count * self.load_per_execution) if is_alone else share
+        self.completed_count = 0
 
     def start(self, permit: ThrottlePermit, now_ms: float) -> None:
         """Count an execution, whether or not there is capacity."""

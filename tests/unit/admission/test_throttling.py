@@ -193,3 +193,12 @@ def test_seconds_before_an_overload_was_noticed_do_not_become_the_baseline() -> 
     monitor.on_overload()
     monitor.add(300, 3000, 1, is_quiet=False, is_blocked=False)
     assert monitor.ratio == 0.5
+
+
+@pytest.mark.parametrize(("completed", "is_alone", "running"), [(30, True, 30), (1, True, 4), (30, False, 4)])
+def test_lone_query_runs_as_many_executions_as_complete_in_a_second(
+    completed: int, is_alone: bool, running: int
+) -> None:
+    limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=2, share=2, completed_count=completed)
+    limit.set_share(4, is_alone=is_alone)
+    assert sum(limit.try_start(ThrottlePermit(), 0) for _ in range(80)) == running

@@ -61,6 +61,8 @@ The damage that they do, and the backlog that they leave, say nothing about the 
 """
 _PACED_PER_S: Final = 5
 """Protected transactions per second below which no capacity is left idle for them; health checks stay below it."""
+_ALONE_PER_S: Final = 2
+"""The same, below which the throttled queries count as the only work."""
 _EXCLUDED_MS: Final = 10_000
 """Time after an expensive execution in which a session does not count as protected: it would only wait more."""
 _WAITING_TRIALS_MAX: Final = 2
@@ -176,6 +178,9 @@ class Throttle:
         if mode is not self.mode:
             self._release_all()
             self._monitors.clear()
+            for queue in self._admission.limiter.queues.values():  # they have counted on while throttling was off
+                queue.completed = 0
+                queue.completed_ms = 0.0
             self._servers.clear()
             self.mode = mode
             self._update_tables()
@@ -293,6 +298,7 @@ class Throttle:
             usage.is_suspect = False
             return
         limit.record_cost(cost_ms)
+        limit.completed_count += 1
         permit.excluded_until_ms = _now_ms() + _EXCLUDED_MS
         if usage not in history.cheap:  # otherwise this execution has been tolerated
             history.record_expensive(usage, cost_ms)
@@ -630,6 +636,8 @@ class Throttle:
         # Enough to keep every CPU busy while a proxy starts the next statement.
         full = 2 * cpus
         is_paced = sum(r.protected_per_s for r in reports if r.protected_weight == weight) >= _PACED_PER_S
+        is_alone = all(monitor.per_s < _ALONE_PER_S for monitor in self._monitors.values())
+        is_alone &= sum(report.protected_per_s for report in reports) < _ALONE_PER_S
         # Good service during a pause does not show that more would be harmless.
         tested = max(self._budget, 2 * sum(report.throttled_load for report in reports), _RECOVERY_SHARE * cpus)
         self._budget = adjust_budget(self._budget, ratio, minimum * cpus, min(tested, full)) if is_paced else full
@@ -637,7 +645,8 @@ class Throttle:
         for limit, query in self._queries.items():
             queue = queues.get(query.key.traffic_class)
             has_priority = queue is not None and queue.settings.weight > weight
-            limit.cpus, limit.share = cpus, (full if has_priority else self._budget) / parts
+            limit.cpus = cpus
+            limit.set_share((full if has_priority else self._budget) / parts, is_alone=is_alone)
 
     def _limit_classes(
         self, samples: Sequence[tuple[ServerActivity, Counter[str]]], weight: int, ratio: float, proxies: int
