@@ -6,6 +6,7 @@ import asyncio
 import math
 import os
 import socket
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -21,7 +22,7 @@ from holdfast.model.crash import BackendEvidence, CrashReport
 from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
 from holdfast.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.throttle.quarantine import Quarantine
+from holdfast.proxy.throttle.quarantine import PROMPT_REFUSALS_MAX, RETRY_MS, Quarantine
 from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
@@ -515,3 +516,13 @@ async def test_query_stays_refused_without_admission_control(running_cluster: Cl
     async with await running_cluster.connect() as connection:
         with pytest.raises(psycopg.Error, match="quarantine"):
             await connection.execute(QUICK)
+
+
+async def test_client_that_keeps_retrying_a_refused_query_is_slowed_down(running_cluster: Cluster) -> None:
+    await add_to_quarantine(running_cluster, QuarantineState.REFUSED)
+    started_s = time.monotonic()
+    for _ in range(PROMPT_REFUSALS_MAX + 2):
+        async with await running_cluster.connect() as connection:
+            with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="state=refused"):
+                await connection.execute(QUICK)
+    assert time.monotonic() - started_s >= RETRY_MS / 1000

@@ -37,6 +37,7 @@ FINGERPRINTS_MAX = 200
 """Distinct texts fingerprinted per crash. Each costs up to 0.1 ms while clients wait."""
 WAITING_MAX = 1000
 """Maximum number of sessions queued for one quarantined query."""
+PROMPT_REFUSALS_MAX = 10
 RETRY_MS = 1000
 """Retry delay suggested to a rejected client, before jitter."""
 
@@ -75,6 +76,9 @@ class _QuarantineEntry:
     probation: Probation
     queue: deque[QuarantinePermit] = field(default_factory=deque)
     refused: int = 0
+    refused_ms: float = 0
+    rapid_refusals: int = 0
+    """Consecutive refusals that were less than `RETRY_MS` apart."""
     wanted_until_ms: float = 0
     """Time until which a session that could not wait is expected to try again."""
 
@@ -200,8 +204,7 @@ class Quarantine(OptionalFeature):
                 quarantine_permit.since_ms = _now_ms()
             return None
         if entry.query.state is QuarantineState.REFUSED:
-            entry.refused += 1
-            return _build_blocked_error(entry.query, self._policy.quarantine_duration_s)
+            return self._refuse(entry, quarantine_permit, may_wait=may_wait)
         if quarantine_permit.entry is not None:
             return None  # a batch holds only one quarantine permit
         if entry.probation.has_capacity and not entry.queue:
@@ -218,6 +221,21 @@ class Quarantine(OptionalFeature):
         quarantine_permit.timer = loop.call_later(wait_s, partial(self._on_wait_timeout, entry, quarantine_permit))
         entry.queue.append(quarantine_permit)
         return quarantine_permit.future
+
+    def _refuse(
+        self, entry: _QuarantineEntry, permit: QuarantinePermit, *, may_wait: bool
+    ) -> AdmissionFuture | m.ErrorReport:
+        """Refuse a statement, with a delay if clients keep retrying it. Each retry usually costs a login."""
+        entry.refused += 1
+        entry.rapid_refusals = entry.rapid_refusals + 1 if _now_ms() - entry.refused_ms < RETRY_MS else 1
+        entry.refused_ms = _now_ms()
+        error = _build_blocked_error(entry.query, self._policy.quarantine_duration_s)
+        if entry.rapid_refusals <= PROMPT_REFUSALS_MAX or not may_wait:
+            return error
+        loop = asyncio.get_running_loop()
+        permit.future = loop.create_future()
+        permit.timer = loop.call_later(RETRY_MS / 2 / 1000, _resolve_waiter, permit, error)
+        return permit.future
 
     def _on_wait_timeout(self, entry: _QuarantineEntry, quarantine_permit: QuarantinePermit) -> None:
         if quarantine_permit in entry.queue:
