@@ -309,7 +309,7 @@ class Admission(AdmissionBase):
 
     def _advance_ramp(self, ramp: Ramp, now_ms: float) -> None:
         waited = self.limiter.queued_total - self._waited_at_step_start + self.limiter.count_eligible(now_ms)
-        if not self.limiter.durations_ms and self.is_server_unavailable():
+        if ramp.step == 0 and self.is_server_unavailable():
             waited += 1  # held statements ask for admission only after their login
         load = self._load if self._load_received_ms > ramp.step_started_ms else UNKNOWN_LOAD
         health = RampStepHealth(compute_median(self.limiter.durations_ms), self._baseline_latency_ms, waited, load)
