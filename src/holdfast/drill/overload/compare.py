@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
-from typing import Final
+from typing import Final, cast
 
 from holdfast.api.requests import send_request
 from holdfast.drill.errors import FaultInjectionError
@@ -44,7 +44,7 @@ SETTLE_S, MEASURE_S = 10.0, 8.0
 CONTROL_S = 4.0
 """Length of the measurement without protection, and the time that a constant overload needs to build up before it."""
 WARM_UP_S = 0.5
-"""Time excluded from capacity and baseline measurements while caches fill."""
+"""Time excluded from the baseline measurement while caches fill."""
 
 MIN_TPS_RATIO, MAX_P99_RATIO = 0.9, 3.0
 """Pass criteria for the critical clients with protection on, relative to the baseline."""
@@ -256,7 +256,7 @@ class OverloadMeasurement:
         core, group = min(get_available_cpus()), self._resolve_group(scenario.critical)
         async with spawn_generator(self.context.cluster.write_dsn, [group], seed=1) as clients:
             clients.start()
-            await asyncio.sleep(WARM_UP_S)
+            await asyncio.sleep(LEAD_IN_S)  # logins and first executions would understate the capacity
             idle_s, from_ms = read_idle_time_s(core), _now_ms()
             await asyncio.sleep(CAPACITY_S)
             idle_s, to_ms = read_idle_time_s(core) - idle_s, _now_ms()
@@ -307,7 +307,9 @@ class OverloadMeasurement:
             context.report_progress(f"{scenario.description}, with protection {'on' if protected else 'off'}")
             started_ms = _now_ms()
             await self._perform(scenario.faults)
-            await asyncio.sleep(to_s - (_now_ms() - started_ms) / 1000)
+            # On a saturated CPU, finding the processes to kill can take two seconds.
+            fault_ms = max(started_ms, cast(float, context.saved.get("fault_at_ms", 0.0)))
+            await asyncio.sleep(to_s - (_now_ms() - fault_ms) / 1000)
             results = (await clients.read_results())[critical.name]
             ends_ms, other = _now_ms(), dict(await others.read_results())
             if protected:
@@ -316,7 +318,7 @@ class OverloadMeasurement:
         _check_delivery(groups, other)
         if cancelled := sum(result.error == "57014" for result in chain(*other.values())):
             context.record_problem(f"{cancelled} statements were cancelled, although no client asked for it")
-        from_ms = started_ms + 1000 * from_s
+        from_ms = fault_ms + 1000 * from_s
         overall = ClientStats.from_results(results, started_ms, ends_ms)
         if logins := other.pop(CRITICAL_APPLICATION, ()):
             overall, longest_s = add_failed_logins(overall, logins), max(login.duration_ms for login in logins) / 1000
@@ -334,7 +336,7 @@ class OverloadMeasurement:
         self._report(_format_trial(scenario, trial, protected=protected))
         self._report(f"other clients: {trial.others_tps}/s; in all, {_format_outcomes([*chain(*other.values())])}")
         self._report(str(trial.servers))
-        self._report(f"median/p99 latency in ms, by second: {_format_latencies(results, started_ms, to_s)}")
+        self._report(f"median/p99 latency in ms, by second: {_format_latencies(results, fault_ms, to_s)}")
         return trial
 
     async def _report_throttling(self) -> None:
