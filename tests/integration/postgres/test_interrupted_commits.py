@@ -284,7 +284,6 @@ async def test_withheld_commit_begins_an_outage_at_its_arrival_and_ends_one_at_i
         await setup.cancel_on_server()
         await until(lambda: bool(endpoint.commit_verifier._pending))
         arrived_s = time.monotonic()
-        assert endpoint.admission.limiter.in_flight == 0
         await setup.lab.make("b", standby := setup.lab.server("b"))
         await setup.lab.join(standby, "a", setup.standby)
         await withheld

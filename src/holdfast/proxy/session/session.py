@@ -1025,9 +1025,6 @@ class Session(FastPath):
         try:
             if self._confirmation.try_withhold(server, data, self._finish_verification, is_verified=is_verified):
                 server.pause_reading(True)
-                if self._confirmation.is_verifying and data.endswith(m.ready_for_query(m.IDLE)):
-                    # The server would otherwise be idle while every permit waits for the agent.
-                    self.endpoint.admission.release(self.permit)
             else:
                 self._track_response(data)
         except ProtocolViolationError as violation:
