@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 from typing import Final, cast
 
+from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.api.requests import send_request
 from holdfast.drill.errors import FaultInjectionError
 from holdfast.drill.load.client_group import (
@@ -230,6 +231,7 @@ class OverloadMeasurement:
     _baselines: dict[ClientGroup, ClientStats] = field(default_factory=dict)
     _pinned: Sequence[int] = ()
     _pins_standbys: bool = False
+    _is_peak: bool = False
 
     def _resolve_group(self, group: ClientGroup) -> ClientGroup:
         rate_per_s = group.rate_per_s + group.capacity_multiple * (self.capacity_tps or 0.0)
@@ -289,6 +291,7 @@ class OverloadMeasurement:
         context = self.context
         dsn = context.cluster.read_dsn if scenario.on_read_port else context.cluster.write_dsn
         self._pins_standbys = scenario.on_read_port
+        self._is_peak = scenario.is_peak
         epoch = await self._prepare(scenario, scenario.protected_policy if protected else scenario.unprotected_policy)
         critical, *groups = map(self._resolve_group, (scenario.critical, *scenario.client_groups))
         names, (from_s, to_s) = (
@@ -411,7 +414,10 @@ class OverloadMeasurement:
     async def _pin_servers(self) -> None:
         """Give the PostgreSQL of the primary, or of the standbys, a dedicated CPU. Raises `FaultInjectionError`."""
         cluster = self.context.host_cluster
-        leader = (await self.context.read_cluster_state()).committed.leader.node
+        state = await self.context.read_cluster_state()
+        leader = state.committed.leader.node
+        if self._is_peak and (candidate := find_leader_or_candidate(state)) is not None:
+            leader = candidate.node  # it would be promoted on the saturated CPU while its own is idle
         pids = []
         for node in [node for node in cluster.nodes if node != leader] if self._pins_standbys else [leader]:
             if (postmaster := cluster.postmaster(node)) is None:
