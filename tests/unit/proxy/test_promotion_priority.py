@@ -56,3 +56,11 @@ def test_ramp_does_not_advance_while_held_clients_log_in(
     admission.apply_ramp_request(RampAction.RESUME)
     assert admission.ramp is not None
     assert admission.ramp.step == step
+
+
+def test_baseline_latency_is_that_of_the_baseline_concurrency() -> None:
+    baseline = Admission()._baseline
+    for seconds, peak, latency_ms in ((42, 2, 2.0), (15, 30, 100.0), (3, 300, 5000.0)):
+        baseline.peaks.extend([peak] * seconds)
+        baseline.medians_ms.extend([latency_ms] * seconds)
+    assert (baseline.concurrency, baseline.latency_ms) == (30, 100.0)

@@ -58,8 +58,9 @@ class _Baseline:
 
     @property
     def latency_ms(self) -> float | None:
+        """The latency at `concurrency`. That of quieter seconds would keep a ramp from ever reaching it."""
         ordered = sorted(self.medians_ms)
-        return ordered[len(ordered) // 2] if ordered else None
+        return ordered[math.ceil(0.9 * len(ordered)) - 1] if ordered else None
 
 
 class Admission(AdmissionBase):
