@@ -64,3 +64,13 @@ def test_baseline_latency_is_that_of_the_baseline_concurrency() -> None:
         baseline.peaks.extend([peak] * seconds)
         baseline.medians_ms.extend([latency_ms] * seconds)
     assert (baseline.concurrency, baseline.latency_ms) == (30, 100.0)
+
+
+@pytest.mark.parametrize("is_throttling", [True, False])
+def test_successor_of_a_throttled_primary_has_a_ramp(is_throttling: bool) -> None:
+    admission = Admission()
+    admission.is_throttling = lambda: is_throttling
+    admission.on_primary_serving(1)
+    admission._sample_baseline()
+    admission.on_primary_serving(2)
+    assert (admission.ramp is not None) == is_throttling

@@ -14,7 +14,15 @@ from typing import Any
 from pydantic import JsonValue
 
 from holdfast.admission.limiter import ConcurrencyLimiter, Permit
-from holdfast.admission.ramp import Ramp, RampStepHealth, compute_baseline, compute_median, evaluate_ramp, start_ramp
+from holdfast.admission.ramp import (
+    MIN_CONCURRENCY,
+    Ramp,
+    RampStepHealth,
+    compute_baseline,
+    compute_median,
+    evaluate_ramp,
+    start_ramp,
+)
 from holdfast.admission.rejection import AdmissionRejection
 from holdfast.admission.sustained_conditions import QueuePressure
 from holdfast.config.policy import DEFAULT_POLICY, Policy
@@ -80,6 +88,7 @@ class Admission(AdmissionBase):
         self._baseline_latency_ms: float | None = None
         self._pressure = QueuePressure()
         self._waited_at_step_start = 0
+        self.is_throttling: Callable[[], bool] = lambda: False
         self.is_server_unavailable: Callable[[], bool] = lambda: False
         self.on_promotion: Callable[[], None] = lambda: None
         self._has_work = asyncio.Event()
@@ -296,6 +305,8 @@ class Admission(AdmissionBase):
         self.limiter.durations_ms.clear()
         if self.is_server_unavailable() or (self.limiter.in_flight and not done):
             return  # so would a missing or unresponsive primary
+        if self.is_throttling():  # the concurrency is low because the server is saturated, so a ramp is needed
+            peak = max(peak, 2 * MIN_CONCURRENCY)
         self._baseline.peaks.append(peak)
         if median_ms is not None:
             self._baseline.medians_ms.append(median_ms)

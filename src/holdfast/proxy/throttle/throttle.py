@@ -145,6 +145,7 @@ class Throttle:
         log_in: LogIn,
     ) -> None:
         admission.on_promotion = self.on_promotion
+        admission.is_throttling = lambda: self.has_limits
         self.bursts = BurstLimiter()
         self.counter = self.bursts.counter
         self.routed_sessions: dict[ThrottledSession, None] = {}
