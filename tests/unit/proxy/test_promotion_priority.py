@@ -58,12 +58,12 @@ def test_ramp_does_not_advance_while_held_clients_log_in(
     assert admission.ramp.step == step
 
 
-def test_baseline_latency_is_that_of_the_baseline_concurrency() -> None:
+def test_baseline_latency_ignores_the_overload_before_a_failure() -> None:
     baseline = Admission()._baseline
     for seconds, peak, latency_ms in ((42, 2, 2.0), (15, 30, 100.0), (3, 300, 5000.0)):
         baseline.peaks.extend([peak] * seconds)
         baseline.medians_ms.extend([latency_ms] * seconds)
-    assert (baseline.concurrency, baseline.latency_ms) == (30, 100.0)
+    assert (baseline.concurrency, baseline.latency_ms) == (30, 2.0)
 
 
 @pytest.mark.parametrize("is_throttling", [True, False])

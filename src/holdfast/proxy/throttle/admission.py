@@ -66,9 +66,9 @@ class _Baseline:
 
     @property
     def latency_ms(self) -> float | None:
-        """The latency at `concurrency`. That of quieter seconds would keep a ramp from ever reaching it."""
+        """The median, because beside the latency of a saturated primary, any successor would seem healthy."""
         ordered = sorted(self.medians_ms)
-        return ordered[math.ceil(0.9 * len(ordered)) - 1] if ordered else None
+        return ordered[len(ordered) // 2] if ordered else None
 
 
 class Admission(AdmissionBase):
