@@ -26,13 +26,15 @@ DEGRADED_FACTOR: Final = 4.0
 """Latency above this multiple of the baseline causes a step back."""
 SLACK_MS: Final = 5.0
 """Added to the baseline latency before it is multiplied, so that noise in very short statements is ignored."""
+GAIN_FACTOR: Final = 1.1
+"""A step whose throughput exceeds this multiple of every lower step's is kept whatever its latency."""
 SAMPLES_MIN: Final = 5
 
 RULES: Final = {
     "ramp.end": "the operator or the policy ended the ramp",
     "ramp.faster": "the operator requested the next step",
     "ramp.hold": "the operator paused the ramp at this step",
-    "ramp.step-back": "statements are queued and much slower than the baseline: step back",
+    "ramp.step-back": "statements are queued and much slower than the baseline, with no gain in throughput: step back",
     "ramp.saturated": "replication waits, I/O waits or cache misses rose since the last step: step back, once for each",
     "ramp.early": "latency is near the baseline, or no statement is queued: advance early",
     "ramp.time": "the step has used its part of the ramp window: advance",
@@ -51,6 +53,7 @@ class RampStepHealth:
     queued: int
     """Number of statements that had to wait during the step, including those still waiting."""
     load: ServerLoad = UNKNOWN_LOAD
+    completed_per_s: float = 0.0
 
     @property
     def is_healthy(self) -> bool:
@@ -84,6 +87,8 @@ class Ramp:
     end_requested: bool = False
     previous_load: ServerLoad = UNKNOWN_LOAD
     """Server load at the end of the previous step."""
+    completed_per_s_by_step: tuple[float, ...] = ()
+    """Throughput of each step when the ramp last advanced from it."""
     handled_signals: frozenset[str] = frozenset()
     """Load metrics that have already caused a step back. Each does so only once."""
 
@@ -153,7 +158,9 @@ def evaluate_ramp(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: 
     if elapsed_ms < STEP_MIN_MS:
         return RampDecision(ramp, "ramp.stay")
     may_step_back = health.queued > 0 and now_ms - ramp.started_ms < ramp.window_ms
-    if health.is_degraded and ramp.step > 0 and may_step_back:
+    # The baseline latency may come from a quiet time, and the peak load may never have met it.
+    has_gained = health.completed_per_s > GAIN_FACTOR * max(ramp.completed_per_s_by_step[: ramp.step], default=math.inf)
+    if health.is_degraded and not has_gained and ramp.step > 0 and may_step_back:
         return RampDecision(replace(ramp, step=ramp.step - 1, step_started_ms=now_ms), "ramp.step-back")
     signals = find_worsened_metrics(ramp.previous_load, health.load) if may_step_back else frozenset()
     if signals - ramp.handled_signals and ramp.step > 0:
@@ -170,7 +177,11 @@ def evaluate_ramp(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: 
 
 def _advance(ramp: Ramp, now_ms: float, health: RampStepHealth, max_limit: int | None) -> Ramp | None:
     advanced = replace(
-        ramp, step=ramp.step + 1, step_started_ms=now_ms, previous_load=merge_load(ramp.previous_load, health.load)
+        ramp,
+        step=ramp.step + 1,
+        step_started_ms=now_ms,
+        previous_load=merge_load(ramp.previous_load, health.load),
+        completed_per_s_by_step=(*ramp.completed_per_s_by_step[: ramp.step], health.completed_per_s),
     )
     reaches_max = max_limit is not None and advanced.limit >= max_limit
     return None if reaches_max or (health.queued == 0 and advanced.percent >= 100) else advanced

@@ -299,3 +299,12 @@ def test_limit_at_most_doubles_per_step(
             return
         assert decision.ramp.limit <= max(2 * current.limit, MIN_CONCURRENCY)
         current = decision.ramp
+
+
+@pytest.mark.parametrize(
+    ("completed_per_s", "rule"), [(80, "ramp.step-back"), (105, "ramp.step-back"), (150, "ramp.stay")]
+)
+def test_slow_step_is_kept_only_if_it_raised_throughput(completed_per_s: float, rule: str) -> None:
+    ramp = evaluate_ramp(make_ramp(), STEP_MIN_MS, replace(GOOD, completed_per_s=100)).ramp
+    assert ramp is not None
+    assert evaluate_ramp(ramp, 2 * STEP_MIN_MS, replace(BAD, completed_per_s=completed_per_s)).rule == rule

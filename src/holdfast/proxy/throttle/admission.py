@@ -88,6 +88,7 @@ class Admission(AdmissionBase):
         self._baseline_latency_ms: float | None = None
         self._pressure = QueuePressure()
         self._waited_at_step_start = 0
+        self._completed_at_step_start = 0
         self.is_throttling: Callable[[], bool] = lambda: False
         self.is_server_unavailable: Callable[[], bool] = lambda: False
         self.on_promotion: Callable[[], None] = lambda: None
@@ -324,7 +325,11 @@ class Admission(AdmissionBase):
         if ramp.step == 0 and self.is_server_unavailable():
             waited += 1  # held statements ask for admission only after their login
         load = self._load if self._load_received_ms > ramp.step_started_ms else UNKNOWN_LOAD
-        health = RampStepHealth(compute_median(self.limiter.durations_ms), self._baseline_latency_ms, waited, load)
+        completed = self.limiter.completed - self._completed_at_step_start
+        completed_per_s = 1000 * completed / max(1.0, now_ms - ramp.step_started_ms)
+        health = RampStepHealth(
+            compute_median(self.limiter.durations_ms), self._baseline_latency_ms, waited, load, completed_per_s
+        )
         decision = evaluate_ramp(ramp, now_ms, health, self._policy.max_concurrent_statements)
         if decision.ramp is None:
             self._end_ramp(decision.rule, health)
@@ -351,6 +356,7 @@ class Admission(AdmissionBase):
 
     def _begin_step(self) -> None:
         self._waited_at_step_start = self.limiter.queued_total
+        self._completed_at_step_start = self.limiter.completed
         self.limiter.durations_ms.clear()
         self._set_limit()
 
