@@ -26,6 +26,7 @@ from holdfast.pgwire.startup import TLS_REQUEST
 
 _READ_BYTES = 16_384
 """The size of a TLS record, because epoll does not report the rest of one that was read in part."""
+_STEPS_PER_POLL = 16
 _QUERY = m.query("SELECT 1")
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 """SO_LINGER value that stops the kernel from retrying closed connections during the next trial."""
@@ -83,7 +84,9 @@ class LoginStorm:
             sock.close()
 
     def _poll(self) -> None:
-        for descriptor, mask in self._epoll.poll(0):
+        # Real clients do not wait for each other. If this process falls behind, it must not delay every login alike.
+        ready = sorted(self._epoll.poll(0, len(self._pending) + 1), key=lambda event: self._pending[event[0]].due_s)
+        for descriptor, mask in ready[:_STEPS_PER_POLL]:
             login = self._pending[descriptor]
             try:
                 if mask & select.EPOLLOUT:
