@@ -48,7 +48,7 @@ from holdfast.proxy.admin.session import SERVER_PARAMETERS, AdminConsole
 from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError
-from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.endpoint.login_throttle import LoginSteps, LoginThrottle
 from holdfast.proxy.endpoint.login_verifier import LoginRefusedError, LoginVerifier
 from holdfast.proxy.errors import build_pinned_session_error
 from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
@@ -148,6 +148,7 @@ class ProxyClient(asyncio.Protocol):
         self._endpoint = endpoint
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
+        self._login_steps = LoginSteps(context.login_throttle)
         self._may_send_ahead = False
         self._data_future: asyncio.Future[None] | None = None
         self._task: asyncio.Task[None] | None = None
@@ -450,7 +451,7 @@ class ProxyClient(asyncio.Protocol):
             self._address = _format_address(*preamble.header.source)
         if not preamble.is_tls:
             return
-        await self._context.login_throttle.wait()
+        await self._login_steps.wait()
         context = await self._get_tls_context()
         if not isinstance(self._transport, SocketTransport) or context is None:
             raise ProtocolViolationError("direct TLS connection to a proxy without a certificate")
@@ -473,7 +474,7 @@ class ProxyClient(asyncio.Protocol):
 
     def _wake(self) -> None:
         if self._data_future is not None and not self._data_future.done():
-            self._context.login_throttle.enqueue(self._data_future)
+            self._login_steps.enqueue(self._data_future)
             self._data_future = None
 
     def _is_encrypted(self) -> bool:
@@ -503,9 +504,7 @@ class ProxyClient(asyncio.Protocol):
             raise _ClientDisconnectedError
         sock = transport.detach()
         try:
-            encrypted = await perform_handshake(
-                self._endpoint.reactor, sock, context, throttle=self._context.login_throttle.wait
-            )
+            encrypted = await perform_handshake(self._endpoint.reactor, sock, context, throttle=self._login_steps.wait)
             SocketTransport(self._endpoint.reactor, encrypted, self, WRITE_BUFFER_BYTES)
         except OSError as error:
             raise ProtocolViolationError(f"TLS handshake failed: {error}") from error
@@ -536,7 +535,7 @@ class ProxyClient(asyncio.Protocol):
         users = self._context.users
         if login.database == CONSOLE_DATABASE and users.console_users and login.user in users.console_users:
             return users.console_users
-        await self._endpoint.auth_query.refresh_user(login.user, self._context.login_throttle)
+        await self._endpoint.auth_query.refresh_user(login.user, self._login_steps)
         return users
 
     def _select_rule(self, attempt: LoginAttempt) -> HbaRule:

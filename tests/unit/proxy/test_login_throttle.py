@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
-from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.endpoint.login_throttle import LoginSteps, LoginThrottle
 
 
 async def test_logins_proceed_in_order_and_in_small_batches() -> None:
     throttle, proceeded = LoginThrottle(batch_size=3), list[int]()
 
     async def one(number: int) -> None:
-        await throttle.wait()
+        await LoginSteps(throttle).wait()
         proceeded.append(number)
 
     tasks = [asyncio.create_task(one(number)) for number in range(20)]
@@ -30,6 +31,32 @@ async def test_login_after_an_idle_period_proceeds() -> None:
     throttle = LoginThrottle(batch_size=1)
     for _ in range(3):
         future = asyncio.get_running_loop().create_future()
-        throttle.enqueue(future)
+        LoginSteps(throttle).enqueue(future)
         async with asyncio.timeout(10):
             await future
+
+
+async def run_storm(step_counts: list[int]) -> list[int]:
+    """Run logins that connected a second apart, and return the number of the login that took each step."""
+    throttle = LoginThrottle()
+    order: list[int] = []
+
+    async def log_in(number: int, step_count: int) -> None:
+        with patch("time.monotonic", return_value=float(number)):
+            steps = LoginSteps(throttle)
+        for _ in range(step_count):
+            await steps.wait()
+            order.append(number)
+
+    await asyncio.gather(*(log_in(number, count) for number, count in enumerate(step_counts)))
+    return order
+
+
+async def test_oldest_login_of_a_storm_finishes_before_the_newest_begins() -> None:
+    order = await run_storm([8] * 20)
+    assert order[: order.index(19)].count(0) == 8
+
+
+async def test_logins_with_very_many_steps_do_not_starve_a_newer_one() -> None:
+    order = await run_storm([1000, 1000, 8])
+    assert order[:200].count(2) == 8

@@ -78,6 +78,6 @@ async def test_login_storm_is_recorded_once(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(login_throttle, "_STORM_END_S", 0.01)
     events: asyncio.Queue[str] = asyncio.Queue()
     throttle = login_throttle.LoginThrottle(record_event=lambda kind, rule, detail: events.put_nowait(kind))
-    await asyncio.gather(*(throttle.wait() for _ in range(2 * login_throttle.STORM_WAITERS)))
+    await asyncio.gather(*(login_throttle.LoginSteps(throttle).wait() for _ in range(2 * login_throttle.STORM_WAITERS)))
     assert [await events.get(), await events.get()] == ["response.started", "response.ended"]
     assert throttle.storm_waiters == 0

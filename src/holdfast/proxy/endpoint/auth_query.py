@@ -22,7 +22,7 @@ from holdfast.model.errors import ConfigurationError
 from holdfast.model.session_options import build_parameters
 from holdfast.pgwire.messages import ErrorReport
 from holdfast.proxy.endpoint.holds import HoldFailedError, ServerRequester
-from holdfast.proxy.endpoint.login_throttle import LoginThrottle
+from holdfast.proxy.endpoint.login_throttle import LoginSteps
 from holdfast.proxy.endpoint.role_lookup import RoleLookupClient, RoleLookupError
 from holdfast.proxy.errors import build_auth_query_error
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX
@@ -115,7 +115,7 @@ class AuthQueryRunner:
     async def close(self) -> None:
         await self.agents.close()
 
-    async def refresh_user(self, name: str, login_throttle: LoginThrottle) -> None:
+    async def refresh_user(self, name: str, login_steps: LoginSteps) -> None:
         """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
         users, proxy = self._endpoint.users, self._endpoint.settings.proxy
         if not self.is_enabled:
@@ -130,7 +130,7 @@ class AuthQueryRunner:
         query = self._unsent.get(name)
         if query is None:
             query = self._unsent[name] = _PendingAuthQuery()
-            query.task = asyncio.create_task(self._run_query(name, query, login_throttle), name="auth-query")
+            query.task = asyncio.create_task(self._run_query(name, query, login_steps), name="auth-query")
         query.waiter_count += 1
         try:
             await asyncio.shield(query.task)
@@ -139,7 +139,7 @@ class AuthQueryRunner:
             if not query.waiter_count:
                 self._mark_sent(name, query)
                 self._abandon(query)
-        await login_throttle.wait()  # one result may wake many logins
+        await login_steps.wait()  # one result may wake many logins
 
     def _abandon(self, query: _PendingAuthQuery) -> None:
         """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""
@@ -166,8 +166,8 @@ class AuthQueryRunner:
         if self._unsent.get(name) is query:
             del self._unsent[name]
 
-    async def _run_query(self, name: str, query: _PendingAuthQuery, login_throttle: LoginThrottle) -> None:
-        await login_throttle.wait()  # lets simultaneous logins join this query
+    async def _run_query(self, name: str, query: _PendingAuthQuery, login_steps: LoginSteps) -> None:
+        await login_steps.wait()  # lets simultaneous logins join this query
         is_cached, timeouts = self._is_cached(name), self._endpoint.settings.timeouts
         token, access = self._endpoint.routing.auth_token, None
         # A second agent must get its turn after the first one has timed out.

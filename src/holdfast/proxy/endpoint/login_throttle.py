@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import heapq
+import itertools
+import time
 from typing import Final
 
 from holdfast.proxy.throttle.admission import RecordEvent
@@ -12,12 +14,17 @@ LOGIN_STEPS_PER_ITERATION: Final = 1
 """Login steps per event loop iteration. Each takes up to a millisecond."""
 STORM_WAITERS: Final = 100
 """Queue length at which the pacing is reported, until the queue has been shorter for `_STORM_END_S`."""
+_STEP_PENALTY_S: Final = 0.05
+"""Each step makes a login count as this much younger, so that a client that sends single bytes cannot stay ahead."""
 _STORM_END_S: Final = 10.0
 _RULE: Final = "connections.pace-logins"
 
 
 class LoginThrottle:
-    """FIFO queue that releases a fixed number of waiters per event loop iteration."""
+    """Queue that releases a fixed number of login steps per event loop iteration, those of the oldest login first.
+
+    In order of arrival, all logins of a storm would advance together, and none would finish before the timeout.
+    """
 
     def __init__(
         self, batch_size: int = LOGIN_STEPS_PER_ITERATION, record_event: RecordEvent = lambda kind, rule, detail: None
@@ -27,11 +34,12 @@ class LoginThrottle:
         self.storm_waiters = 0
         """The longest queue of the current storm, or 0."""
         self._is_long = False
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waiting: list[tuple[float, int, asyncio.Future[None]]] = []
+        self._sequence = itertools.count()
         self._is_scheduled = False
 
-    def enqueue(self, future: asyncio.Future[None]) -> None:
-        self._waiting.append(future)
+    def enqueue(self, future: asyncio.Future[None], rank_s: float) -> None:
+        heapq.heappush(self._waiting, (rank_s, next(self._sequence), future))
         self._schedule()
         if len(self._waiting) >= STORM_WAITERS and self.is_enabled:
             if not self.storm_waiters:
@@ -48,11 +56,6 @@ class LoginThrottle:
             self.storm_waiters = 0
             self._record_event("response.ended", _RULE, {"action": _RULE})
 
-    async def wait(self) -> None:
-        future = asyncio.get_running_loop().create_future()
-        self.enqueue(future)
-        await future
-
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
@@ -62,9 +65,29 @@ class LoginThrottle:
         self._is_scheduled = False
         remaining = self._batch_size if self.is_enabled else len(self._waiting)
         while remaining and self._waiting:
-            future = self._waiting.popleft()
+            _, _, future = heapq.heappop(self._waiting)
             if not future.done():  # otherwise the client has disconnected
                 future.set_result(None)
                 remaining -= 1
         if self._waiting:
             self._schedule()
+
+
+class LoginSteps:
+    """One login's position in a `LoginThrottle`."""
+
+    __slots__ = ("_rank_s", "_throttle")
+
+    def __init__(self, throttle: LoginThrottle) -> None:
+        self._throttle = throttle
+        self._rank_s = time.monotonic()
+
+    def enqueue(self, future: asyncio.Future[None]) -> None:
+        """Resolve ``future`` when the login may take its next step."""
+        self._throttle.enqueue(future, self._rank_s)
+        self._rank_s += _STEP_PENALTY_S
+
+    async def wait(self) -> None:
+        future = asyncio.get_running_loop().create_future()
+        self.enqueue(future)
+        await future
