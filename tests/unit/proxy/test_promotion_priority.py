@@ -52,7 +52,9 @@ def test_ramp_does_not_advance_while_held_clients_log_in(
     admission = Admission()
     admission.is_server_unavailable = lambda: is_logging_in
     admission.ramp = start_ramp(200, start_percent=10, window_ms=60_000, now_ms=0)
-    admission.limiter.durations_ms.add(500.0)
+    admission._baseline_latency_ms = 2.0
+    for _ in range(10):
+        admission.limiter.durations_ms.add(2.0)
     admission.apply_ramp_request(RampAction.RESUME)
     assert admission.ramp is not None
     assert admission.ramp.step == step

@@ -324,6 +324,7 @@ class Admission(AdmissionBase):
         waited = self.limiter.queued_total - self._waited_at_step_start + self.limiter.count_eligible(now_ms)
         if ramp.step == 0 and self.is_server_unavailable():
             waited += 1  # held statements ask for admission only after their login
+            self.limiter.durations_ms.clear()  # the first few clients have the server to themselves
         load = self._load if self._load_received_ms > ramp.step_started_ms else UNKNOWN_LOAD
         completed = self.limiter.completed - self._completed_at_step_start
         completed_per_s = 1000 * completed / max(1.0, now_ms - ramp.step_started_ms)
