@@ -29,9 +29,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.cdc.operations import read_slots
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.startup import temporary_cluster
+from holdfast.cluster.cdc.operations import read_slots
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.startup import temporary_cluster
 
 TARGET_P99_MS = 10.0
 DELIVERY_TIMEOUT_S = 15.0

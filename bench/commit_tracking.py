@@ -34,10 +34,10 @@ from rich.table import Table
 
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
-from holdfast.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.startup import temporary_cluster
+from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast.lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 
 SCALE = 10
 SCRIPTS = {

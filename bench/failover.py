@@ -33,8 +33,9 @@ import psycopg
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.drill.faults.dcs import MoveDcsLeader
-from holdfast.drill.faults.machines import (
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.lab.drill.faults.dcs import MoveDcsLeader
+from holdfast.lab.drill.faults.machines import (
     CrashPostgres,
     FreezeHost,
     KillHost,
@@ -43,16 +44,23 @@ from holdfast.drill.faults.machines import (
     ResumeProcesses,
     WaitForAllWriters,
 )
-from holdfast.drill.faults.network import PartitionHost, RestoreNetwork
-from holdfast.drill.faults.operator_actions import RunSwitchover
-from holdfast.drill.hosts import namespaces
-from holdfast.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast.drill.observer import NullObserver
-from holdfast.drill.options import DrillOptions
-from holdfast.drill.results.result import DrillResult
-from holdfast.drill.runner import run_drill
-from holdfast.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget, WorkloadSpec
-from holdfast.ops.switchover import switch_over
+from holdfast.lab.drill.faults.network import PartitionHost, RestoreNetwork
+from holdfast.lab.drill.faults.operator_actions import RunSwitchover
+from holdfast.lab.drill.hosts import namespaces
+from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast.lab.drill.observer import NullObserver
+from holdfast.lab.drill.options import DrillOptions
+from holdfast.lab.drill.results.result import DrillResult
+from holdfast.lab.drill.runner import run_drill
+from holdfast.lab.drill.scenario import (
+    Drill,
+    DrillAction,
+    DrillContext,
+    DrillStep,
+    Expectation,
+    FaultTarget,
+    WorkloadSpec,
+)
 
 SERIES = ("hosts", "vip", "etcd-leader")
 FAULTS: dict[str, tuple[DrillAction, DrillAction | None]] = {

@@ -28,14 +28,14 @@ from results import COMPILED, INTERPRETED
 from rich.console import Console
 from rich.table import Table
 
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
 from holdfast.dcs.interface import KeyPut
-from holdfast.model.cluster_state import ClusterState, EpochPhase
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import StoredStateError
-from holdfast.ops.switchover import switch_over
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
-from holdfast.sandbox.startup import temporary_cluster
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
+from holdfast.deploy.sandbox.startup import temporary_cluster
 
 FAILOVER, SWITCHOVER = "failover", "switchover"
 WARM_CLIENTS = 50

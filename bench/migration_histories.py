@@ -29,12 +29,12 @@ import peers
 import structlog
 from suite_base import GITHUB_URL, run
 
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.migrate import operations
-from holdfast.migrate.operations import MigrationTarget, open_migration
-from holdfast.migrate.scratch import ScratchServer, open_scratch_server
-from holdfast.migrate.types import MigrationLimits, MigrationRefusedError
-from holdfast.model.errors import HoldfastError
+from holdfast.change.migrate import operations
+from holdfast.change.migrate.operations import MigrationTarget, open_migration
+from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
+from holdfast.change.migrate.types import MigrationLimits, MigrationRefusedError
+from holdfast.core.model.errors import HoldfastError
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.migrate.differential import dump

@@ -18,12 +18,12 @@ import psutil
 from peers import PeerProgram
 from results import COMPILED, HAPROXY, PGBOUNCER, RELAY, RELAY_URING
 
-from holdfast.config.toml_writer import to_toml
-from holdfast.sandbox import prerequisites
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.configs import build_proxy_settings
-from holdfast.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
-from holdfast.sandbox.ports import iter_free_ports
+from holdfast.core.config.toml_writer import to_toml
+from holdfast.deploy.sandbox import prerequisites
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.configs import build_proxy_settings
+from holdfast.deploy.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
+from holdfast.deploy.sandbox.ports import iter_free_ports
 
 SOURCES = Path(__file__).resolve().parents[1] / "src"
 COMPILE = Path(__file__).resolve().parents[1] / "tools" / "compile.py"

@@ -23,9 +23,9 @@ import psycopg
 from rich.console import Console
 
 from holdfast.api.requests import send_request
-from holdfast.ops.switchover import switch_over
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.startup import temporary_cluster
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.startup import temporary_cluster
 
 HEALTHY_TIMEOUT_S = 300.0
 READ_QUERY = "SELECT sum(length(filler)) FROM used"

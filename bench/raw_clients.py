@@ -14,10 +14,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
-from holdfast.pgwire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.core.pgwire.scram import MECHANISM, ScramClient, ScramKeys, derive_keys
+from holdfast.core.pgwire.startup import TLS_REQUEST
 
 SPARE_FILES = 200
 """File descriptors needed in addition to the client connections."""

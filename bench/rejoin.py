@@ -29,15 +29,15 @@ from pathlib import Path
 import psutil
 from rich.console import Console
 
-from holdfast.drill.checks.history_checker import HistoryCheckResult
-from holdfast.drill.evaluator import check_workload
-from holdfast.drill.load.workload import Workload
-from holdfast.forensics.consistency.operations import Throttle, compare_standbys
-from holdfast.model.cluster_state import ClusterState, EpochPhase
-from holdfast.model.event import Event
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.processes import find_postmaster, open_process_group
-from holdfast.sandbox.startup import temporary_cluster
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase
+from holdfast.core.model.event import Event
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.processes import find_postmaster, open_process_group
+from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast.incident.forensics.consistency.operations import Throttle, compare_standbys
+from holdfast.lab.drill.checks.history_checker import HistoryCheckResult
+from holdfast.lab.drill.evaluator import check_workload
+from holdfast.lab.drill.load.workload import Workload
 from holdfast.system.files import remove_durably
 
 CORRUPTED_FILE = "pg_ident.conf"

@@ -30,15 +30,15 @@ from psycopg.conninfo import make_conninfo
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 
 from holdfast.cli.lost import print_rows, print_script
-from holdfast.forensics.lost.loss_proof import list_omissions
-from holdfast.forensics.lost.operations import drop_duplicate_reports
-from holdfast.forensics.lost.service import build_routes, report_lost_transactions
-from holdfast.model.lost_transactions import LostTransactionReport
+from holdfast.core.model.lost_transactions import LostTransactionReport
+from holdfast.incident.forensics.lost.loss_proof import list_omissions
+from holdfast.incident.forensics.lost.operations import drop_duplicate_reports
+from holdfast.incident.forensics.lost.service import build_routes, report_lost_transactions
 from holdfast.postgres.rejoin import inspect_source
 from holdfast.postgres.server import Server
-from holdfast.storage.encryption import Encryptor
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.system.procfs import read_counters
+from holdfast.system.storage.encryption import Encryptor
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.postgres.lab import Lab

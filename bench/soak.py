@@ -32,16 +32,16 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from holdfast.config.settings import PoolMode
-from holdfast.drill.catalogue import CATALOGUE
-from holdfast.drill.checks.history_checker import HistoryCheckResult
-from holdfast.drill.evaluator import check_workload
-from holdfast.drill.hosts import namespaces
-from holdfast.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
-from holdfast.drill.load.workload import Workload
-from holdfast.drill.overload.drills import OVERLOAD_DRILLS
-from holdfast.drill.scenario import Drill, DrillContext
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.core.config.settings import PoolMode
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.lab.drill.catalogue import CATALOGUE
+from holdfast.lab.drill.checks.history_checker import HistoryCheckResult
+from holdfast.lab.drill.evaluator import check_workload
+from holdfast.lab.drill.hosts import namespaces
+from holdfast.lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
+from holdfast.lab.drill.load.workload import Workload
+from holdfast.lab.drill.overload.drills import OVERLOAD_DRILLS
+from holdfast.lab.drill.scenario import Drill, DrillContext
 
 RESPONSE_CHECK = Path(__file__).with_name("response_check.py")
 EXCLUDED_DRILLS = frozenset(

@@ -39,12 +39,12 @@ from rich.console import Console
 from rich.table import Table
 
 from holdfast.api.requests import send_request
-from holdfast.model.event import Event
-from holdfast.ops.switchover import switch_over
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.core.model.event import Event
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import APP_USER, ClusterLayout
+from holdfast.deploy.sandbox.startup import bring_up
 from holdfast.postgres.session import connect
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import APP_USER, ClusterLayout
-from holdfast.sandbox.startup import bring_up
 from holdfast.system.logging_setup import configure_quiet_logs
 
 PHASE_END_EVENTS = {

@@ -45,7 +45,7 @@ _DEFAULT_TIERS = (*_FAST_TIERS, "integration", "e2e")
 _SHARED_CLUSTER = "e2e/shared/"
 _WITHOUT_PROXY = (
     "tests/integration/postgres/",
-    "tests/integration/forensics/",
+    "tests/integration/incident/forensics/",
     "tests/integration/hostile/",
     "tests/integration/dcs/",
 )

@@ -24,8 +24,8 @@ from functools import partial
 from pathlib import Path
 
 MODULES = (
-    "holdfast/admission/limiter",
-    "holdfast/admission/linked_list",
+    "holdfast/proxy/admission/limiter",
+    "holdfast/proxy/admission/linked_list",
     "holdfast/proxy/protocol/activity",
     "holdfast/proxy/protocol/commit_tracking",
     "holdfast/proxy/endpoint/token_source",
@@ -33,7 +33,7 @@ MODULES = (
     "holdfast/proxy/protocol/state_base",
     "holdfast/proxy/protocol/transaction_record",
     "holdfast/proxy/protocol/response_queue",
-    "holdfast/pgwire/parameters",
+    "holdfast/core/pgwire/parameters",
     "holdfast/proxy/protocol/responses",
     "holdfast/proxy/protocol/requests",
     "holdfast/proxy/protocol/request_timer",
@@ -47,9 +47,9 @@ MODULES = (
     "holdfast/proxy/net/reactor",
     "holdfast/proxy/pool/handle",
 )
-INSTRUMENTED_PACKAGES = ("admission", "pgwire", "sql", "proxy")
+INSTRUMENTED_PACKAGES = ("core/pgwire", "core/sql", "proxy")
 """Packages that are compiled for fuzzing."""
-INLINE_MODULES = ("holdfast/proxy/net/syscalls", "holdfast/pgwire/headers")
+INLINE_MODULES = ("holdfast/proxy/net/syscalls", "holdfast/core/pgwire/headers")
 """Modules that are implemented as inline C in their .pxd files and have no extension module."""
 _SUFFIX = str(sysconfig.get_config_var("EXT_SUFFIX"))  # read once, because the first call is not thread-safe
 COVERAGE_FLAGS = ("-O1", "-fsanitize-coverage=trace-pc", "-include", str(Path(__file__).with_name("counters.h")))

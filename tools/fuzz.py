@@ -44,11 +44,11 @@ from tools.launcher import build_cache  # noqa: E402
 
 build_cache.uninstall()  # the instrumented modules are beside their sources
 
-with atheris.instrument_imports(include=["holdfast.pgwire", "holdfast.sql", "holdfast.proxy"]):
-    from holdfast.admission.linked_list import LinkedList
-    from holdfast.model.errors import ProtocolViolationError
-    from holdfast.pgwire import messages as m
-    from holdfast.pgwire.startup import pop_startup_packet
+with atheris.instrument_imports(include=["holdfast.core.pgwire", "holdfast.core.sql", "holdfast.proxy"]):
+    from holdfast.core.model.errors import ProtocolViolationError
+    from holdfast.core.pgwire import messages as m
+    from holdfast.core.pgwire.startup import pop_startup_packet
+    from holdfast.proxy.admission.linked_list import LinkedList
     from tests.support.proxy.session_harness import SessionHarness
 
 MAX_INPUT_BYTES = 400

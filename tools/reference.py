@@ -22,21 +22,21 @@ from pydantic_core import PydanticUndefined
 
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.run import build_service_routes
+from holdfast.api.monitoring.agent_metrics import NODE_METRICS
+from holdfast.api.monitoring.exposition import Metric
+from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
+from holdfast.api.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.api.monitoring.tls_metrics import TLS_METRICS
 from holdfast.api.openapi import OPENAPI_PATH
 from holdfast.backup.metrics import BACKUP_METRICS
-from holdfast.config.policy import NodeTags, Policy
-from holdfast.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
-from holdfast.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
-from holdfast.model.api_version import API_PREFIX
-from holdfast.monitoring.agent_metrics import NODE_METRICS
-from holdfast.monitoring.exposition import Metric
-from holdfast.monitoring.policy_metrics import POLICY_METRICS
-from holdfast.monitoring.proxy_metrics import PROXY_METRICS
-from holdfast.monitoring.statistics.metrics import STATISTICS_METRICS
-from holdfast.monitoring.tls_metrics import TLS_METRICS
+from holdfast.core.config.policy import NodeTags, Policy
+from holdfast.core.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
+from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
+from holdfast.core.model.api_version import API_PREFIX
+from holdfast.health.response.metrics import RESPONSE_METRICS
+from holdfast.health.statistics.metrics import STATISTICS_METRICS
 from holdfast.proxy.peers import create_peer_route
 from holdfast.proxy.status import create_status_server
-from holdfast.response.metrics import RESPONSE_METRICS
 from holdfast.system.http_server import HttpServer
 
 ROOT = Path(__file__).resolve().parents[1]

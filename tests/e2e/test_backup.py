@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from holdfast.drill.hosts.probes import fetch
-from holdfast.model.lsn import Lsn
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.core.model.lsn import Lsn
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.lab.drill.hosts.probes import fetch
 from tests.support.backup.commands import attempt, run_json
 
 

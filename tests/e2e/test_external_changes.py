@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import _is_alive
 from holdfast.postgres.programs import run_program
-from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.account import resolve_os_user
 from tests.e2e.test_health import execute, wait_for_findings
 from tests.support.e2e.fixtures import (

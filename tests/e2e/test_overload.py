@@ -14,14 +14,14 @@ import pytest
 
 from holdfast.api.quarantine import read_quarantined_queries
 from holdfast.api.requests import send_request
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.node_report import HealthState
-from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import remove_cluster
-from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
-from holdfast.sql.fingerprint import fingerprint
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import remove_cluster
+from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.health import wait_for_health_state
 from tests.support.ports import next_window

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from holdfast.sim.dcs import run_sync
-from holdfast.sim.timeouts import SIMULATED_TIMEOUTS
-from holdfast.sim.wiring import ComponentFactory
-from holdfast.sim.world import World
+from holdfast.lab.sim.dcs import run_sync
+from holdfast.lab.sim.timeouts import SIMULATED_TIMEOUTS
+from holdfast.lab.sim.wiring import ComponentFactory
+from holdfast.lab.sim.world import World
 
 
 def test_deferred_write_with_expired_lease_has_no_effect() -> None:

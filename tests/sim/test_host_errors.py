@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.errors import HostEnvironmentError
-from holdfast.sim.faults import Fault
-from holdfast.sim.plan import FaultPlan
-from holdfast.sim.run import run_simulation
-from holdfast.sim.server import SimulatedServer
+from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.lab.sim.faults import Fault
+from holdfast.lab.sim.plan import FaultPlan
+from holdfast.lab.sim.run import run_simulation
+from holdfast.lab.sim.server import SimulatedServer
 from holdfast.system.clock import monotonic_ms
 
 

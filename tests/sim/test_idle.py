@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.server_view import ServerView
-from holdfast.sim.faults import Fault
-from holdfast.sim.plan import FaultPlan
-from holdfast.sim.postgres import SimulatedPostgres
-from holdfast.sim.run import run_simulation
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.server_view import ServerView
+from holdfast.lab.sim.faults import Fault
+from holdfast.lab.sim.plan import FaultPlan
+from holdfast.lab.sim.postgres import SimulatedPostgres
+from holdfast.lab.sim.run import run_simulation
 from holdfast.system.pacing import Pacer
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (1, 2))]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.sim.faults import Fault
-from holdfast.sim.plan import FaultPlan
-from holdfast.sim.run import run_simulation
-from holdfast.sim.scenario import format_trace
+from holdfast.lab.sim.faults import Fault
+from holdfast.lab.sim.plan import FaultPlan
+from holdfast.lab.sim.run import run_simulation
+from holdfast.lab.sim.scenario import format_trace
 
 
 def simulate(nodes: int, *script: str) -> list[str]:

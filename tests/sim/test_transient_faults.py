@@ -9,11 +9,11 @@ import random
 
 import pytest
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.sim.faults import Fault
-from holdfast.sim.plan import FaultPlan
-from holdfast.sim.run import SimulationResult, run_simulation
-from holdfast.sim.scenario import format_trace
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.lab.sim.faults import Fault
+from holdfast.lab.sim.plan import FaultPlan
+from holdfast.lab.sim.run import SimulationResult, run_simulation
+from holdfast.lab.sim.scenario import format_trace
 
 SEEDS = range(3)
 WATCHED_MS = 2 * Timeouts().leader_lease_ms

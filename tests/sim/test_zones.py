@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
+from holdfast.core.model.cluster_state import Member
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import Member
-from holdfast.sim.faults import Fault
-from holdfast.sim.invariants import WRITE_IN_ONE_ZONE
-from holdfast.sim.plan import FaultPlan, generate_plan
-from holdfast.sim.run import SimulationResult, run_simulation
-from holdfast.sim.scenario import format_trace
+from holdfast.lab.sim.faults import Fault
+from holdfast.lab.sim.invariants import WRITE_IN_ONE_ZONE
+from holdfast.lab.sim.plan import FaultPlan, generate_plan
+from holdfast.lab.sim.run import SimulationResult, run_simulation
+from holdfast.lab.sim.scenario import format_trace
 
 
 def simulate(zones: str, *script: str, seed: int = 1) -> SimulationResult:

@@ -14,9 +14,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from holdfast.config.settings import TlsSettings
-from holdfast.security.pki import CertificateAuthority
+from holdfast.core.config.settings import TlsSettings
 from holdfast.system.files import write_atomically
+from holdfast.system.security.pki import CertificateAuthority
 from tests.support.ports import free_port
 
 SLAPD = shutil.which("slapd") or shutil.which("/usr/sbin/slapd") or ""

@@ -17,8 +17,8 @@ import pytest
 import yaml
 from aiohttp import web
 
-from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
-from holdfast.monitoring.export.operations import ExportResult, export_monitoring
+from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
+from holdfast.health.export.operations import ExportResult, export_monitoring
 from tests.support.ports import free_port
 
 T = TypeVar("T")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from holdfast.config.settings import TlsSettings
-from holdfast.security.pki import CertificateAuthority
+from holdfast.core.config.settings import TlsSettings
 from holdfast.system.files import write_atomically
+from holdfast.system.security.pki import CertificateAuthority
 
 
 def write_credentials(

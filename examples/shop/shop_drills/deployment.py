@@ -25,18 +25,18 @@ import aiohttp
 import psycopg
 
 from holdfast.api.requests import send_request
-from holdfast.config.toml_writer import to_toml
-from holdfast.drill.errors import FaultInjectionError
-from holdfast.drill.hosts.probes import expect_stopped, probe_connection, wait_until
-from holdfast.model.errors import HostEnvironmentError
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.configs import build_proxy_settings
-from holdfast.sandbox.inventory import find_application_server
-from holdfast.sandbox.layout import LOOPBACK
-from holdfast.sandbox.ports import is_port_free
-from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
-from holdfast.sandbox.startup import temporary_cluster
-from holdfast.sandbox.supervisor import wait_for_exit
+from holdfast.core.config.toml_writer import to_toml
+from holdfast.lab.drill.errors import FaultInjectionError
+from holdfast.lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
+from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.configs import build_proxy_settings
+from holdfast.deploy.sandbox.inventory import find_application_server
+from holdfast.deploy.sandbox.layout import LOOPBACK
+from holdfast.deploy.sandbox.ports import is_port_free
+from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
+from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast.deploy.sandbox.supervisor import wait_for_exit
 from shop_drills.spawner import Spawner, open_spawner
 
 PROXIES: Final = ("proxy1", "proxy2")

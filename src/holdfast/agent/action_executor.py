@@ -17,13 +17,9 @@ from holdfast.agent.membership import delete_node_records
 from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateStore
-from holdfast.config.settings import NodeSettings
-from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.interface import ABSENT_REVISION, Dcs
-from holdfast.ha import actions as a
-from holdfast.ha.observation import Observation
-from holdfast.model.capture import CaptureTrigger
-from holdfast.model.cluster_state import (
+from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.capture import CaptureTrigger
+from holdfast.core.model.cluster_state import (
     NO_QUORUM,
     ClusterState,
     ElectionParticipant,
@@ -32,11 +28,15 @@ from holdfast.model.cluster_state import (
     Member,
     Quorum,
 )
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, HoldfastError, PostgresError
-from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
-from holdfast.model.lsn import WalPosition
-from holdfast.model.server_view import Upstream
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, PostgresError
+from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
+from holdfast.core.model.lsn import WalPosition
+from holdfast.core.model.server_view import Upstream
+from holdfast.dcs.event_log import EventLog
+from holdfast.dcs.interface import ABSENT_REVISION, Dcs
+from holdfast.ha import actions as a
+from holdfast.ha.observation import Observation
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.tasks import cancel_and_wait
 

@@ -12,25 +12,25 @@ from holdfast.api.inventory import (
 from holdfast.api.openapi import Operation
 from holdfast.backup.summary import BackupListing
 from holdfast.backup.types import JobStatus
-from holdfast.canary.types import TrialRequest, TrialStatus
-from holdfast.cdc.types import SlotsReport
-from holdfast.config.policy import Policy
-from holdfast.doctor.types import HostFacts
-from holdfast.model.backend_waits import BackendWaits
-from holdfast.model.capture import CaptureManifest
-from holdfast.model.cluster_config import NodeConfigStatus
-from holdfast.model.inventory import Inventory
-from holdfast.model.lost_transactions import LostTransactionReport
-from holdfast.model.node_report import NodeReport
-from holdfast.model.outcome import OutcomeResult
-from holdfast.model.region import RegionReport, RegionRequest
-from holdfast.model.replication_progress import ReplicationProgress
-from holdfast.model.role_lookup import ClientTrust, LoginCheck, LoginCheckResult, RoleLookup
-from holdfast.model.server_activity import ServerActivity
-from holdfast.model.topology import ClusterTopology
-from holdfast.region.types import NodeCheck
-from holdfast.response.types import NodeEvidence
-from holdfast.tuning.statements.types import ClusterStatements
+from holdfast.change.canary.types import TrialRequest, TrialStatus
+from holdfast.change.region.types import NodeCheck
+from holdfast.cluster.cdc.types import SlotsReport
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.backend_waits import BackendWaits
+from holdfast.core.model.capture import CaptureManifest
+from holdfast.core.model.cluster_config import NodeConfigStatus
+from holdfast.core.model.inventory import Inventory
+from holdfast.core.model.lost_transactions import LostTransactionReport
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.outcome import OutcomeResult
+from holdfast.core.model.region import RegionReport, RegionRequest
+from holdfast.core.model.replication_progress import ReplicationProgress
+from holdfast.core.model.role_lookup import ClientTrust, LoginCheck, LoginCheckResult, RoleLookup
+from holdfast.core.model.server_activity import ServerActivity
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.doctor.types import HostFacts
+from holdfast.health.response.types import NodeEvidence
+from holdfast.health.tuning.statements.types import ClusterStatements
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ from typing import Final
 from aiohttp import web
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.model.backend_waits import BACKEND_WAITS_PATH, BackendWait, BackendWaits, classify_wait
-from holdfast.model.errors import HoldfastError
+from holdfast.core.model.backend_waits import BACKEND_WAITS_PATH, BackendWait, BackendWaits, classify_wait
+from holdfast.core.model.errors import HoldfastError
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import SESSION
 

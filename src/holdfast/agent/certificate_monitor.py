@@ -5,12 +5,12 @@ from __future__ import annotations
 import structlog
 
 from holdfast.agent.findings import HealthFindings
-from holdfast.config.settings import NodeSettings, WitnessSettings
-from holdfast.model.errors import PostgresError
+from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
-from holdfast.security.tls import check_certificates, watch_credentials
 from holdfast.system import pacing
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.security.tls import check_certificates, watch_credentials
 
 log = structlog.get_logger(__name__)
 

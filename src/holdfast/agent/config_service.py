@@ -14,18 +14,18 @@ from aiohttp import web
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.restart_requests import RestartHandler, build_restart_route
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.config.settings import PostgresSettings
-from holdfast.dcs.interface import ABSENT_REVISION
-from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import (
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import (
     ConfigurationError,
     DcsUnavailableError,
     HoldfastError,
     PostgresError,
     StoredStateError,
 )
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.config_status import add_server_status, find_overrides, read_own_parameters
 from holdfast.postgres.installation import Installation, find_installation

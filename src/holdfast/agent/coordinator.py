@@ -7,15 +7,15 @@ from typing import ClassVar
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.peers import PeerMonitor
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.lease import LeaseRecord
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs, DcsEntry
 from holdfast.ha import actions as a
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.ha.durability import is_lease_revoked
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import ClusterState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.lease import LeaseRecord
 
 ActionHandlers = dict[type[a.Action], Callable[..., Awaitable[bool]]]
 

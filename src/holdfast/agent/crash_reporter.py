@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import structlog
 
 from holdfast.api.service import AgentContext
-from holdfast.model.crash import CrashReport
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError
+from holdfast.core.model.crash import CrashReport
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.postgres.crashes import CrashMonitor
 
 log = structlog.get_logger(__name__)

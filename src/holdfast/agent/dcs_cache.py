@@ -9,7 +9,15 @@ from dataclasses import replace
 import structlog
 
 from holdfast.agent.proxy_tracker import ProxyTracker
-from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion, ElectionParticipant, NodeRecord
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.node_report import ProxyContactResult, ProxyHealthReport
+from holdfast.core.model.quarantine import QuarantinedQuery
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
     Dcs,
@@ -20,14 +28,6 @@ from holdfast.dcs.interface import (
     WatchDisconnected,
     WatchResync,
 )
-from holdfast.model.cluster_state import ClusterState, ClusterStateVersion, ElectionParticipant, NodeRecord
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import StoredStateError
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.node_report import ProxyContactResult, ProxyHealthReport
-from holdfast.model.quarantine import QuarantinedQuery
-from holdfast.model.scheduled_switchover import PlannedSwitchover
-from holdfast.model.topology import ProxyRecord
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)

@@ -12,10 +12,10 @@ from contextlib import aclosing
 import structlog
 
 from holdfast.api.service import AgentContext
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.etcd_facts import EtcdMember, EtcdRaftStatus
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.ha.dcs_members import rank_leaders
-from holdfast.model.errors import HoldfastError
-from holdfast.model.etcd_facts import EtcdMember, EtcdRaftStatus
 
 log = structlog.get_logger(__name__)
 

@@ -14,15 +14,15 @@ from holdfast.agent.persistent_state import IdGenerator, PersistentStateStore
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.agent.region import RegionClient
 from holdfast.api.service import AgentContext
+from holdfast.core.model.capture import CaptureTrigger
+from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.node_health import ActivityStats, HostResources
+from holdfast.core.model.server_view import ServerView, Upstream, WalSender
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.observation import Observation
-from holdfast.model.capture import CaptureTrigger
-from holdfast.model.cluster_state import Member, Quorum
-from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
-from holdfast.model.node_health import ActivityStats, HostResources
-from holdfast.model.server_view import ServerView, Upstream, WalSender
 from holdfast.postgres.rejoin import ProgressCallback
 
 

@@ -7,11 +7,11 @@ import itertools
 import structlog
 
 from holdfast.agent.ha_loop import Agent
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import REGION_COUNT
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.findings import UNLOGGED_TABLES, WEAKENING_CODES
 from holdfast.dcs.event_log import EventLog
-from holdfast.model.cluster_state import REGION_COUNT
-from holdfast.model.errors import HoldfastError
-from holdfast.model.findings import UNLOGGED_TABLES, WEAKENING_CODES
 from holdfast.postgres.durability import DurabilityCheck
 from holdfast.system import pacing
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from holdfast.core.model.findings import HealthFinding
 from holdfast.dcs.event_log import EventLog
-from holdfast.model.findings import HealthFinding
 
 
 class HealthFindings:

@@ -29,8 +29,14 @@ from holdfast.agent.region import RegionMonitor
 from holdfast.agent.reporting import build_node_record, build_node_report
 from holdfast.agent.slots import SlotManager
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
-from holdfast.config.policy import Policy
-from holdfast.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.model import errors
+from holdfast.core.model.cluster_state import EpochPhase, Member, NodeRecord
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.event import Event
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.durability import commits_asynchronously, may_grant_lease
 from holdfast.ha.election import CoordinationDecision, coordinate, switchover_timeout_ms
@@ -42,12 +48,6 @@ from holdfast.ha.region import find_remote_primary, is_on_remote_history
 from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
-from holdfast.model import errors
-from holdfast.model.cluster_state import EpochPhase, Member, NodeRecord
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.event import Event
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.system import pacing, systemd
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.services import OptionalServices

@@ -7,16 +7,16 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from holdfast.agent.findings import HealthFindings
-from holdfast.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.findings import ServerSample
+from holdfast.core.model.node_health import NodeHealth
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.health_checks import HealthChecks
 from holdfast.ha.observation import Observation
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
-from holdfast.model.findings import ServerSample
-from holdfast.model.node_health import NodeHealth
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 

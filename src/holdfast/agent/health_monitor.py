@@ -14,12 +14,12 @@ from typing import Final
 import structlog
 
 from holdfast.agent.dependencies import ServerHealth
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import WalPosition
+from holdfast.core.model.node_health import ActivityStats, HeartbeatStats, HostResources, NodeHealth, ServerLoad
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.slowdown import SlowdownEstimator
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import WalPosition
-from holdfast.model.node_health import ActivityStats, HeartbeatStats, HostResources, NodeHealth, ServerLoad
-from holdfast.model.server_view import ServerStatus, ServerView
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 

@@ -14,10 +14,10 @@ from pathlib import Path
 import aiohttp
 import structlog
 
-from holdfast.config.settings import HookSettings, WebhookSettings
+from holdfast.core.config.settings import HookSettings, WebhookSettings
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.event_log import EventLog
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system.commands import run_command
 
 log = structlog.get_logger(__name__)

@@ -18,26 +18,24 @@ from holdfast.agent.operator_requests import (
     NOT_READY_MESSAGE,
     ClusterControl,
 )
+from holdfast.api.monitoring.agent_metrics import NODE_METRICS, NodeMetricsSource
+from holdfast.api.monitoring.exposition import HEADERS, render_metrics
+from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
+from holdfast.api.monitoring.tls_metrics import TLS_METRICS
 from holdfast.api.openapi import add_openapi_page
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.config.settings import ApiSettings
-from holdfast.config.timeouts import MAX_LEASE_MS
+from holdfast.core.config.settings import ApiSettings
+from holdfast.core.config.timeouts import MAX_LEASE_MS
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
+from holdfast.core.model.event import Event, HlcTimestamp
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.replication_progress import ReplicationProgress
+from holdfast.core.model.requester import CLOCK_HEADER, EPOCH_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
+from holdfast.core.model.role_lookup import LOGIN_PATHS
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.ha.health_checks import STALE_DATA, HealthCondition, find_finding, measure_replay_lag_bytes
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import Member
-from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
-from holdfast.model.event import Event, HlcTimestamp
-from holdfast.model.node_report import NodeReport
-from holdfast.model.replication_progress import ReplicationProgress
-from holdfast.model.requester import CLOCK_HEADER, EPOCH_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
-from holdfast.model.role_lookup import LOGIN_PATHS
-from holdfast.model.scheduled_switchover import PlannedSwitchover
-from holdfast.monitoring.agent_metrics import NODE_METRICS, NodeMetricsSource
-from holdfast.monitoring.exposition import HEADERS, render_metrics
-from holdfast.monitoring.policy_metrics import POLICY_METRICS
-from holdfast.monitoring.tls_metrics import TLS_METRICS
-from holdfast.security.tls import get_server_context, read_expiry
-from holdfast.security.tokens import Tokens
 from holdfast.system.http_server import (
     CLIENT_NAME,
     Handler,
@@ -47,6 +45,8 @@ from holdfast.system.http_server import (
     PublicHandler,
     cache_under_load,
 )
+from holdfast.system.security.tls import get_server_context, read_expiry
+from holdfast.system.security.tokens import Tokens
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
 

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from holdfast.api.inventory import HOST_CHECK_PATH, INVENTORY_PATH, UNLOGGED_PATH, HostCheck, HostRequirements
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.postgres import volumes
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import list_unlogged_relations, read_inventory

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from holdfast.agent.ha_loop import Agent
-from holdfast.model.errors import PostgresError
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.findings import HealthFinding, Severity
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.system import pacing
 

@@ -6,7 +6,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import NODE_NAME, NodeOperation
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, PostgresError, StoredStateError
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.membership import (
     RETRY_MESSAGE,
@@ -16,9 +19,6 @@ from holdfast.ha.membership import (
     remove_from_policy,
 )
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import NODE_NAME, NodeOperation
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, PostgresError, StoredStateError
 
 
 async def delete_node_records(dcs: Dcs, keys: DcsKeys, node: str, state_revision: int) -> bool:

@@ -7,9 +7,24 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from holdfast.agent.persistent_state import PersistentState
-from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.config.thresholds import Thresholds
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.thresholds import Thresholds
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import (
+    ClusterState,
+    ClusterStateVersion,
+    ElectionParticipant,
+    EpochPhase,
+    Member,
+    Membership,
+    NodeRecord,
+)
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.node_health import NodeHealth
+from holdfast.core.model.node_report import HealthStatus, ProxyHealthReport
+from holdfast.core.model.region import RemoteView
+from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
 from holdfast.ha.election import find_best_candidate, is_leader_suspected
 from holdfast.ha.failure_detection import (
     any_standby_has_free_space,
@@ -23,21 +38,6 @@ from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.region import find_remote_primary, is_relay_failed, select_relay_upstream
 from holdfast.ha.slowdown import find_slowdown, scale_timeouts
 from holdfast.ha.wal_verification import WalVerifier
-from holdfast.model.cluster_state import (
-    ClusterState,
-    ClusterStateVersion,
-    ElectionParticipant,
-    EpochPhase,
-    Member,
-    Membership,
-    NodeRecord,
-)
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.node_health import NodeHealth
-from holdfast.model.node_report import HealthStatus, ProxyHealthReport
-from holdfast.model.region import RemoteView
-from holdfast.model.server_view import ServerStatus, ServerView, Upstream
 
 MAX_TIMEOUT_DOUBLINGS: Final = 5
 

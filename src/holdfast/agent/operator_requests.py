@@ -13,12 +13,30 @@ from typing import Any, Protocol
 
 from pydantic import JsonValue
 
-from holdfast.admission.quarantine import apply_operator_decision
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
-from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import (
+    ConfigurationError,
+    DcsUnavailableError,
+    HoldfastError,
+    PostgresError,
+    StoredStateError,
+)
+from holdfast.core.model.event import HlcTimestamp
+from holdfast.core.model.inventory import format_names
+from holdfast.core.model.quarantine import QuarantineDecision, QuarantinedQuery
+from holdfast.core.model.ramp import RampAction, RampRequest
+from holdfast.core.model.region import RegionOperation, RegionRequest
+from holdfast.core.model.requester import Requester
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.core.quarantine_rules import apply_operator_decision
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry
 from holdfast.ha import region_requests
@@ -26,24 +44,6 @@ from holdfast.ha.durability import is_async
 from holdfast.ha.membership import validate_policy_change
 from holdfast.ha.observation import Observation
 from holdfast.ha.switchover import describe_switchover_steps, select_switchover_target
-from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import (
-    ConfigurationError,
-    DcsUnavailableError,
-    HoldfastError,
-    PostgresError,
-    StoredStateError,
-)
-from holdfast.model.event import HlcTimestamp
-from holdfast.model.inventory import format_names
-from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery
-from holdfast.model.ramp import RampAction, RampRequest
-from holdfast.model.region import RegionOperation, RegionRequest
-from holdfast.model.requester import Requester
-from holdfast.model.scheduled_switchover import PlannedSwitchover
-from holdfast.model.server_view import ServerStatus
-from holdfast.model.topology import ClusterTopology
 from holdfast.system.clock import monotonic_ms
 
 NOT_READY_MESSAGE = "the agent is still starting: try again"

@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 import structlog
 
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import NodeRecord
+from holdfast.core.model.errors import PostgresError
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import NodeRecord
-from holdfast.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
 from holdfast.system import pacing
 from holdfast.system.cpu_wait import CpuAwareTimeout

@@ -10,13 +10,13 @@ from dataclasses import replace
 from functools import partial
 
 from holdfast.agent.probes import PeerClient, SessionProbe
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import Member, NodeRecord
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.node_report import HealthStatus
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import PeerState
-from holdfast.model.cluster_state import Member, NodeRecord
-from holdfast.model.errors import StoredStateError
-from holdfast.model.node_report import HealthStatus
-from holdfast.model.server_view import ServerStatus
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 

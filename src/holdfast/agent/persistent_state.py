@@ -11,8 +11,8 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from holdfast.model.cluster_state import ClusterStateVersion, Membership
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.cluster_state import ClusterStateVersion, Membership
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_durably

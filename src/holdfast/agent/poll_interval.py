@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.ha.observation import Observation
 from holdfast.ha.region import find_final_position
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
-from holdfast.model.cluster_state import EpochPhase
 
 
 def needs_fast_polling(o: Observation | None, decision: NodeDecision | None) -> bool:

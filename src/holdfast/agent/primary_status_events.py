@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pydantic import JsonValue
 
+from holdfast.core.model.node_report import EvidenceItem, HealthState, HealthStatus
 from holdfast.dcs.event_log import EventLog
-from holdfast.model.node_report import EvidenceItem, HealthState, HealthStatus
 from holdfast.system.clock import monotonic_ms
 
 MIN_RECORD_INTERVAL_MS = 30_000

@@ -9,14 +9,14 @@ from dataclasses import dataclass
 
 import structlog
 
-from holdfast.admission.crash_attribution import MIB
-from holdfast.admission.quarantine import exceeds_memory_limit, is_execution_of, is_expired, refuse_for_memory
 from holdfast.api.service import AgentContext
-from holdfast.model.errors import DcsUnavailableError, PostgresError, StoredStateError
-from holdfast.model.quarantine import QuarantinedQuery
+from holdfast.core.model.errors import DcsUnavailableError, PostgresError, StoredStateError
+from holdfast.core.model.quarantine import QuarantinedQuery
+from holdfast.core.quarantine_rules import exceeds_memory_limit, is_execution_of, is_expired, refuse_for_memory
+from holdfast.health.tuning.workload.queries import list_client_sessions, stop_statement
+from holdfast.postgres.crash_attribution import MIB
 from holdfast.postgres.crashes import CrashMonitor
 from holdfast.postgres.instance import Instance
-from holdfast.tuning.workload.queries import list_client_sessions, stop_statement
 
 log = structlog.get_logger(__name__)
 

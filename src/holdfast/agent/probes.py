@@ -13,26 +13,26 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
-from holdfast.config.settings import TlsSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.api_version import build_api_url, describe_version_mismatch
-from holdfast.model.cluster_state import BARRIER_NAME, Member, NodeRecord
-from holdfast.model.errors import StoredStateError
-from holdfast.model.event import HlcTimestamp
-from holdfast.model.node_report import NodeReport
-from holdfast.model.region import REGION_PATH, RegionReport
-from holdfast.model.requester import CLOCK_HEADER
-from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.core.config.settings import TlsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
+from holdfast.core.model.cluster_state import BARRIER_NAME, Member, NodeRecord
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import HlcTimestamp
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.region import REGION_PATH, RegionReport
+from holdfast.core.model.requester import CLOCK_HEADER
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
 from holdfast.postgres.tls import build_verification_options
-from holdfast.security.http_client import create_session
-from holdfast.security.tokens import Tokens
 from holdfast.system.cpu_wait import (
     CpuAwareTimeout,
     limit_attempt,
 )
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.security.http_client import create_session
+from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 

@@ -16,10 +16,10 @@ from holdfast.agent.ha_loop import Agent
 from holdfast.agent.operator_requests import NOT_READY_MESSAGE
 from holdfast.agent.witness import Witness
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.config.reload import describe_deferred_settings, describe_failed_reload, merge_reloadable
-from holdfast.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.config.reload import describe_deferred_settings, describe_failed_reload, merge_reloadable
+from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.ha.restart_order import find_agent_restart_blocker
-from holdfast.model.errors import ConfigurationError, HoldfastError
 from holdfast.system import daemon, systemd
 from holdfast.system.commands import run_command
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from holdfast.model.topology import ProxyRecord
+from holdfast.core.model.topology import ProxyRecord
 
 
 class ProxyTracker:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import NodeRecord
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import Dcs
 from holdfast.dcs.leased_record import LeasedRecord
-from holdfast.model.cluster_state import NodeRecord
-from holdfast.model.dcs_keys import DcsKeys
 
 
 class NodePublisher:

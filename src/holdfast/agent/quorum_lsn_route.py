@@ -10,9 +10,9 @@ import contextlib
 from aiohttp import web
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.config.timeouts import HTTP_KEEPALIVE_S, QUORUM_WAIT_MS
-from holdfast.model.errors import HoldfastError
-from holdfast.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH
+from holdfast.core.config.timeouts import HTTP_KEEPALIVE_S, QUORUM_WAIT_MS
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import wait_for_quorum
 from holdfast.postgres.session import NotAcceptingError

@@ -12,15 +12,15 @@ from aiohttp import web
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Region
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
+from holdfast.core.model.region import NOT_PAIRED, REGION_PATH, RegionReport, RemoteRegion, RemoteView
+from holdfast.core.model.region_health import RegionHealth
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.observation import Observation
 from holdfast.ha.region import acts_for_relay, find_promotion_blocker
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Region
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.model.region import NOT_PAIRED, REGION_PATH, RegionReport, RemoteRegion, RemoteView
-from holdfast.model.region_health import RegionHealth
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.tasks import cancel_and_wait

@@ -9,16 +9,16 @@ from aiohttp import ClientTimeout
 
 from holdfast.agent.ha_loop import Agent
 from holdfast.api.agent_client import AgentClient
+from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.findings import HealthFinding, Severity
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.region import acts_for_relay
-from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
-from holdfast.model.findings import HealthFinding, Severity
 from holdfast.postgres.instance import Instance
-from holdfast.security.http_client import create_session
-from holdfast.security.tokens import Tokens
 from holdfast.system import pacing
+from holdfast.system.security.http_client import create_session
+from holdfast.system.security.tokens import Tokens
 
 _FAILURE_REPORT_THRESHOLD = 10
 """Consecutive failures after which they are reported. A failover in either region causes fewer."""

@@ -8,13 +8,13 @@ from dataclasses import replace
 import structlog
 
 from holdfast.agent.ha_loop import Agent
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.formatting import format_utc
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.region import REGION_SLOT_NODE
+from holdfast.core.model.region_health import RegionHealth, RegionRole
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.region_health import RegionCondition, RegionSample, RegionTracker, describe_role
-from holdfast.model.errors import PostgresError
-from holdfast.model.formatting import format_utc
-from holdfast.model.node_report import NodeReport
-from holdfast.model.region import REGION_SLOT_NODE
-from holdfast.model.region_health import RegionHealth, RegionRole
-from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.config import get_slot_name
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT, OWNERSHIP_CHECKS

@@ -5,14 +5,14 @@ from __future__ import annotations
 from holdfast import __version__
 from holdfast.agent.coordinator import Coordinator
 from holdfast.agent.dcs_cache import DcsCache
-from holdfast.config.settings import NodeSettings
+from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.cluster_state import NO_INCARNATION, Member, NodeRecord, NodeState
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.node_health import NodeHealth
+from holdfast.core.model.node_report import NodeReport, ReplicaReport
+from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus
 from holdfast.ha.observation import Observation
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
-from holdfast.model.cluster_state import NO_INCARNATION, Member, NodeRecord, NodeState
-from holdfast.model.findings import HealthFinding
-from holdfast.model.node_health import NodeHealth
-from holdfast.model.node_report import NodeReport, ReplicaReport
-from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
 _STATES = {
     ServerStatus.STANDBY: NodeState.STANDBY,

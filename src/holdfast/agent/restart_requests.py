@@ -10,9 +10,9 @@ from aiohttp import web
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.operator_requests import NOT_READY_MESSAGE
 from holdfast.api.service import ServiceRoute, build_error_response
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.restart_order import find_restart_blocker, select_own_node
-from holdfast.model.errors import ConfigurationError, HoldfastError
-from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.instance import Instance
 
 

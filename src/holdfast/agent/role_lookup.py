@@ -12,8 +12,8 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.model.errors import ConfigurationError, HoldfastError, PostgresError
-from holdfast.model.role_lookup import (
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
+from holdfast.core.model.role_lookup import (
     CHECK_PATH,
     ROLE_PATH,
     TRUST_PATH,
@@ -25,7 +25,7 @@ from holdfast.model.role_lookup import (
     RoleAccess,
     RoleLookup,
 )
-from holdfast.pgwire.md5 import compute_md5_response, is_md5_secret
+from holdfast.core.pgwire.md5 import compute_md5_response, is_md5_secret
 from holdfast.postgres.authentication import (
     IS_PRIVILEGED_SQL,
     RULES_QUERY,

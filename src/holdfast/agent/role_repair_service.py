@@ -5,7 +5,7 @@ from __future__ import annotations
 import structlog
 
 from holdfast.agent.ha_loop import Agent
-from holdfast.model.errors import ConfigurationError, PostgresError
+from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import AgentAuthenticationError
 from holdfast.system import pacing

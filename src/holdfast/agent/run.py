@@ -50,44 +50,44 @@ from holdfast.backup.fallback import ArchiveFallback
 from holdfast.backup.rescue import service as rescue
 from holdfast.backup.seeding import Seeder
 from holdfast.backup.segments import build_segment_route
-from holdfast.canary import service as canary
-from holdfast.cdc import service as cdc
-from holdfast.config.settings import ApiSettings, NodeSettings, WitnessSettings
+from holdfast.change.canary import service as canary
+from holdfast.change.region import service as region_check
+from holdfast.change.upgrade.service import FenceService
+from holdfast.cluster.cdc import service as cdc
+from holdfast.core.config.settings import ApiSettings, NodeSettings, WitnessSettings
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.doctor import service as doctor
-from holdfast.forensics.capture import service as capture
-from holdfast.forensics.capture.manager import CaptureCollector
-from holdfast.forensics.capture.scheduler import CaptureManager
-from holdfast.forensics.lost import service as lost
-from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
-from holdfast.model.topology import AgentAddress, ClusterTopology
-from holdfast.monitoring.statistics.service import StatisticsService
-from holdfast.outcome import service as outcome
+from holdfast.health.doctor import service as doctor
+from holdfast.health.response import service as response
+from holdfast.health.slo.service import GameDayService
+from holdfast.health.statistics.service import StatisticsService
+from holdfast.health.tuning.advisor.service import IndexAdvisor
+from holdfast.health.tuning.prewarm import service as prewarm
+from holdfast.health.tuning.statements import service as statements
+from holdfast.health.tuning.workload import activity
+from holdfast.health.tuning.workload.deadlock_service import DeadlockMonitor
+from holdfast.health.tuning.workload.service import ClassLimitEnforcer
+from holdfast.health.web.service import ConsoleService
+from holdfast.health.web.site import build_site
+from holdfast.incident.forensics.capture import service as capture
+from holdfast.incident.forensics.capture.manager import CaptureCollector
+from holdfast.incident.forensics.capture.scheduler import CaptureManager
+from holdfast.incident.forensics.lost import service as lost
+from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
+from holdfast.incident.outcome import service as outcome
 from holdfast.postgres.config import CONF_FILE
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
-from holdfast.region import service as region_check
-from holdfast.response import service as response
-from holdfast.security.tokens import Tokens
-from holdfast.slo.service import GameDayService
-from holdfast.storage.encryption import Encryptor
 from holdfast.system import pacing, systemd
 from holdfast.system.files import remove_durably
-from holdfast.tuning.advisor.service import IndexAdvisor
-from holdfast.tuning.prewarm import service as prewarm
-from holdfast.tuning.statements import service as statements
-from holdfast.tuning.workload import activity
-from holdfast.tuning.workload.deadlock_service import DeadlockMonitor
-from holdfast.tuning.workload.service import ClassLimitEnforcer
-from holdfast.upgrade.service import FenceService
-from holdfast.web.service import ConsoleService
-from holdfast.web.site import build_site
+from holdfast.system.security.tokens import Tokens
+from holdfast.system.storage.encryption import Encryptor
 
 log = structlog.get_logger(__name__)
 

@@ -8,15 +8,15 @@ import structlog
 
 from holdfast.agent.dependencies import ServerReplication
 from holdfast.agent.peers import PeerMonitor
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.region import REGION_SLOT_NODE
+from holdfast.core.model.server_view import ServerStatus, WalSender
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn
-from holdfast.model.node_report import HealthState
-from holdfast.model.region import REGION_SLOT_NODE
-from holdfast.model.server_view import ServerStatus, WalSender
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.ha.subscription_feedback import ApplyState, ApplyTracker
-from holdfast.model.errors import HoldfastError
-from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress

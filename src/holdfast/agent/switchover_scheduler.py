@@ -9,12 +9,12 @@ import structlog
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.operator_requests import ClusterControl
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.scheduled_switchover import PlannedSwitchover
 from holdfast.system import pacing
 
 log = structlog.get_logger(__name__)

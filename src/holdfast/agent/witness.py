@@ -18,7 +18,13 @@ from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.agent.publisher import NodePublisher
 from holdfast.agent.reporting import build_node_report
-from holdfast.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.model.cluster_state import NO_INCARNATION, EpochPhase, Member, NodeRecord, NodeState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, PostgresError, ProtocolViolationError, StoredStateError
+from holdfast.core.model.event import Event
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ABSENT_SERVER
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.ha import actions as a
@@ -26,12 +32,6 @@ from holdfast.ha.durability import may_grant_lease
 from holdfast.ha.election import coordinate
 from holdfast.ha.membership import find_missing_membership
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import NO_INCARNATION, EpochPhase, Member, NodeRecord, NodeState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, PostgresError, ProtocolViolationError, StoredStateError
-from holdfast.model.event import Event
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ABSENT_SERVER
 from holdfast.system import systemd
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.services import OptionalServices

@@ -18,15 +18,15 @@ from pydantic import ValidationError
 
 from holdfast.api.service import WorkerEnvironment
 from holdfast.api.worker import encode_error, get_method_types
-from holdfast.forensics.capture.repository import StoredCapture
-from holdfast.forensics.consistency.queries import ConsistencyReader
-from holdfast.forensics.reconcile.queries import KeyedTable
-from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.change.upgrade.inspection import CopySource
+from holdfast.change.upgrade.queries import ReplicatedDatabases
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.health.tuning.advisor.fact_reader import FactReader
+from holdfast.incident.forensics.capture.repository import StoredCapture
+from holdfast.incident.forensics.consistency.queries import ConsistencyReader
+from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
-from holdfast.tuning.advisor.fact_reader import FactReader
-from holdfast.upgrade.inspection import CopySource
-from holdfast.upgrade.queries import ReplicatedDatabases
 
 _FACT_METHODS: Final = (
     FactReader.read_server,

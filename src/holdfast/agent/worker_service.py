@@ -14,8 +14,8 @@ from aiohttp import WSMsgType, web
 
 from holdfast.api.agent_client import CHUNK_BYTES, READ_ONLY_WORKER_PATH, WORKER_PATH
 from holdfast.api.service import ServiceRoute, WorkerEnvironment, build_error_response
-from holdfast.config.timeouts import WORKER_CLEANUP_TIMEOUT_S, WORKER_KEEPALIVE_S
-from holdfast.model.errors import HoldfastError
+from holdfast.core.config.timeouts import WORKER_CLEANUP_TIMEOUT_S, WORKER_KEEPALIVE_S
+from holdfast.core.model.errors import HoldfastError
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)

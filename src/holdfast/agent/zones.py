@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.operator_requests import ClusterControl
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.findings import HealthFinding, Severity
 from holdfast.ha.zones import check_zone_redundancy
-from holdfast.model.findings import HealthFinding, Severity
 from holdfast.system import pacing
 
 

@@ -13,28 +13,28 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from pydantic import TypeAdapter
 
-from holdfast.config.timeouts import (
+from holdfast.core.config.timeouts import (
     COMMAND_REQUEST_TIMEOUT_S,
     COMMAND_RETRY_TIMEOUT_S,
     PROXY_STATUS_TIMEOUT_MS,
     STREAM_IDLE_TIMEOUT_S,
     Timeouts,
 )
-from holdfast.model.api_version import build_api_url, describe_version_mismatch
-from holdfast.model.capture import CaptureManifest
-from holdfast.model.cluster_config import NodeConfigStatus
-from holdfast.model.errors import (
+from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
+from holdfast.core.model.capture import CaptureManifest
+from holdfast.core.model.cluster_config import NodeConfigStatus
+from holdfast.core.model.errors import (
     ConfigurationError,
     HoldfastError,
     HostEnvironmentError,
     IncompatibleVersionError,
     StoredStateError,
 )
-from holdfast.model.event import Event
-from holdfast.model.lost_transactions import LostTransactionReport, parse_reports
-from holdfast.model.node_report import NodeReport
-from holdfast.model.outcome import OutcomeResult
-from holdfast.model.topology import ClusterTopology
+from holdfast.core.model.event import Event
+from holdfast.core.model.lost_transactions import LostTransactionReport, parse_reports
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.outcome import OutcomeResult
+from holdfast.core.model.topology import ClusterTopology
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.progress import WaitCondition, timeout_unless
 

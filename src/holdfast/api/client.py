@@ -13,31 +13,31 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError, retry_on_timeout
-from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.config.settings import ClientSettings
-from holdfast.config.timeouts import (
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.config.settings import ClientSettings
+from holdfast.core.config.timeouts import (
     COMMAND_DCS_TIMEOUT_MS,
     COMMAND_REQUEST_TIMEOUT_S,
     MAX_TIMEOUT_PERIODS,
     LocalTimeouts,
     Timeouts,
 )
-from holdfast.ha.durability import compute_num_sync
-from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import (
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import (
     ConfigurationError,
     DcsUnavailableError,
     HoldfastError,
     HostEnvironmentError,
     StoredStateError,
 )
-from holdfast.model.event import Event
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
-from holdfast.model.topology import ClusterTopology, ProxyRecord
+from holdfast.core.model.event import Event
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.core.model.topology import ClusterTopology, ProxyRecord
+from holdfast.ha.durability import compute_num_sync
+from holdfast.ha.zones import ZoneRule
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.files import read_secret
 from holdfast.system.progress import timeout_unless
@@ -177,7 +177,7 @@ class ClusterClient:
         if self._http is None:
             from aiohttp import ClientTimeout
 
-            from holdfast.security.http_client import create_session
+            from holdfast.system.security.http_client import create_session
 
             timeout = ClientTimeout(total=MAX_TIMEOUT_PERIODS * COMMAND_REQUEST_TIMEOUT_S)
             self._http = create_session(self.settings.tls, timeout)

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.cluster_move import ClusterMove, MoveReport
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
-from holdfast.model.topology import ProxyRecord
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.cluster_move import ClusterMove, MoveReport
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.topology import ProxyRecord
 
 
 async def read_move(cluster: ClusterClient) -> ClusterMove | None:

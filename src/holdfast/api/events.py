@@ -6,9 +6,9 @@ import asyncio
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.event import Event
 from holdfast.dcs.hlc import sort_causally
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.event import Event
 
 
 async def read_events(cluster: ClusterClient) -> tuple[tuple[Event, ...], bool]:

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
 from holdfast import __version__
-from holdfast.model.api_version import API_PREFIX
+from holdfast.core.model.api_version import API_PREFIX
 from holdfast.system.http_server import HttpRoute, HttpServer
 
 OPENAPI_PATH: Final = "/openapi.json"

@@ -9,8 +9,8 @@ from typing import Any
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.model.errors import HoldfastError
-from holdfast.model.topology import ProxyRecord
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.topology import ProxyRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from holdfast.api.client import ClusterClient
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.quarantine import QuarantinedQuery
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.quarantine import QuarantinedQuery
 
 
 async def read_quarantined_queries(cluster: ClusterClient) -> tuple[QuarantinedQuery, ...]:

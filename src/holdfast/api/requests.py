@@ -16,9 +16,9 @@ from pydantic import JsonValue
 
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
 from holdfast.api.client import ClusterClient
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.model.event import Event
-from holdfast.model.requester import ORIGIN_HEADER, USER_HEADER, Requester
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
+from holdfast.core.model.event import Event
+from holdfast.core.model.requester import ORIGIN_HEADER, USER_HEADER, Requester
 
 log = structlog.get_logger(__name__)
 
@@ -55,7 +55,7 @@ def build_requester_headers() -> dict[str, str]:
 
 def get_requester(cluster: ClusterClient) -> Requester:
     """Identify the operator in what a command writes to the DCS itself. Raises `ConfigurationError`."""
-    from holdfast.security.tls import watch_credentials
+    from holdfast.system.security.tls import watch_credentials
 
     tls = cluster.settings.tls
     name = None if tls is None else watch_credentials(tls).get().common_name

@@ -17,13 +17,13 @@ from typing import BinaryIO, NamedTuple, Protocol
 from aiohttp import web
 
 from holdfast.api.agent_client import CHUNK_BYTES
-from holdfast.config.policy import Policy
-from holdfast.config.settings import NodeSettings
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.cluster_state import NodeRecord
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.json_record import JsonRecord
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.model.cluster_state import NodeRecord
-from holdfast.model.errors import ConfigurationError, HoldfastError
-from holdfast.model.json_record import JsonRecord
 from holdfast.system.http_server import Handler
 from holdfast.system.services import OptionalServices
 

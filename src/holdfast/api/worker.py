@@ -23,7 +23,7 @@ from pydantic import TypeAdapter
 
 from holdfast.api.agent_client import READ_ONLY_WORKER_PATH, WORKER_PATH, AgentUnavailableError, WorkerChannel
 from holdfast.api.client import ClusterClient
-from holdfast.model.errors import HoldfastError
+from holdfast.core.model.errors import HoldfastError
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ whether it is (manual, "Continuous Archiving in Standby"). A new primary therefo
 from __future__ import annotations
 
 from holdfast.backup.segments import LocalWal
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 from holdfast.system.account import OsUser
 from holdfast.system.files import sync_directory, write_atomically
 

@@ -7,11 +7,11 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.archive import ArchiveState, WalGap
-from holdfast.model.cluster_state import Region
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.archive import ArchiveState, WalGap
+from holdfast.core.model.cluster_state import Region
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
 IDLE_SWITCH_INTERVAL_MS = 300_000
 """Interval between segment switches while only the heartbeat commits."""

@@ -12,10 +12,10 @@ from holdfast.api.service import AgentContext, NotPrimaryError
 from holdfast.backup import archive_rules as rules
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.backup.segments import LocalWal, SegmentFetcher, holds_segment
-from holdfast.model.archive import ArchiveState, WalGap
-from holdfast.model.cluster_state import Region
-from holdfast.model.errors import BackupError
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.archive import ArchiveState, WalGap
+from holdfast.core.model.cluster_state import Region
+from holdfast.core.model.errors import BackupError
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.archive_slots import SESSION
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import sample_quorum_progress

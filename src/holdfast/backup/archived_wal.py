@@ -13,8 +13,8 @@ from pathlib import Path
 from holdfast.backup.planning import Archive, check_history
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.backup.types import find_damaged
-from holdfast.model.errors import BackupError, RepositoryDamageError
-from holdfast.model.lsn import Lsn, is_on_history
+from holdfast.core.model.errors import BackupError, RepositoryDamageError
+from holdfast.core.model.lsn import Lsn, is_on_history
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.wal.control_file import build_waldump_arguments
 from holdfast.postgres.wal.timelines import format_segment_name

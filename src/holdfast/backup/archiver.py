@@ -24,24 +24,24 @@ from holdfast.backup.repository import Repository, create_repository, has_cluste
 from holdfast.backup.rules import qualify_findings
 from holdfast.backup.segments import LocalWal, SegmentFetcher
 from holdfast.backup.types import BackupSource, ClusterIdentity
-from holdfast.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S
+from holdfast.core.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.cluster_state import NodeRecord, Region
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import BackupError, DcsUnavailableError, HoldfastError, PostgresError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.observation import Observation
-from holdfast.model.archive import ArchiveState
-from holdfast.model.cluster_state import NodeRecord, Region
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import BackupError, DcsUnavailableError, HoldfastError, PostgresError
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
 from holdfast.postgres.archive_slots import SESSION, RetentionSlot
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT, SECOND_ARCHIVE_SLOT
-from holdfast.security.tokens import Tokens
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import make_directory
+from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 

@@ -12,11 +12,11 @@ from holdfast.backup.archived_wal import ArchivedWal, StageCallback, open_archiv
 from holdfast.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint, choose_backup
 from holdfast.backup.recovery import REPLAY_SETTINGS, Recovery, change_owner, open_isolated_server
 from holdfast.backup.repository import CommittedHistory, Repository
-from holdfast.forensics.capture.repository import FILES_DIR, decrypt_capture, verify_capture
-from holdfast.forensics.lost.salvage.directory_copy import copy_tree
-from holdfast.model.capture import CaptureFileKind, CaptureManifest
-from holdfast.model.errors import BackupError, ConfigurationError
-from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.core.model.capture import CaptureFileKind, CaptureManifest
+from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.incident.forensics.capture.repository import FILES_DIR, decrypt_capture, verify_capture
+from holdfast.incident.forensics.lost.salvage.directory_copy import copy_tree
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import read_system_identifier

@@ -16,8 +16,8 @@ from holdfast.backup.planning import Archive, find_recoverable_windows, format_t
 from holdfast.backup.repository import Repository, list_clusters, open_repository
 from holdfast.backup.summary import BackupListing, ExpiryPlan, ListedBackup, WindowBounds
 from holdfast.backup.types import ClusterIdentity, find_damaged
-from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import BackupError, ConfigurationError
 
 
 async def choose_cluster(settings: BackupSettings, name: str | None, cluster_id: str | None) -> ClusterIdentity:

@@ -16,9 +16,9 @@ from typing import Final
 from holdfast.backup.planning import RestorePlan, RestoreTarget, format_time
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.backup.types import BackupKind
-from holdfast.model.errors import RepositoryDamageError
-from holdfast.model.json_record import JsonRecord
-from holdfast.model.lsn import Lsn, WalPosition, is_on_history
+from holdfast.core.model.errors import RepositoryDamageError
+from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.lsn import Lsn, WalPosition, is_on_history
 from holdfast.postgres.config_files import ServerFiles
 
 _DIRECTORY: Final = "configuration"

@@ -12,19 +12,19 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from holdfast.api.procedure.types import ProcedureRecord
 from holdfast.api.service import AgentContext, NotPrimaryError
 from holdfast.backup.archiver import Archiver
 from holdfast.backup.configuration import ConfigurationVersion, StoredConfiguration, write_configuration
-from holdfast.config.timeouts import CONFIGURATION_POLL_INTERVAL_S
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import BackupError, DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.quarantine import QuarantinedQuery
+from holdfast.core.config.timeouts import CONFIGURATION_POLL_INTERVAL_S
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import BackupError, DcsUnavailableError, HoldfastError, StoredStateError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.operator_files import has_access
-from holdfast.procedure.types import ProcedureRecord
 from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread

@@ -11,7 +11,7 @@ import psycopg
 from psycopg import sql
 
 from holdfast.backup.archived_wal import StageCallback
-from holdfast.model.errors import BackupError, RepositoryDamageError
+from holdfast.core.model.errors import BackupError, RepositoryDamageError
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.schema import OWNERSHIP_CHECKS

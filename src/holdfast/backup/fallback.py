@@ -18,13 +18,13 @@ from holdfast.backup.archiver import ArchivingAgent, empty_directory
 from holdfast.backup.planning import Archive
 from holdfast.backup.repository import CommittedHistory, Repository, open_repository
 from holdfast.backup.segments import holds_segment, install_segment
-from holdfast.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S, FALLBACK_CHECK_INTERVAL_S, FALLBACK_POLL_INTERVAL_S
-from holdfast.model.archive import ArchiveFallbackReport, FallbackState
-from holdfast.model.cluster_state import Region
-from holdfast.model.errors import BackupError, HoldfastError
-from holdfast.model.lsn import Lsn, WalPosition, is_on_history
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S, FALLBACK_CHECK_INTERVAL_S, FALLBACK_POLL_INTERVAL_S
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.core.model.cluster_state import Region
+from holdfast.core.model.errors import BackupError, HoldfastError
+from holdfast.core.model.lsn import Lsn, WalPosition, is_on_history
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, poll_server
 from holdfast.postgres.wal.timelines import find_timeline_at, install_history, read_newest_history

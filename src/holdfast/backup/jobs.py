@@ -20,17 +20,17 @@ from pydantic import JsonValue, ValidationError
 
 from holdfast.api.service import AgentContext, ServiceRoute, build_error_response
 from holdfast.backup.types import JOB_PATH, JobAccess, JobProgress, JobStatus
-from holdfast.config.timeouts import JOB_LEASE_S
-from holdfast.dcs.interface import DcsLease
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import (
+from holdfast.core.config.timeouts import JOB_LEASE_S
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
     DcsUnavailableError,
     HoldfastError,
     HostEnvironmentError,
 )
-from holdfast.model.json_record import get_adapter
+from holdfast.core.model.json_record import get_adapter
+from holdfast.dcs.interface import DcsLease
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)

@@ -15,13 +15,13 @@ from typing import Any
 
 from cryptography.fernet import Fernet, InvalidToken
 
-from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.postgres.programs import run_executable
-from holdfast.storage.encryption import Readable, Writable, import_pyrage
 from holdfast.system.commands import get_operator_environment
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.files import read_secret
+from holdfast.system.storage.encryption import Readable, Writable, import_pyrage
 
 _KEY_COMMAND_TIMEOUT_S = 60
 _PBKDF2_ITERATIONS = 600_000

@@ -28,17 +28,17 @@ from holdfast.backup.types import (
     JobProgress,
     VerificationRecord,
 )
-from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
-from holdfast.model.inventory import Inventory, format_names
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.inventory import Inventory, format_names
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory, read_inventory
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, connect, format_error
-from holdfast.storage.encryption import Writable
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import open_atomically
+from holdfast.system.storage.encryption import Writable
 from holdfast.system.tasks import cancel_and_wait
 
 GLOBALS_FILE: Final = "globals.sql"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from holdfast.api.monitoring.exposition import Metric, Samples, ms_to_seconds
 from holdfast.backup.summary import BackupSummary
-from holdfast.monitoring.exposition import Metric, Samples, ms_to_seconds
 
 
 def _sample_backup_times(summary: BackupSummary) -> Samples:

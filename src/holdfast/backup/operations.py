@@ -29,20 +29,26 @@ from holdfast.backup.types import (
     JobStatus,
     VerificationRecord,
 )
-from holdfast.config.timeouts import (
+from holdfast.core.config.timeouts import (
     BACKUP_LISTING_TIMEOUT_MS,
     DUMP_CATCH_UP_TIMEOUT_S,
     JOB_POLL_INTERVAL_S,
     JOB_REQUEST_TIMEOUT_MS,
 )
-from holdfast.model.archive import ArchiveState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import BackupError, ConfigurationError, DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.model.json_record import get_adapter
-from holdfast.model.node_report import NodeReport
-from holdfast.model.quoting import format_name
-from holdfast.model.replication_progress import QuorumProgress
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import (
+    BackupError,
+    ConfigurationError,
+    DcsUnavailableError,
+    HoldfastError,
+    StoredStateError,
+)
+from holdfast.core.model.json_record import get_adapter
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.quoting import format_name
+from holdfast.core.model.replication_progress import QuorumProgress
+from holdfast.core.model.server_view import ServerStatus
 
 T = TypeVar("T")
 MAX_RESTORE_POINT_BYTES = 63

@@ -16,10 +16,10 @@ from holdfast.backup.engines.options import build_storage_options, build_variabl
 from holdfast.backup.engines.programs import find_program
 from holdfast.backup.store import ObjectStore
 from holdfast.backup.types import BackupKind, BackupRecord, BackupSource
-from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import BackupError, RepositoryDamageError
-from holdfast.model.lsn import Lsn
-from holdfast.model.session_options import build_options
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import BackupError, RepositoryDamageError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.session_options import build_options
 from holdfast.postgres.programs import ProgramResult, run_executable
 from holdfast.postgres.session import SUPERUSER_SETTINGS
 from holdfast.postgres.wal.shutdown_checkpoint import compute_crc32c

@@ -14,9 +14,9 @@ from holdfast.backup.planning import Archive
 from holdfast.backup.repository import CommittedHistory, Repository, prepare_engine
 from holdfast.backup.store import open_store
 from holdfast.backup.types import BackupRecord, ClusterIdentity, RepositoryRecord, VerificationRecord
-from holdfast.config.settings import BackupSettings
-from holdfast.model.archive import ArchiveState
-from holdfast.model.errors import BackupError, ConfigurationError, RepositoryDamageError
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.postgres.wal.timelines import format_history_name, parse_segment_number
 from holdfast.system.disk import run_on_disk_thread
 

@@ -13,9 +13,9 @@ from itertools import pairwise
 
 from holdfast.backup.repository import CommittedHistory
 from holdfast.backup.types import BackupKind, BackupRecord
-from holdfast.model.archive import ArchiveState
-from holdfast.model.errors import BackupError, PostgresError, RepositoryDamageError
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.errors import BackupError, PostgresError, RepositoryDamageError
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, parse_segment_number
 
 _COPY_HINT = "Put it back from a copy of the repository"

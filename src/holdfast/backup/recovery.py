@@ -33,15 +33,15 @@ from holdfast.backup.portable_settings import write_portable_settings
 from holdfast.backup.repository import Repository
 from holdfast.backup.tablespace_records import PAGE_BYTES, apply_patch, build_patch
 from holdfast.backup.targets import plan_restore
-from holdfast.model.errors import (
+from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
     HostEnvironmentError,
     PostgresError,
     RepositoryDamageError,
 )
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.node_report import DEFAULT_DISK_LOW_BYTES
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.node_report import DEFAULT_DISK_LOW_BYTES
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer

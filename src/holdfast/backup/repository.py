@@ -37,18 +37,18 @@ from holdfast.backup.types import (
     RepositoryRecord,
     VerificationRecord,
 )
-from holdfast.config.settings import BackupSettings
-from holdfast.config.timeouts import PIN_REMOVAL_TIMEOUT_S
-from holdfast.model.archive import ArchiveState, WalGap
-from holdfast.model.errors import (
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.config.timeouts import PIN_REMOVAL_TIMEOUT_S
+from holdfast.core.model.archive import ArchiveState, WalGap
+from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
     HostEnvironmentError,
     RepositoryDamageError,
     StoredStateError,
 )
-from holdfast.model.json_record import JsonRecord, check_format
-from holdfast.model.lsn import Lsn, TimelineHistory
+from holdfast.core.model.json_record import JsonRecord, check_format
+from holdfast.core.model.lsn import Lsn, TimelineHistory
 from holdfast.postgres.wal.timelines import format_history_name, parse_history
 from holdfast.system.disk import run_on_disk_thread
 

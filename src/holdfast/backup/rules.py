@@ -14,11 +14,11 @@ from typing import Final
 
 from holdfast.backup.summary import BackupListing, BackupSummary, ExpiryPlan, ListedBackup
 from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, JobKind
-from holdfast.config.policy import Policy
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.formatting import format_duration
-from holdfast.model.lsn import TimelineHistory
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.formatting import format_duration
+from holdfast.core.model.lsn import TimelineHistory
 
 MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS

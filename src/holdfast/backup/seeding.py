@@ -13,7 +13,7 @@ from holdfast.backup.planning import Archive, RestoreTarget, choose_backup
 from holdfast.backup.recovery import change_owner
 from holdfast.backup.repository import Repository
 from holdfast.backup.types import BackupRecord
-from holdfast.model.errors import BackupError, HoldfastError
+from holdfast.core.model.errors import BackupError, HoldfastError
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.programs import run_program

@@ -17,15 +17,15 @@ from aiohttp import web
 
 from holdfast.api.agent_client import AgentClient
 from holdfast.api.service import ServiceRoute, build_file_route
-from holdfast.config.settings import NodeSettings
-from holdfast.model.errors import HoldfastError, HostEnvironmentError
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name, parse_segment_number
-from holdfast.security.http_client import create_session
-from holdfast.security.tokens import Tokens
 from holdfast.system.account import OsUser
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import sync_directory, write_atomically
+from holdfast.system.security.http_client import create_session
+from holdfast.system.security.tokens import Tokens
 
 SEGMENT_PATH = "/wal/segment"
 _NAME_PATTERN = r"[0-9A-F]{24}"

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 import structlog
 from aiohttp import web
 
+from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.backup import catalog, logical, rules
 from holdfast.backup.archiver import Archiver
@@ -38,9 +39,9 @@ from holdfast.backup.types import (
     VerificationRecord,
 )
 from holdfast.backup.verification import verify_backup
-from holdfast.config.timeouts import BACKUP_LISTING_TIMEOUT_MS, BACKUP_SCHEDULE_INTERVAL_S, JOB_POLL_INTERVAL_S
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import (
+from holdfast.core.config.timeouts import BACKUP_LISTING_TIMEOUT_MS, BACKUP_SCHEDULE_INTERVAL_S, JOB_POLL_INTERVAL_S
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
     DcsUnavailableError,
@@ -49,9 +50,8 @@ from holdfast.model.errors import (
     RepositoryDamageError,
     StoredStateError,
 )
-from holdfast.model.findings import HealthFinding
-from holdfast.model.lsn import Lsn
-from holdfast.monitoring.exposition import render_metrics
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.system.disk import run_on_disk_thread

@@ -19,12 +19,12 @@ from typing import IO, Any, TypeVar
 from holdfast.backup.engines.options import build_storage_options, build_variables, extract_error
 from holdfast.backup.engines.programs import find_program
 from holdfast.backup.keys import DataKey, DecryptionError
-from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import BackupError, ConfigurationError, RepositoryDamageError
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.postgres.environment import build_environment
-from holdfast.storage.encryption import Readable, Writable
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import make_directory, open_atomically, sync_directory
+from holdfast.system.storage.encryption import Readable, Writable
 
 T = TypeVar("T")
 _CHUNK_BYTES = 1024 * 1024

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from pydantic import computed_field
 
 from holdfast.backup.types import BackupKind, BackupRecord, JobStatus, VerificationRecord
-from holdfast.model.archive import ArchiveState
-from holdfast.model.json_record import JsonRecord
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.lsn import Lsn
 
 
 @dataclass(frozen=True, slots=True)

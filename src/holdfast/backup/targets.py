@@ -19,8 +19,8 @@ from holdfast.backup.planning import (
     find_recoverable_windows,
 )
 from holdfast.backup.types import BackupRecord
-from holdfast.model.errors import BackupError, RepositoryDamageError
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.errors import BackupError, RepositoryDamageError
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.timelines import find_timeline_at
 
 _TRANSACTION_END = re.compile(r"(?P<kind>COMMIT|ABORT)(?:_PREPARED (?P<xid>\d+):)? (?P<time>[\d-]+ [\d:.]+) UTC")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
-from holdfast.model.json_record import JsonRecord
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
+from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 
 REPOSITORY_FORMAT = 1
 UNLOGGED_ON_STANDBY = "a standby cannot read unlogged relations"

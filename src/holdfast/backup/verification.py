@@ -16,10 +16,10 @@ from holdfast.backup.planning import Archive, RestoreTarget, choose_backup, find
 from holdfast.backup.recovery import Recovery, open_recovery
 from holdfast.backup.repository import Repository
 from holdfast.backup.types import BackupRecord, VerificationRecord
-from holdfast.model.archive import WalGap
-from holdfast.model.errors import BackupError, HoldfastError, HostEnvironmentError, RepositoryDamageError
-from holdfast.model.lsn import Lsn
-from holdfast.model.node_report import DEFAULT_DISK_LOW_BYTES
+from holdfast.core.model.archive import WalGap
+from holdfast.core.model.errors import BackupError, HoldfastError, HostEnvironmentError, RepositoryDamageError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.node_report import DEFAULT_DISK_LOW_BYTES
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.wal.timelines import format_history_name

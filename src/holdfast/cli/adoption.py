@@ -11,13 +11,13 @@ import click
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import StepPrinter, echo, json_option, print_json
-from holdfast.model.errors import HoldfastError
+from holdfast.core.model.errors import HoldfastError
 
 if TYPE_CHECKING:
-    from holdfast.adoption.queries import RunningServer
-    from holdfast.adoption.types import Plan
-    from holdfast.config.settings import NodeSettings
+    from holdfast.core.config.settings import NodeSettings
     from holdfast.dcs.interface import Dcs
+    from holdfast.deploy.adoption.queries import RunningServer
+    from holdfast.deploy.adoption.types import Plan
 
 _config_option = click.option(
     "--config",
@@ -39,7 +39,7 @@ def adopt(config: Path, dry_run: bool, as_json: bool) -> None:
     Run it on the primary, then on each standby, then on the primary again. Start the agents afterwards. Patroni must be
     paused and stopped first. An interrupted run can be repeated.
     """
-    from holdfast.adoption.adopt import plan_adoption
+    from holdfast.deploy.adoption.adopt import plan_adoption
 
     _run(config, lambda settings, server, dcs: plan_adoption(settings, config, server, dcs), dry_run, as_json)
 
@@ -54,7 +54,7 @@ def release(config: Path, dry_run: bool, as_json: bool) -> None:
     Pause the cluster and stop the agents, then run it on every host, the primary first. An interrupted run can be
     repeated.
     """
-    from holdfast.adoption.release import plan_release
+    from holdfast.deploy.adoption.release import plan_release
 
     _run(config, plan_release, dry_run, as_json)
 
@@ -65,10 +65,10 @@ def _run(
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    from holdfast.adoption.queries import open_server
     from holdfast.api.client import ClusterClient
-    from holdfast.config.settings import NodeSettings, parse_client_settings, parse_settings
+    from holdfast.core.config.settings import NodeSettings, parse_client_settings, parse_settings
     from holdfast.dcs.etcd import build_dry_run_settings
+    from holdfast.deploy.adoption.queries import open_server
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()

@@ -10,9 +10,9 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
-from holdfast.model.formatting import pluralize
-from holdfast.model.quoting import format_name
-from holdfast.tuning.advisor.facts import Advice, Check
+from holdfast.core.model.formatting import pluralize
+from holdfast.core.model.quoting import format_name
+from holdfast.health.tuning.advisor.facts import Advice, Check
 
 
 @click.command()
@@ -32,7 +32,7 @@ def advise(ctx: click.Context, skip: tuple[str, ...], as_json: bool) -> None:
     All databases are examined, and nothing is changed. The exit status is 1 if there is a warning, else 2 if a check
     could not be made, else 0.
     """
-    from holdfast.tuning.advisor import advice
+    from holdfast.health.tuning.advisor import advice
 
     report = run_with_cluster(lambda cluster: advice.advise(cluster, [Check(name) for name in skip]))
     warnings = sum(item.severity == "warning" for item in report.advice)

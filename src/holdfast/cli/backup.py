@@ -21,16 +21,16 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.formatting import format_bytes, format_duration
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.formatting import format_bytes, format_duration
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.backup.repository import Repository
     from holdfast.backup.summary import BackupListing, BackupStatus, ListedBackup, WindowBounds
     from holdfast.backup.types import JobProgress
-    from holdfast.model.json_record import JsonRecord
-    from holdfast.ops.status import ClusterStatus
+    from holdfast.cluster.ops.status import ClusterStatus
+    from holdfast.core.model.json_record import JsonRecord
 
 T = TypeVar("T")
 _PROGRESS_INTERVAL_S = 5
@@ -95,7 +95,7 @@ def list_backups(cluster_id: str | None, repo: int, as_json: bool) -> None:
     """List the backups and the recoverable windows. With an agent's file or --dir, this needs no running cluster."""
     from holdfast.api.agent_client import AgentUnavailableError
     from holdfast.backup.operations import fetch_listing
-    from holdfast.model.errors import DcsUnavailableError
+    from holdfast.core.model.errors import DcsUnavailableError
 
     listing = None
     if cluster_id is None:

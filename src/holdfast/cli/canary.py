@@ -13,7 +13,7 @@ from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.canary.operations import CanaryReport
+    from holdfast.change.canary.operations import CanaryReport
 
 _Command = TypeVar("_Command", bound=Callable[..., None])
 _MIN_OBSERVATION_S = 10
@@ -40,7 +40,7 @@ def get_observation_s(canary: bool, observe: int | None) -> int | None:
 
 def print_report(report: CanaryReport, as_json: bool) -> dict[str, Any]:
     """Print a canary's result, and return the fields for the command's JSON. Exits unless the canary has passed."""
-    from holdfast.canary.types import CanaryResult
+    from holdfast.change.canary.types import CanaryResult
     from holdfast.cli.procedure import print_plan
 
     fields = {"canary": {name: value for name, value in asdict(report).items() if name not in ("steps", "config")}}
@@ -71,7 +71,7 @@ def canary() -> None:
 @json_option
 def abort(dry_run: bool, as_json: bool) -> None:
     """Complete the rollback of a canary whose command was killed, and remove its record."""
-    from holdfast.canary.operations import abort_canary
+    from holdfast.change.canary.operations import abort_canary
 
     title = run_with_cluster(lambda cluster: abort_canary(cluster, StepPrinter(quiet=as_json), dry_run=dry_run))
     if as_json:

@@ -15,10 +15,10 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import ProgressBars, cluster_options, echo, format_timestamp, json_option, print_json
-from holdfast.model.formatting import format_count, format_duration, pluralize
+from holdfast.core.model.formatting import format_count, format_duration, pluralize
 
 if TYPE_CHECKING:
-    from holdfast.model.capture import CaptureManifest
+    from holdfast.core.model.capture import CaptureManifest
 
 node_option = click.option("--node", help="Only captures of this node.")
 epoch_option = click.option("--epoch", type=int, help="Only captures of this epoch.")
@@ -40,7 +40,7 @@ def capture() -> None:
 @click.pass_context
 def list_captures(ctx: click.Context, as_json: bool) -> None:
     """List all captures, oldest first. Exit with status 1 if a node does not respond."""
-    from holdfast.forensics.capture.operations import read_captures
+    from holdfast.incident.forensics.capture.operations import read_captures
 
     captures, unreachable = run_with_cluster(read_captures)
     if as_json:
@@ -89,8 +89,8 @@ def verify(ctx: click.Context, node: str | None, epoch: int | None, path: Path |
     The node that stores the capture reads the files. No key is needed for an encrypted capture. Exit with status 1 if a
     file is missing, damaged or unexpected.
     """
-    from holdfast.forensics.capture.operations import verify_on_node
-    from holdfast.forensics.capture.repository import verify_capture
+    from holdfast.incident.forensics.capture.operations import verify_on_node
+    from holdfast.incident.forensics.capture.repository import verify_capture
 
     if path is not None:
         manifest, problems = verify_capture(path)
@@ -118,7 +118,7 @@ def verify(ctx: click.Context, node: str | None, epoch: int | None, path: Path |
 @json_option
 def download(target: Path, node: str | None, epoch: int | None, as_json: bool) -> None:
     """Copy the newest matching capture from its node into a new directory, which --path accepts."""
-    from holdfast.forensics.capture.operations import download_capture
+    from holdfast.incident.forensics.capture.operations import download_capture
 
     selected = _select_capture(node, epoch, None)
     with _show_progress(hidden=as_json) as progress:
@@ -153,8 +153,8 @@ def decrypt(
     as_json: bool,
 ) -> None:
     """Decrypt a capture into a new directory. Single files can also be decrypted with `age -d`."""
-    from holdfast.forensics.capture.operations import download_and_decrypt
-    from holdfast.forensics.capture.repository import decrypt_capture
+    from holdfast.incident.forensics.capture.operations import download_and_decrypt
+    from holdfast.incident.forensics.capture.repository import decrypt_capture
 
     if path is not None:
         written = decrypt_capture(path, identity, target)
@@ -178,8 +178,8 @@ def _show_progress(*, hidden: bool) -> Iterator[Callable[[int, int], None]]:
 
 
 def _select_capture(node: str | None, epoch: int | None, path: Path | None) -> CaptureManifest:
-    from holdfast.forensics.capture.operations import read_captures, select_capture
-    from holdfast.forensics.capture.repository import read_capture
+    from holdfast.incident.forensics.capture.operations import read_captures, select_capture
+    from holdfast.incident.forensics.capture.repository import read_capture
 
     if path is not None:
         return read_capture(path)

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.output import json_option, print_json
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from holdfast.security.renewal import CertificateFile
+    from holdfast.system.security.renewal import CertificateFile
 
 _PATH = click.Path(path_type=Path)
 _ca_option = click.option("--ca", "ca_dir", required=True, type=_PATH, help="Directory with ca.crt and ca.key.")
@@ -30,7 +30,7 @@ def certificates() -> None:
 @json_option
 def create_ca(directory: Path, name: str, as_json: bool) -> None:
     """Create a CA in DIRECTORY, for example to replace the current one."""
-    from holdfast.security.pki import CertificateAuthority
+    from holdfast.system.security.pki import CertificateAuthority
 
     if (directory / "ca.crt").exists():
         raise ConfigurationError(f"{directory} already contains a CA: choose another directory")
@@ -55,7 +55,7 @@ def issue(
     name: str, addresses: tuple[str, ...], ca_dir: Path, output: Path | None, days: int | None, as_json: bool
 ) -> None:
     """Issue a certificate for a host, with its host names and IP ADDRESSES, or for an operator, without any."""
-    from holdfast.security.renewal import CertificateFile
+    from holdfast.system.security.renewal import CertificateFile
 
     path = output or Path(f"{name}.crt")
     if path.suffix in ("", ".key"):
@@ -75,13 +75,13 @@ def issue(
 @json_option
 def renew(files: tuple[Path, ...], ca_dir: Path, days: int | None, as_json: bool) -> None:
     """Replace the certificates in FILES, and the .key file next to each, keeping their names and addresses."""
-    from holdfast.security.renewal import CertificateFile
+    from holdfast.system.security.renewal import CertificateFile
 
     _write([CertificateFile.read(path) for path in files], ca_dir, days, as_json=as_json)
 
 
 def _write(files: Sequence[CertificateFile], ca_dir: Path, days: int | None, *, as_json: bool) -> None:
-    from holdfast.security.pki import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
+    from holdfast.system.security.pki import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
 
     authority, days = CertificateAuthority.load(ca_dir), days or CERTIFICATE_VALIDITY_DAYS
     for file in files:

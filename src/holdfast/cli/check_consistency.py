@@ -10,12 +10,12 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import ProgressBars, cluster_options, echo, expand_commands, json_option, print_json
-from holdfast.model.formatting import pluralize
+from holdfast.core.model.formatting import pluralize
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.forensics.consistency.operations import ComparisonProgress
-    from holdfast.forensics.consistency.types import ConsistencyReport, TableMismatch
+    from holdfast.incident.forensics.consistency.operations import ComparisonProgress
+    from holdfast.incident.forensics.consistency.types import ConsistencyReport, TableMismatch
 
 
 @click.command()
@@ -51,7 +51,7 @@ def consistency(
     policy set NODE.readable=true`. Exit with status 1 if rows differ or data is corrupted.
     """
     from holdfast.api.requests import record_audit_event
-    from holdfast.forensics.consistency.operations import Throttle, compare_standbys, exclude_from_reads
+    from holdfast.incident.forensics.consistency.operations import Throttle, compare_standbys, exclude_from_reads
 
     bars = ProgressBars(hidden=as_json)
 

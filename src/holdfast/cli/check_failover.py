@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -13,34 +12,24 @@ from holdfast.cli.output import cluster_options, echo, expand_commands, json_opt
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.ha.failover_forecast import ClusterForecast, DurationEstimate, FailoverForecast
+    from holdfast.ha.failover_forecast import ClusterForecast, FailoverForecast
 
 
 @click.command()
 @cluster_options
-@click.option(
-    "--report",
-    "report_dir",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=Path("holdfast-report"),
-    show_default=True,
-    help="Directory of drill reports. Drills run with the same settings provide the RTO estimate.",
-)
 @json_option
 @click.pass_context
-def failover(ctx: click.Context, report_dir: Path, as_json: bool) -> None:
+def failover(ctx: click.Context, as_json: bool) -> None:
     """Predict what would happen if the primary or a standby failed now.
 
     The failover rules are applied to the agents' current reports; nothing is changed. Exit with status 1 if no standby
     could be promoted. In a standby region, predict the loss of the primary region.
     """
-    from holdfast.cdc.operations import list_slots_at_risk
-    from holdfast.ops.failover_check import read_forecast
+    from holdfast.cluster.cdc.operations import list_slots_at_risk
+    from holdfast.cluster.ops.failover_check import read_forecast
 
     async def read(cluster: ClusterClient) -> tuple[ClusterForecast, list[str]]:
-        return await read_forecast(cluster, _estimate_from_drills(cluster, report_dir)), await list_slots_at_risk(
-            cluster
-        )
+        return await read_forecast(cluster), await list_slots_at_risk(cluster)
 
     forecast, slots = run_with_cluster(read)
     if as_json:
@@ -52,20 +41,6 @@ def failover(ctx: click.Context, report_dir: Path, as_json: bool) -> None:
         for line in (*_format_forecast(forecast), *slot_lines):
             echo(expand_commands(line))
     ctx.exit(0 if forecast.on_primary_loss.candidate is not None else EXIT_FAILED)
-
-
-def _estimate_from_drills(cluster: ClusterClient, report_dir: Path) -> DurationEstimate | None:
-    """Estimate the RTO from primary-crash drills that ran with this cluster's settings."""
-    from holdfast.drill.results.archive import DrillArchive, summarize
-    from holdfast.ha.failover_forecast import DurationEstimate
-
-    for row in summarize(DrillArchive(report_dir.absolute() / "history.jsonl").read_entries()):
-        is_comparable = row.drill == "primary-crash" and row.settings == cluster.settings_hash
-        if is_comparable and row.median_stall_ms is not None and row.worst_stall_ms is not None:
-            count = f"{row.runs} drills" if row.runs > 1 else "one drill"
-            text = f"based on {count} of primary-crash with these settings (worst: {row.worst_stall_ms:,.0f} ms)"
-            return DurationEstimate(round(row.median_stall_ms), text)
-    return None
 
 
 def _format_forecast(prediction: ClusterForecast) -> list[str]:
@@ -111,5 +86,5 @@ def _format_rpo(takeover: FailoverForecast) -> str:
 
 def _format_rto(takeover: FailoverForecast) -> str:
     if takeover.rto is None:
-        return "unknown: no failover or drill has been measured yet"
+        return "unknown: no failover has been measured yet"
     return f"about {takeover.rto.ms:,} ms {takeover.rto.source}"

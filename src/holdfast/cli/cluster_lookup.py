@@ -11,11 +11,11 @@ import click
 
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import CONFIG_ENV_VAR, DEFAULT_CONFIG, DEFAULT_DIRECTORY, get_cluster_option
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.config.settings import NodeSettings, WitnessSettings
+    from holdfast.core.config.settings import NodeSettings, WitnessSettings
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ def _get_command_name() -> str:
 
 def read_voter_settings() -> NodeSettings | WitnessSettings | None:
     """Return the selected file's settings if it is that of an agent or a witness. Raises `ConfigurationError`."""
-    from holdfast.config.settings import parse_voter_settings
+    from holdfast.core.config.settings import parse_voter_settings
 
     source, path = _select_source()
     return None if source == "--dir" else parse_voter_settings(read_config(path, source), path)
@@ -75,12 +75,12 @@ def read_voter_settings() -> NodeSettings | WitnessSettings | None:
 
 def read_node_settings() -> NodeSettings | None:
     """Return the settings in the selected agent's file, or those of a local cluster's first node."""
-    from holdfast.config.settings import NodeSettings
+    from holdfast.core.config.settings import NodeSettings
 
     source, path = _select_source()
     if source == "--dir":
-        from holdfast.sandbox.configs import build_node_settings
-        from holdfast.sandbox.layout import ClusterLayout
+        from holdfast.deploy.sandbox.configs import build_node_settings
+        from holdfast.deploy.sandbox.layout import ClusterLayout
 
         layout = ClusterLayout.from_directory(path)
         return build_node_settings(layout, file := layout.load(), file.nodes[0])
@@ -121,10 +121,10 @@ def _select_source() -> tuple[str, Path]:
 
 def _open_cluster(source: str, path: Path) -> ClusterClient:
     if source == "--dir":
-        from holdfast.sandbox.cluster import LocalCluster
+        from holdfast.deploy.sandbox.cluster import LocalCluster
 
         return LocalCluster.open(path)
     from holdfast.api.client import ClusterClient
-    from holdfast.config.settings import parse_client_settings
+    from holdfast.core.config.settings import parse_client_settings
 
     return ClusterClient(parse_client_settings(read_config(path, source), path))

@@ -24,14 +24,14 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.hba import normalize_rule
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.hba import normalize_rule
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.canary.operations import CanaryReport
-    from holdfast.model.cluster_config import ClusterConfig
-    from holdfast.ops.cluster_config import ConfigChangeResult, ConfigSnapshot, NodeStatuses
+    from holdfast.change.canary.operations import CanaryReport
+    from holdfast.cluster.ops.cluster_config import ConfigChangeResult, ConfigSnapshot, NodeStatuses
+    from holdfast.core.model.cluster_config import ClusterConfig
 
 _Values = tuple[dict[str, str], list[str]]
 """Parameters and HBA rules."""
@@ -212,7 +212,7 @@ def _flatten(table: dict[str, Any], prefix: str) -> dict[str, str]:
 
 
 def _read_snapshot() -> ConfigSnapshot:
-    from holdfast.ops import cluster_config
+    from holdfast.cluster.ops import cluster_config
 
     return run_with_cluster(cluster_config.read_config)
 
@@ -224,7 +224,7 @@ def _change(
     as_json: bool,
     base: ConfigSnapshot | None = None,
 ) -> None:
-    from holdfast.ops import cluster_config
+    from holdfast.cluster.ops import cluster_config
 
     async def change(cluster: ClusterClient) -> ConfigChangeResult | CanaryReport:
         snapshot, progress = base or await cluster_config.read_config(cluster), StepPrinter(quiet=as_json)
@@ -233,7 +233,7 @@ def _change(
             return await cluster_config.change_config(
                 cluster, snapshot, parameters, hba, dry_run=dry_run, progress=progress
             )
-        from holdfast.canary import operations, preflight
+        from holdfast.change.canary import operations, preflight
 
         make_plan = partial(preflight.plan_config_change, cluster, snapshot, parameters, hba)
         return await operations.run_canary(cluster, make_plan, progress, observation_s=observation_s, dry_run=dry_run)

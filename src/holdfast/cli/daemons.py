@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from pydantic import BaseModel
 
-    from holdfast.config.settings import NodeSettings, ProxySettings, WitnessSettings
+    from holdfast.core.config.settings import NodeSettings, ProxySettings, WitnessSettings
     from holdfast.dcs.interface import Dcs
 
     SettingsT = TypeVar("SettingsT", bound=BaseModel)
@@ -34,7 +34,7 @@ _check_option = click.option("--check", is_flag=True, help="Only check that this
 
 
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
-    from holdfast.config.settings import parse_settings
+    from holdfast.core.config.settings import parse_settings
 
     return parse_settings(read_config(path), settings_type, str(path))
 
@@ -61,7 +61,7 @@ def agent(config: Path, bootstrap: bool, check: bool) -> None:
     stops them without a switchover.
     """
     daemon.defer_sighup()
-    from holdfast.config.settings import NodeSettings
+    from holdfast.core.config.settings import NodeSettings
 
     read_settings = partial(_load_settings, config, NodeSettings)
     settings = read_settings()
@@ -83,7 +83,7 @@ def agent(config: Path, bootstrap: bool, check: bool) -> None:
 def witness(config: Path, check: bool) -> None:
     """Run a witness: a voter without PostgreSQL, such as the third voter of a two-node cluster."""
     daemon.defer_sighup()
-    from holdfast.config.settings import WitnessSettings
+    from holdfast.core.config.settings import WitnessSettings
 
     read_settings = partial(_load_settings, config, WitnessSettings)
     settings = read_settings()
@@ -123,7 +123,7 @@ def proxy(config: Path) -> None:
     from holdfast.system.systemd import take_stored_sockets
 
     inherited = take_stored_sockets()
-    from holdfast.config.settings import ProxySettings
+    from holdfast.core.config.settings import ProxySettings
     from holdfast.proxy.net.loop import new_event_loop
 
     settings = _load_settings(config, ProxySettings)
@@ -158,11 +158,11 @@ def vip(config: Path, check: bool) -> None:
 
     On SIGTERM, it releases the address, which ends the connections to it.
     """
-    from holdfast.config.settings import VipSettings
+    from holdfast.core.config.settings import VipSettings
 
     settings = _load_settings(config, VipSettings)
     _configure_logs(vip=str(settings.address))
-    from holdfast.vip.run import check_host, run_vip
+    from holdfast.deploy.vip.run import check_host, run_vip
 
     if check:
         run_async(check_host(settings))
@@ -178,7 +178,7 @@ def vip(config: Path, check: bool) -> None:
 def supervise(directory: Path, tied: bool, remove: bool) -> None:
     """Supervise the processes of a local cluster."""
 
-    from holdfast.sandbox.supervisor import AlreadySupervisedError, Supervisor
+    from holdfast.deploy.sandbox.supervisor import AlreadySupervisedError, Supervisor
 
     try:
         asyncio.run(Supervisor(directory / "run", tied=tied, remove=directory if remove else None).run())

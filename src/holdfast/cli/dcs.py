@@ -12,11 +12,11 @@ import click
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import TerminatedError, run_async
 from holdfast.cli.output import StepPrinter, cluster_options, expand_commands, json_option, print_json
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.ops.dcs_rebuild import RebuildProposal
+    from holdfast.cluster.ops.dcs_rebuild import RebuildProposal
 
 
 @click.group()
@@ -43,7 +43,7 @@ def rebuild(dry_run: bool, ignored: tuple[str, ...], yes: bool, as_json: bool) -
     if not (dry_run or yes) and (as_json or not sys.stdin.isatty()):
         raise click.UsageError("cannot ask for confirmation: review the plan with --dry-run, then use --yes.")
     from holdfast.api.requests import require_operator_right
-    from holdfast.ops.dcs_rebuild import apply_rebuild, propose_rebuild
+    from holdfast.cluster.ops.dcs_rebuild import apply_rebuild, propose_rebuild
 
     async def run(cluster: ClusterClient) -> RebuildProposal:
         proposal = await propose_rebuild(cluster, frozenset(ignored))
@@ -72,7 +72,7 @@ def member(config: Path) -> None:
 
     A host that is not a member, or no longer one, first waits for `holdfast node add`. The process then becomes etcd.
     """
-    from holdfast.config.settings import parse_client_settings
+    from holdfast.core.config.settings import parse_client_settings
     from holdfast.dcs.local_member import LocalMember, prepare_start
     from holdfast.system.logging_setup import configure_process_logs
 

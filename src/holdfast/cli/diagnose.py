@@ -19,7 +19,7 @@ def diagnose(ctx: click.Context, as_json: bool) -> None:
     Every node is sampled for about a second. Exit with status 1 if there is a problem, or if a component could not be
     examined.
     """
-    from holdfast.response import operations
+    from holdfast.health.response import operations
 
     diagnosis = run_with_cluster(operations.diagnose)
     if as_json:

@@ -11,7 +11,7 @@ import click
 from holdfast.cli.cluster_lookup import read_voter_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
-from holdfast.doctor.types import CheckArea, CheckResult, CheckStatus
+from holdfast.health.doctor.types import CheckArea, CheckResult, CheckStatus
 
 
 @click.command()
@@ -26,8 +26,8 @@ def doctor(ctx: click.Context, local: bool, show_all: bool, as_json: bool) -> No
     Nothing is changed. A check that could not be made is reported as unknown. The exit status is 1 if there is an
     error, and 0 if there are only warnings or unknown results.
     """
-    from holdfast.doctor.operations import collect_cluster_facts, collect_local_facts
-    from holdfast.doctor.rules import run_checks
+    from holdfast.health.doctor.operations import collect_cluster_facts, collect_local_facts
+    from holdfast.health.doctor.rules import run_checks
 
     own = read_voter_settings()
     if not local:

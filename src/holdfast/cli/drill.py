@@ -22,15 +22,15 @@ from holdfast.cli.drill_options import (
 )
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
 from holdfast.cli.output import StepPrinter, emit_result, expand_commands, json_option, print_json
-from holdfast.model.errors import HostEnvironmentError
-from holdfast.model.formatting import format_duration
+from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.core.model.formatting import format_duration
 
 if TYPE_CHECKING:
-    from holdfast.config.settings import PoolMode
-    from holdfast.drill.backup.context import RepositoryKind
-    from holdfast.drill.results.archive import ArchiveEntry
-    from holdfast.drill.scenario import Drill
-    from holdfast.drill.standalone import StandaloneDrill
+    from holdfast.core.config.settings import PoolMode
+    from holdfast.lab.drill.backup.context import RepositoryKind
+    from holdfast.lab.drill.results.archive import ArchiveEntry
+    from holdfast.lab.drill.scenario import Drill
+    from holdfast.lab.drill.standalone import StandaloneDrill
 
 ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
@@ -46,26 +46,26 @@ def drill() -> None:
 
 
 def _load_catalogue() -> dict[str, Drill]:
-    from holdfast.drill.catalogue import CATALOGUE
+    from holdfast.lab.drill.catalogue import CATALOGUE
 
     return CATALOGUE
 
 
 def _load_standalone() -> dict[str, StandaloneDrill]:
     """Return the drills that build their own servers."""
-    from holdfast.drill.adoption.scenario import ADOPTION_DRILLS
-    from holdfast.drill.backup.catalogue import BACKUP_DRILLS
-    from holdfast.drill.canary import CANARY
-    from holdfast.drill.cdc.scenario import CDC_FAILOVER
-    from holdfast.drill.game_day import GAME_DAY
-    from holdfast.drill.major_upgrade import MAJOR_UPGRADE
-    from holdfast.drill.majority_loss import MAJORITY_LOSS
-    from holdfast.drill.migration.scenario import ONLINE_MIGRATION
-    from holdfast.drill.region.scenarios import REGION_DRILLS
-    from holdfast.drill.replay.scenario import TRANSACTION_REPLAY
-    from holdfast.drill.response.disk_filling import DISK_FILLING
-    from holdfast.drill.response.lag_rising import LAG_RISING
-    from holdfast.drill.starvation.scenario import CPU_STARVATION
+    from holdfast.lab.drill.adoption.scenario import ADOPTION_DRILLS
+    from holdfast.lab.drill.backup.catalogue import BACKUP_DRILLS
+    from holdfast.lab.drill.canary import CANARY
+    from holdfast.lab.drill.cdc.scenario import CDC_FAILOVER
+    from holdfast.lab.drill.game_day import GAME_DAY
+    from holdfast.lab.drill.major_upgrade import MAJOR_UPGRADE
+    from holdfast.lab.drill.majority_loss import MAJORITY_LOSS
+    from holdfast.lab.drill.migration.scenario import ONLINE_MIGRATION
+    from holdfast.lab.drill.region.scenarios import REGION_DRILLS
+    from holdfast.lab.drill.replay.scenario import TRANSACTION_REPLAY
+    from holdfast.lab.drill.response.disk_filling import DISK_FILLING
+    from holdfast.lab.drill.response.lag_rising import LAG_RISING
+    from holdfast.lab.drill.starvation.scenario import CPU_STARVATION
 
     single = (
         CDC_FAILOVER,
@@ -203,7 +203,7 @@ def run_drill(
 
     `shop` runs all drills of the example shop, and a comma-separated list runs some of them.
     """
-    from holdfast.drill.backup.catalogue import BACKUP_DRILLS
+    from holdfast.lab.drill.backup.catalogue import BACKUP_DRILLS
 
     if repository is not None and name not in BACKUP_DRILLS:
         raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
@@ -240,7 +240,7 @@ def run_drill(
 
 
 def _select_drills(name: str, pool_mode: PoolMode | None, offender: str | None, no_control: bool) -> list[Drill]:
-    from holdfast.drill.overload.drills import select_trials
+    from holdfast.lab.drill.overload.drills import select_trials
 
     if name == ALL:
         return list(_load_catalogue().values())
@@ -252,7 +252,7 @@ def _select_drills(name: str, pool_mode: PoolMode | None, offender: str | None, 
 
 def _run_on_hosts(drills: list[Drill], drill_args: DrillArguments, runs: int | None, no_resume: bool) -> int:
     """Run drills in a new network namespace, and return the exit status."""
-    from holdfast.drill.hosts import namespaces
+    from holdfast.lab.drill.hosts import namespaces
     from holdfast.system.logging_setup import configure_quiet_logs
 
     check_output_paths(drill_args)
@@ -266,10 +266,10 @@ def _run_on_hosts(drills: list[Drill], drill_args: DrillArguments, runs: int | N
 async def _run_campaign(
     drills: list[Drill], drill_args: DrillArguments, runs: int | None, no_resume: bool
 ) -> tuple[list[ArchiveEntry], int]:
-    from holdfast.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
-    from holdfast.drill.options import DrillOptions
-    from holdfast.drill.progress import make_observer
-    from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
+    from holdfast.lab.drill.campaign import Campaign, PlannedRun, plan_runs, run_campaign
+    from holdfast.lab.drill.options import DrillOptions
+    from holdfast.lab.drill.progress import make_observer
+    from holdfast.lab.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
 
     to_stderr = drill_args.as_json
     steps = StepPrinter(err=to_stderr)
@@ -320,7 +320,7 @@ def history(as_json: bool, report_dir: Path, as_table: bool) -> None:
 
     Runs are comparable only if they have the same settings hash.
     """
-    from holdfast.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
+    from holdfast.lab.drill.results.archive import DrillArchive, format_phase_table, format_table, summarize
 
     entries = DrillArchive(report_dir / HISTORY_FILE).read_entries()
     if as_json:

@@ -18,13 +18,13 @@ import click
 
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
 from holdfast.cli.output import StepPrinter, emit_result, json_option, output_option
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 
 if TYPE_CHECKING:
-    from holdfast.drill.backup.context import RepositoryKind
-    from holdfast.drill.results.result import DrillResult
-    from holdfast.drill.standalone import StandaloneDrill
-    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.lab.drill.backup.context import RepositoryKind
+    from holdfast.lab.drill.results.result import DrillResult
+    from holdfast.lab.drill.standalone import StandaloneDrill
 
 SHOP = "shop"
 
@@ -99,8 +99,8 @@ def run_standalone(
     rows: int | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
-    from holdfast.drill.hosts.namespaces import enter_namespace
-    from holdfast.drill.standalone import StandaloneOptions
+    from holdfast.lab.drill.hosts.namespaces import enter_namespace
+    from holdfast.lab.drill.standalone import StandaloneOptions
     from holdfast.system.logging_setup import configure_quiet_logs
 
     check_output_paths(drill_args)
@@ -122,7 +122,7 @@ async def run_on_temporary_cluster(
     drill_args: DrillArguments, *, nodes: int, keep: bool = False, directory: Path | None = None
 ) -> bool:
     """Run primary-crash on a new cluster, and return whether it passed."""
-    from holdfast.sandbox.startup import temporary_cluster
+    from holdfast.deploy.sandbox.startup import temporary_cluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
@@ -144,7 +144,7 @@ async def run_on_temporary_cluster(
 
 async def run_on_existing_cluster(drill_args: DrillArguments, directory: Path) -> bool:
     """Run primary-crash on the running cluster in ``directory``, and return whether it passed."""
-    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.cluster import LocalCluster
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
@@ -162,14 +162,14 @@ async def run_on_existing_cluster(drill_args: DrillArguments, directory: Path) -
 
 
 def _preload_drill_modules() -> None:
-    import holdfast.drill.primary_crash
-    import holdfast.drill.progress  # noqa: F401
+    import holdfast.lab.drill.primary_crash
+    import holdfast.lab.drill.progress  # noqa: F401
 
 
 async def _run_drill(drill_args: DrillArguments, cluster: LocalCluster, steps: StepPrinter) -> DrillResult:
-    from holdfast.drill.options import DrillOptions
-    from holdfast.drill.primary_crash import run_primary_crash
-    from holdfast.drill.progress import make_observer
+    from holdfast.lab.drill.options import DrillOptions
+    from holdfast.lab.drill.primary_crash import run_primary_crash
+    from holdfast.lab.drill.progress import make_observer
 
     options = DrillOptions(
         seed=drill_args.seed,

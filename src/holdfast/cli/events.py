@@ -12,12 +12,12 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
-from holdfast.model.quoting import escape_for_terminal
+from holdfast.core.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
+    from holdfast.core.model.event import Event
     from holdfast.incident.event_filter import EventFilter
-    from holdfast.model.event import Event
 
 _UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
 

@@ -11,8 +11,8 @@ from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
+    from holdfast.core.model.cluster_state import ClusterState
     from holdfast.ha.manual_failover import FailoverPlan
-    from holdfast.model.cluster_state import ClusterState
 
 
 @click.command()
@@ -32,7 +32,7 @@ def failover(target: str | None, force: bool, dry_run: bool, yes: bool, as_json:
     standby. If etcd has lost its quorum, run it as root on one surviving host, whose etcd member then continues alone.
     First make sure that the other hosts are off. If the command is interrupted, run it again.
     """
-    from holdfast.ops.failover import apply_failover, propose_failover
+    from holdfast.cluster.ops.failover import apply_failover, propose_failover
 
     needs_confirmation = force and not (dry_run or yes)
     if needs_confirmation and (as_json or not sys.stdin.isatty()):

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.output import expand_commands, json_option, print_json
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from holdfast.config.settings import ProxySettings
+    from holdfast.core.config.settings import ProxySettings
     from holdfast.proxy.admin.pgbouncer.conversion import ImportNote, ImportResult
 
 _MAX_INCLUDE_DEPTH = 10
@@ -35,7 +35,7 @@ def import_pgbouncer(file: Path, cluster: str, dcs_urls: tuple[str, ...], output
 
     PGBOUNCER.INI and the files it includes are not modified. Start the proxy with `holdfast proxy --config FILE`.
     """
-    from holdfast.config.toml_writer import to_toml
+    from holdfast.core.config.toml_writer import to_toml
     from holdfast.proxy.admin.pgbouncer.conversion import import_config
     from holdfast.proxy.admin.pgbouncer.ini import PgBouncerIni
     from holdfast.system.files import write_atomically
@@ -113,8 +113,8 @@ def _build_settings(converted: ImportResult, file: Path, cluster: str, dcs_urls:
     """Build the settings. Raises `ConfigurationError` if they are invalid."""
     from pydantic import ValidationError
 
-    from holdfast.config.settings import ProxySettings
-    from holdfast.config.validation import format_validation_error
+    from holdfast.core.config.settings import ProxySettings
+    from holdfast.core.config.validation import format_validation_error
     from holdfast.proxy.admin.pgbouncer.conversion import ImportNote
     from holdfast.proxy.pool.users import UserRegistry
 

@@ -17,7 +17,7 @@ from holdfast.cli.lost import print_clients
 from holdfast.cli.output import cluster_options, echo, expand_commands, format_timestamp, json_option, print_json
 from holdfast.cli.playbook import render_steps
 from holdfast.cli.rules import print_timeline
-from holdfast.model.formatting import format_duration
+from holdfast.core.model.formatting import format_duration
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -153,8 +153,8 @@ def report(
 
     NUMBER defaults to the latest incident, and --output to incident-NUMBER.html.
     """
+    from holdfast.incident.html.page import write_report_file
     from holdfast.incident.report import render_incident_html, render_incident_markdown
-    from holdfast.report.page import write_report_file
 
     by_format = {"markdown" if path.suffix.lower() == ".md" else "html": path for path in outputs}
     if len(by_format) < len(outputs):

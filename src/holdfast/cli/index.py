@@ -11,10 +11,10 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
-from holdfast.model.formatting import pluralize
+from holdfast.core.model.formatting import pluralize
 
 if TYPE_CHECKING:
-    from holdfast.tuning.advisor.operations import IndexSuggestion
+    from holdfast.health.tuning.advisor.operations import IndexSuggestion
 
 
 @click.group()
@@ -31,7 +31,7 @@ def index() -> None:
 @json_option
 def list_indexes(as_json: bool) -> None:
     """List suggested indexes, newest first."""
-    from holdfast.tuning.advisor.operations import read_indexes
+    from holdfast.health.tuning.advisor.operations import read_indexes
 
     suggestions = run_with_cluster(read_indexes)
     if as_json:
@@ -53,8 +53,8 @@ def migration(statement: str, as_json: bool) -> None:
 
     Save it with the application's other migrations, and apply it with `holdfast migrate run`.
     """
-    from holdfast.tuning.advisor.index_rules import build_migration
-    from holdfast.tuning.advisor.operations import find_missing_index
+    from holdfast.health.tuning.advisor.index_rules import build_migration
+    from holdfast.health.tuning.advisor.operations import find_missing_index
 
     proposal = run_with_cluster(lambda cluster: find_missing_index(cluster, statement))
     script = build_migration(proposal)

@@ -12,8 +12,8 @@ import click
 from holdfast.cli.output import echo, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.provision.operations import OutputPlan
-    from holdfast.provision.types import Host
+    from holdfast.deploy.provision.operations import OutputPlan
+    from holdfast.deploy.provision.types import Host
 
 _HOST = "NAME[=ADDRESS][@ZONE]"
 _FILE = click.Path(exists=True, dir_okay=False)
@@ -102,7 +102,7 @@ def init(
     overwritten. Copy DIRECTORY/hosts/NAME to each host and run its install.sh. DIRECTORY/operator configures the other
     commands, and DIRECTORY/reader those that change nothing.
     """
-    from holdfast.provision.operations import plan_added_hosts, plan_new_cluster, write_output
+    from holdfast.deploy.provision.operations import plan_added_hosts, plan_new_cluster, write_output
 
     hosts = _parse_hosts(nodes, witnesses, proxies, data_dir, initdb_options, listen_all=listen_all)
     if initdb_options and any((add, data_dir, home)):
@@ -130,8 +130,8 @@ def init(
 
 
 def _print_result(plan: OutputPlan, hosts: list[Host], *, dry_run: bool, as_json: bool) -> None:
-    from holdfast.config.connection_strings import build_connection_strings
-    from holdfast.provision.types import OPERATOR
+    from holdfast.core.config.connection_strings import build_connection_strings
+    from holdfast.deploy.provision.types import OPERATOR
 
     directory = plan.directory
     strings = build_connection_strings(plan.inventory.write_addresses, str(directory.absolute() / OPERATOR / "ca.crt"))
@@ -160,8 +160,8 @@ def _parse_hosts(
     *,
     listen_all: bool,
 ) -> list[Host]:
-    from holdfast.config.settings import validate_initdb_options
-    from holdfast.provision.types import parse_host
+    from holdfast.core.config.settings import validate_initdb_options
+    from holdfast.deploy.provision.types import parse_host
 
     if not nodes and not witnesses and not proxies:
         raise click.UsageError(f"name the hosts with --node {_HOST}.")
@@ -181,7 +181,7 @@ def _parse_hosts(
 def _print_next_steps(
     directory: Path, plan: OutputPlan, hosts: list[Host], first: str | None, *, is_adoption: bool
 ) -> None:
-    from holdfast.provision.types import OPERATOR
+    from holdfast.deploy.provision.types import OPERATOR
 
     echo(f"Wrote {directory}. It contains the cluster's secrets; keep it to add hosts later.")
     for host in hosts:

@@ -17,15 +17,15 @@ from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option
 from holdfast.cli.reconcile import identity_option, reconcile
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.quoting import escape_for_terminal
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.forensics.lost.attribution import Attribution
-    from holdfast.forensics.lost.loss_proof import LossAssessment
-    from holdfast.forensics.lost.operations import SalvagedRow
-    from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport
+    from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport
+    from holdfast.incident.forensics.lost.attribution import Attribution
+    from holdfast.incident.forensics.lost.loss_proof import LossAssessment
+    from holdfast.incident.forensics.lost.operations import SalvagedRow
 
 _MAX_VALUE_LENGTH = 60
 """Values are truncated to this length in text output only."""
@@ -55,8 +55,8 @@ def show(ctx: click.Context, as_json: bool) -> None:
     lists what is unknown. It also names the clients whose transactions were interrupted, as seen by the proxies. Exit
     with status 1 if a node does not respond, because its transactions are then missing from the list.
     """
-    from holdfast.forensics.lost.loss_proof import remove_duplicates
-    from holdfast.forensics.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
+    from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
+    from holdfast.incident.forensics.lost.operations import read_attribution, read_loss_assessment, read_lost_reports
 
     async def work(
         cluster: ClusterClient,
@@ -123,7 +123,7 @@ async def print_rows(
     as_json: bool,
 ) -> None:
     """Download the salvaged rows and print them one at a time. Raises the errors of `SalvageCopy`."""
-    from holdfast.forensics.lost.operations import SalvageCopy, SalvagedRow
+    from holdfast.incident.forensics.lost.operations import SalvageCopy, SalvagedRow
 
     selected = [a for a in reports if a.salvage is not None and table in a.salvage.files] or reports
     with SalvageCopy(cluster, identity) as copy:
@@ -149,7 +149,7 @@ async def print_script(
     as_json: bool,
 ) -> None:
     """Download the recovery scripts and print them one line at a time. Raises the errors of `SalvageCopy`."""
-    from holdfast.forensics.lost.operations import SalvageCopy
+    from holdfast.incident.forensics.lost.operations import SalvageCopy
 
     with SalvageCopy(cluster, identity) as copy:
         for report in reports:
@@ -198,8 +198,8 @@ def _select_reports_with_rows(node: str | None, epoch: int | None) -> tuple[list
 
     Raises `ConfigurationError` if there are none, or if they have different divergence points.
     """
-    from holdfast.forensics.lost.loss_proof import list_omissions
-    from holdfast.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
+    from holdfast.incident.forensics.lost.loss_proof import list_omissions
+    from holdfast.incident.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 
     reports, unreachable = run_with_cluster(read_lost_reports)
     with_rows = [a for a in reports if a.salvage is not None]
@@ -222,7 +222,7 @@ def _print_reports(
     loss_assessment: LossAssessment,
     synchronous: list[LostTransactionReport],
 ) -> None:
-    from holdfast.forensics.lost.loss_proof import NOT_CHECKED
+    from holdfast.incident.forensics.lost.loss_proof import NOT_CHECKED
 
     for report in reports:
         internal_count = len(report.transactions) - len(report.client_transactions)
@@ -323,7 +323,7 @@ def _count_tuples(tuples: object) -> dict[str, int]:
 
 
 def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -> dict[str, object]:
-    from holdfast.forensics.lost.loss_proof import has_no_client_transactions
+    from holdfast.incident.forensics.lost.loss_proof import has_no_client_transactions
 
     return {
         "node": report.member.node,

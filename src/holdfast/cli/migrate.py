@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from holdfast.change.migrate.types import MigrationLimits, MigrationResult, MigrationState, MigrationStep
 from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import (
@@ -24,15 +25,14 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
-from holdfast.migrate.types import MigrationLimits, MigrationResult, MigrationState, MigrationStep
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.migrate.check.types import CheckReport
-    from holdfast.migrate.operations import Migration
-    from holdfast.migrate.types import FinishedMigration
-    from holdfast.procedure.types import ProcedureStatus
+    from holdfast.api.procedure.types import ProcedureStatus
+    from holdfast.change.migrate.check.types import CheckReport
+    from holdfast.change.migrate.operations import Migration
+    from holdfast.change.migrate.types import FinishedMigration
 
 file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 dbname_option = click.option(
@@ -87,7 +87,7 @@ def read_script(file: Path) -> str:
 
 def build_dsn(cluster: ClusterClient, dbname: str) -> str:
     """Complete ``--dbname`` and the PG* variables with the cluster's defaults. Raises `ConfigurationError`."""
-    from holdfast.migrate.connection import complete_dsn
+    from holdfast.change.migrate.connection import complete_dsn
 
     return complete_dsn(dbname, cluster.topology.proxies, getattr(cluster, "write_dsn", ""))
 
@@ -121,10 +121,10 @@ def check(
 
     The exit status is 1 if the preflight refuses the file, or if the rehearsal finds a statement that fails.
     """
+    from holdfast.change.migrate.check.operations import check_migration
+    from holdfast.change.migrate.check.rules import list_failures
+    from holdfast.change.migrate.operations import MigrationTarget
     from holdfast.cli.migrate_check import Rehearser, format_advice, format_rehearsal
-    from holdfast.migrate.check.operations import check_migration
-    from holdfast.migrate.check.rules import list_failures
-    from holdfast.migrate.operations import MigrationTarget
 
     if not rehearse and (source or key_file or work_dir):
         raise click.UsageError("--from, --key-file and --work-dir need --rehearse.")
@@ -200,11 +200,11 @@ def abort(**options: Any) -> None:
 @json_option
 def status(dbname: str | None, as_json: bool) -> None:
     """Show the unfinished migrations and the latest finished ones."""
-    from holdfast.migrate.connection import complete_dsn, get_database
-    from holdfast.migrate.operations import list_finished
-    from holdfast.procedure.rules import describe_status
-    from holdfast.procedure.runner import list_procedures
-    from holdfast.procedure.types import ProcedureKind
+    from holdfast.api.procedure.rules import describe_status
+    from holdfast.api.procedure.runner import list_procedures
+    from holdfast.api.procedure.types import ProcedureKind
+    from holdfast.change.migrate.connection import complete_dsn, get_database
+    from holdfast.change.migrate.operations import list_finished
 
     async def read(cluster: ClusterClient) -> tuple[list[ProcedureStatus], list[FinishedMigration]]:
         return await list_procedures(cluster, ProcedureKind.MIGRATION), await list_finished(cluster)
@@ -231,7 +231,7 @@ def _execute(
     is_abort: bool = False,
     **limits: Any,
 ) -> None:
-    from holdfast.migrate.operations import MigrationTarget, open_migration
+    from holdfast.change.migrate.operations import MigrationTarget, open_migration
 
     async def execute(cluster: ClusterClient) -> MigrationResult:
         progress = StepPrinter(err=as_json)

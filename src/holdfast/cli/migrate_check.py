@@ -8,15 +8,15 @@ from pathlib import Path
 
 from holdfast.api.client import ClusterClient
 from holdfast.backup.catalog import open_cluster
+from holdfast.change.migrate.check.rehearsal import RehearsalRequest, rehearse
+from holdfast.change.migrate.check.types import CheckReport, QueryChange, Rehearsal
+from holdfast.change.migrate.statements import abbreviate
 from holdfast.cli.cluster_lookup import read_node_settings
 from holdfast.cli.output import format_timestamp
 from holdfast.cli.restore import make_scratch_dir, read_backup_settings, show_progress
-from holdfast.config.settings import BackupSettings
-from holdfast.migrate.check.rehearsal import RehearsalRequest, rehearse
-from holdfast.migrate.check.types import CheckReport, QueryChange, Rehearsal
-from holdfast.migrate.statements import abbreviate
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.formatting import format_bytes, format_duration, pluralize
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.formatting import format_bytes, format_duration, pluralize
 from holdfast.postgres.installation import find_installation
 
 _MAX_NOT_COMPARED = 5

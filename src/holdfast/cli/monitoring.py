@@ -85,7 +85,7 @@ def export(ctx: click.Context, /, directory: Path, cluster_label: str | None, as
     Several clusters can be exported to one directory, which remembers the URLs and the Alertmanagers. A file that you
     have edited is not replaced: if it needs a change, FILE.new is written, and the exit status is 1.
     """
-    from holdfast.monitoring.export.operations import FileState, export_monitoring
+    from holdfast.health.export.operations import FileState, export_monitoring
 
     async def discover(cluster: ClusterClient) -> ClusterClient:
         return cluster

@@ -39,8 +39,8 @@ def _build_command(operation: str) -> click.Command:
     @click.option("--no-wait", is_flag=True, help="Exit once the request is accepted. Run the command again to wait.")
     @json_option
     def command(name: str, dry_run: bool, no_wait: bool, as_json: bool) -> None:
-        from holdfast.model.cluster_state import NodeOperation
-        from holdfast.ops.membership import change_node, plan_node_change
+        from holdfast.cluster.ops.membership import change_node, plan_node_change
+        from holdfast.core.model.cluster_state import NodeOperation
 
         kind = NodeOperation(operation)
         if dry_run:

@@ -11,8 +11,15 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
-from holdfast.model.commit_token import parse_token
-from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome, parse_epoch, parse_lsn, parse_xid
+from holdfast.core.model.commit_token import parse_token
+from holdfast.core.model.outcome import (
+    AppTokenQuery,
+    OutcomeResult,
+    TransactionOutcome,
+    parse_epoch,
+    parse_lsn,
+    parse_xid,
+)
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -47,7 +54,7 @@ def outcome(
 
     Exit with status 1 if the outcome is unknown.
     """
-    from holdfast.outcome.operations import find_outcome, find_outcome_by_token
+    from holdfast.incident.outcome.operations import find_outcome, find_outcome_by_token
 
     in_epoch = None if epoch is None else parse_epoch(epoch)
     if is_token or _XID.fullmatch(transaction) is None:

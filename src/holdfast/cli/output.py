@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from holdfast.model.quoting import escape_for_terminal
+from holdfast.core.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar

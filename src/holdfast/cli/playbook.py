@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from holdfast.model.formatting import format_duration
+from holdfast.core.model.formatting import format_duration
 
 if TYPE_CHECKING:
     from holdfast.incident.playbook import StepStatus

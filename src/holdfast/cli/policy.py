@@ -9,7 +9,7 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError
 
 
 @click.group()
@@ -22,7 +22,7 @@ def policy() -> None:
 @json_option
 def show(as_json: bool) -> None:
     """Show the current policy with a description of each setting."""
-    from holdfast.config.policy import Policy
+    from holdfast.core.config.policy import Policy
 
     current = run_with_cluster(lambda cluster: cluster.read_policy())
     if as_json:

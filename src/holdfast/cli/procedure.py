@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from holdfast.api.procedure.rules import LEFT_BY_FORGETTING, describe_status
+from holdfast.api.procedure.types import PlannedStep, ProcedureKind
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
-from holdfast.procedure.rules import LEFT_BY_FORGETTING, describe_status
-from holdfast.procedure.types import PlannedStep, ProcedureKind
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -27,7 +27,7 @@ def procedure() -> None:
 @json_option
 def list_unfinished(as_json: bool) -> None:
     """List the unfinished procedures by kind and name, with the commands that continue or abort them."""
-    from holdfast.procedure.runner import list_procedures
+    from holdfast.api.procedure.runner import list_procedures
 
     statuses = run_with_cluster(list_procedures)
     if as_json:
@@ -52,8 +52,8 @@ def forget(kind: str, name: str, force: bool, dry_run: bool, as_json: bool) -> N
 
     Nothing is undone, and no database is contacted. Only a migration has a NAME, that of its database.
     """
+    from holdfast.api.procedure.runner import forget_procedure
     from holdfast.api.requests import require_operator_right
-    from holdfast.procedure.runner import forget_procedure
 
     async def work(cluster: ClusterClient) -> None:
         await require_operator_right(cluster)

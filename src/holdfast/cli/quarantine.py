@@ -14,7 +14,7 @@ from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.cli.policy import submit_request
 
 if TYPE_CHECKING:
-    from holdfast.model.quarantine import QuarantinedQuery
+    from holdfast.core.model.quarantine import QuarantinedQuery
 
 
 @click.group()
@@ -53,7 +53,7 @@ def show_fingerprint(sql: str, as_json: bool) -> None:
     SQL may contain constants or parameters such as $1. No cluster is contacted. The policy setting
     `max_staleness_s_by_query` also uses fingerprints.
     """
-    from holdfast.sql.fingerprint import fingerprint
+    from holdfast.core.sql.fingerprint import fingerprint
 
     result = fingerprint(sql.encode())
     if as_json:
@@ -81,7 +81,7 @@ def keep(query_id: str, as_json: bool) -> None:
 
 
 def _format_query(query: QuarantinedQuery) -> Iterator[str]:
-    from holdfast.admission.quarantine import RULES
+    from holdfast.core.quarantine_rules import RULES
 
     since = datetime.fromtimestamp(query.at_ms / 1000).astimezone()
     epochs = ", ".join(map(str, query.epochs))

@@ -10,9 +10,9 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
-from holdfast.model.formatting import format_bytes, format_duration
-from holdfast.model.quoting import format_name
-from holdfast.tuning.statements.types import LIMIT_MAX, ClusterStatements, StatementOrder
+from holdfast.core.model.formatting import format_bytes, format_duration
+from holdfast.core.model.quoting import format_name
+from holdfast.health.tuning.statements.types import LIMIT_MAX, ClusterStatements, StatementOrder
 
 
 @click.command()
@@ -32,7 +32,7 @@ def queries(ctx: click.Context, sort: str, limit: int, as_json: bool) -> None:
 
     The figures come from pg_stat_statements. The exit status is 1 if those of a node are missing.
     """
-    from holdfast.tuning.statements.operations import read_statements
+    from holdfast.health.tuning.statements.operations import read_statements
 
     report = run_with_cluster(lambda cluster: read_statements(cluster, StatementOrder(sort), limit))
     if as_json:

@@ -11,7 +11,7 @@ from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.cli.policy import submit_request
-from holdfast.model.errors import HoldfastError
+from holdfast.core.model.errors import HoldfastError
 
 
 @click.group()

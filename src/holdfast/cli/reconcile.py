@@ -13,14 +13,14 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.model.formatting import format_count, pluralize
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.formatting import format_count, pluralize
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.forensics.reconcile.matcher import ColumnPair
-    from holdfast.forensics.reconcile.operations import ExternalLedger, ReconcileFinding, ReconcileResult
-    from holdfast.forensics.reconcile.rules import ReconcileAction
+    from holdfast.incident.forensics.reconcile.matcher import ColumnPair
+    from holdfast.incident.forensics.reconcile.operations import ExternalLedger, ReconcileFinding, ReconcileResult
+    from holdfast.incident.forensics.reconcile.rules import ReconcileAction
 
 _MAX_SHOWN = 20
 """Findings printed per rule. ``--output`` writes all of them."""
@@ -94,9 +94,9 @@ def reconcile(
     Each ledger entry and each lost row matches exactly one rule. Values are compared by type, not as text. Holdfast
     never runs the script that --sql writes. Exit with status 1 if action is needed or a node does not respond.
     """
-    from holdfast.forensics.reconcile.operations import ReconcileRequest
-    from holdfast.forensics.reconcile.operations import reconcile as reconcile_ledger
-    from holdfast.forensics.reconcile.script import write_script
+    from holdfast.incident.forensics.reconcile.operations import ReconcileRequest
+    from holdfast.incident.forensics.reconcile.operations import reconcile as reconcile_ledger
+    from holdfast.incident.forensics.reconcile.script import write_script
 
     request = ReconcileRequest(
         _open_ledger(ledger, query, kind, delimiter, null),
@@ -127,8 +127,8 @@ def reconcile(
 
 
 def _open_ledger(ledger: str, query: str | None, kind: str | None, delimiter: str | None, null: str) -> ExternalLedger:
-    from holdfast.forensics.reconcile.ledger_file import FileLedger
-    from holdfast.forensics.reconcile.ledger_query import QueryLedger, is_dsn
+    from holdfast.incident.forensics.reconcile.ledger_file import FileLedger
+    from holdfast.incident.forensics.reconcile.ledger_query import QueryLedger, is_dsn
 
     if not is_dsn(ledger):
         if query is not None:
@@ -142,7 +142,7 @@ def _open_ledger(ledger: str, query: str | None, kind: str | None, delimiter: st
 
 
 def _parse_column_pairs(option: str, arguments: tuple[str, ...]) -> tuple[ColumnPair, ...]:
-    from holdfast.forensics.reconcile.matcher import ColumnPair
+    from holdfast.incident.forensics.reconcile.matcher import ColumnPair
 
     pairs: list[ColumnPair] = []
     for text in arguments:
@@ -204,8 +204,8 @@ class _FindingsFile:
 
 
 def _print_result(result: ReconcileResult, ledger: str) -> None:
-    from holdfast.forensics.reconcile.matcher import count_by_action
-    from holdfast.forensics.reconcile.rules import RULES, ReconcileAction
+    from holdfast.incident.forensics.reconcile.matcher import count_by_action
+    from holdfast.incident.forensics.reconcile.rules import RULES, ReconcileAction
 
     entries, rows = count_by_action(result.entry_counts), count_by_action(result.row_counts)
     total = sum(result.entry_counts.values()), sum(result.row_counts.values())
@@ -242,7 +242,7 @@ def _print_findings(result: ReconcileResult, rule: str) -> None:
 
 
 def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled_back: int) -> None:
-    from holdfast.forensics.reconcile.script import format_transaction_ref
+    from holdfast.incident.forensics.reconcile.script import format_transaction_ref
 
     chosen = sorted(result.selection.transactions)
     if not result.unresolved_count:
@@ -275,7 +275,7 @@ def _format_action(action: ReconcileAction) -> str:
 
 
 def _format_finding(result: ReconcileResult, finding: ReconcileFinding) -> str:
-    from holdfast.forensics.reconcile.script import format_transaction_ref
+    from holdfast.incident.forensics.reconcile.script import format_transaction_ref
 
     if finding.entry is not None:
         values = ", ".join(f"{name} {'NULL' if v is None else repr(v)}" for name, v in finding.entry.values.items())
@@ -304,7 +304,7 @@ def _format_overflow(count: int) -> str:
 
 
 def _serialize_finding(finding: ReconcileFinding) -> dict[str, object]:
-    from holdfast.forensics.reconcile.rules import get_action
+    from holdfast.incident.forensics.reconcile.rules import get_action
 
     fields: dict[str, object] = {"rule": finding.rule, "action": get_action(finding.rule).value, "key": finding.key}
     if finding.entry is not None:
@@ -315,8 +315,8 @@ def _serialize_finding(finding: ReconcileFinding) -> dict[str, object]:
 def _serialize_result(
     result: ReconcileResult, sql_file: Path | None, list_file: Path | None, rolled_back: int
 ) -> dict[str, object]:
-    from holdfast.forensics.reconcile.matcher import count_by_action
-    from holdfast.forensics.reconcile.operations import MAX_LISTED
+    from holdfast.incident.forensics.reconcile.matcher import count_by_action
+    from holdfast.incident.forensics.reconcile.operations import MAX_LISTED
 
     selection = result.selection
     rules = sorted({*result.entry_counts, *result.row_counts})

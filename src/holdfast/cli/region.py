@@ -11,12 +11,12 @@ import click
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
-from holdfast.config.timeouts import RegionCommandTimeouts
-from holdfast.model.errors import HoldfastError
+from holdfast.core.config.timeouts import RegionCommandTimeouts
+from holdfast.core.model.errors import HoldfastError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.region.types import RegionResult
+    from holdfast.change.region.types import RegionResult
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -56,10 +56,10 @@ async def _add(
     home: ClusterClient, progress: StepPrinter, *, standby: Path | None, name: str | None, dry_run: bool
 ) -> RegionResult:
     from holdfast.api.client import ClusterClient
-    from holdfast.config.settings import parse_client_settings
-    from holdfast.region.operations import add_region
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.companion import open_standby_region
+    from holdfast.change.region.operations import add_region
+    from holdfast.core.config.settings import parse_client_settings
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.companion import open_standby_region
 
     if standby is not None and name is None:
         client = ClusterClient(parse_client_settings(read_config(standby, "--standby"), standby))
@@ -86,8 +86,8 @@ async def _add(
 @click.pass_context
 def status(ctx: click.Context, as_json: bool) -> None:
     """Show the role, nodes and lag of both regions, and the next step. Exit with status 1 if there is one."""
-    from holdfast.region.operations import read_regions
-    from holdfast.region.rules import describe_regions, format_regions
+    from holdfast.change.region.operations import read_regions
+    from holdfast.change.region.rules import describe_regions, format_regions
 
     document = describe_regions(*run_with_cluster(read_regions))
     if as_json:
@@ -103,7 +103,7 @@ def status(ctx: click.Context, as_json: bool) -> None:
 @_change_options
 def switchover(**options: Any) -> None:
     """Move the primary to the standby region without losing a commit. The proxies hold the clients meanwhile."""
-    from holdfast.region.operations import switch_regions
+    from holdfast.change.region.operations import switch_regions
 
     _run(switch_regions, **options)
 
@@ -121,7 +121,7 @@ def promote(**options: Any) -> None:
 
     The other region must confirm that its primary has stopped. If it cannot, give --fencing-command or --force.
     """
-    from holdfast.region.operations import promote_region
+    from holdfast.change.region.operations import promote_region
 
     _run(promote_region, **options)
 
@@ -130,7 +130,7 @@ def promote(**options: Any) -> None:
 @_change_options
 def rejoin(**options: Any) -> None:
     """Make the selected fenced or diverged region the standby, after saving its lost transactions."""
-    from holdfast.region.operations import rejoin_region
+    from holdfast.change.region.operations import rejoin_region
 
     _run(rejoin_region, **options)
 
@@ -140,6 +140,6 @@ def rejoin(**options: Any) -> None:
 @click.option("--force", is_flag=True, help="Remove a region that does not respond.")
 def remove(**options: Any) -> None:
     """End the pairing. The primary region continues alone; the other region's data is kept."""
-    from holdfast.region.operations import remove_region
+    from holdfast.change.region.operations import remove_region
 
     _run(remove_region, **options)

@@ -11,7 +11,7 @@ import click
 from holdfast.cli.backup import follow_job
 from holdfast.cli.events import parse_time_ms
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
-from holdfast.model.quoting import format_name
+from holdfast.core.model.quoting import format_name
 
 if TYPE_CHECKING:
     from holdfast.backup.rescue.types import RescueResult, TableEvent

@@ -45,7 +45,7 @@ def restart(
     The standbys restart first, and the primary through one switchover. To lower a limit such as max_connections, the
     primary restarts in place before the standbys. After an interruption, run the command again to continue.
     """
-    from holdfast.ops.restart import abort_rolling_restart, restart_agents, restart_rolling
+    from holdfast.cluster.ops.restart import abort_rolling_restart, restart_agents, restart_rolling
 
     if not rolling:
         raise click.UsageError("Give --rolling to restart all nodes in turn, or use `holdfast node restart NAME`.")
@@ -57,8 +57,8 @@ def restart(
         raise click.UsageError("--canary tests a pending restart of PostgreSQL: omit --agents, --abort and --force.")
     progress, fields = StepPrinter(quiet=as_json), {}
     if (observation_s := get_observation_s(canary, observe)) is not None:
-        from holdfast.canary.operations import run_canary
-        from holdfast.canary.preflight import plan_pending_restart
+        from holdfast.change.canary.operations import run_canary
+        from holdfast.change.canary.preflight import plan_pending_restart
 
         test = partial(run_canary, progress=progress, observation_s=observation_s, dry_run=dry_run)
         report = run_with_cluster(lambda cluster: test(cluster, partial(plan_pending_restart, cluster)))
@@ -89,7 +89,7 @@ def restart(
 @json_option
 def restart_one(name: str, agent: bool, dry_run: bool, force: bool, as_json: bool) -> None:
     """Restart PostgreSQL on one node. A primary keeps its role, and the proxies hold new statements meanwhile."""
-    from holdfast.ops.restart import restart_agents, restart_node
+    from holdfast.cluster.ops.restart import restart_agents, restart_node
 
     progress = StepPrinter(quiet=as_json)
     if agent:

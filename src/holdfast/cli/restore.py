@@ -19,16 +19,16 @@ import click
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import ProgressBars, echo, expand_commands, format_timestamp, json_option, print_json
-from holdfast.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
-from holdfast.model.formatting import format_bytes, format_duration
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
+from holdfast.core.model.formatting import format_bytes, format_duration
+from holdfast.core.model.lsn import Lsn
 
 if TYPE_CHECKING:
-    from holdfast.adoption.restore import RestoreReport
     from holdfast.backup.archived_wal import StageCallback
     from holdfast.backup.planning import RestoreTarget
     from holdfast.backup.repository import Repository
-    from holdfast.config.settings import BackupSettings, NodeSettings
+    from holdfast.core.config.settings import BackupSettings, NodeSettings
+    from holdfast.deploy.adoption.restore import RestoreReport
     from holdfast.postgres.installation import Installation
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
@@ -152,8 +152,8 @@ def _parse_target(
 
 
 async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
-    from holdfast.adoption.restore import RestoreRequest, check_destination, require_agent_user, restore_node
-    from holdfast.config.settings import NodeSettings, parse_settings
+    from holdfast.core.config.settings import NodeSettings, parse_settings
+    from holdfast.deploy.adoption.restore import RestoreRequest, check_destination, require_agent_user, restore_node
 
     started_s, request = time.time(), None
     if options.config is not None:
@@ -189,8 +189,8 @@ async def _plan(
     scratch_dir: Path,
     progress: StageCallback,
 ) -> RestoreReport:
-    from holdfast.adoption.restore import describe_plan
     from holdfast.backup.recovery import open_recovery
+    from holdfast.deploy.adoption.restore import describe_plan
 
     installation = _find_installation(bin_dir, scratch_dir, repository.record.cluster.major)
     async with open_recovery(repository, installation, None, scratch_dir / "plan", progress) as recovery:
@@ -206,7 +206,7 @@ def _find_installation(bin_dir: Path | None, scratch_dir: Path, major: int | Non
 
 
 def _check_directory(directory: Path) -> None:
-    from holdfast.sandbox.layout import ClusterLayout
+    from holdfast.deploy.sandbox.layout import ClusterLayout
 
     layout = ClusterLayout.from_directory(directory)
     if layout.root.is_dir() and not layout.restore_marker.exists() and any(layout.root.iterdir()):
@@ -216,10 +216,10 @@ def _check_directory(directory: Path) -> None:
 @asynccontextmanager
 async def _create_local_cluster(options: _Options, repository: Repository) -> AsyncIterator[NodeSettings]:
     """Yield the first node of a new local cluster, or of an unfinished one. A failure removes the cluster."""
-    from holdfast.adoption.restore import RestoreInProgressError
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.configs import build_node_settings
-    from holdfast.sandbox.layout import ClusterLayout, remove_cluster
+    from holdfast.deploy.adoption.restore import RestoreInProgressError
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.configs import build_node_settings
+    from holdfast.deploy.sandbox.layout import ClusterLayout, remove_cluster
 
     assert options.directory is not None
     layout = ClusterLayout.from_directory(options.directory)
@@ -248,9 +248,9 @@ def read_backup_settings(
     """Return the repository that ``--from``, ``--config``, ``--key-file`` and ``--repo`` describe."""
     from pydantic import ValidationError, create_model
 
-    from holdfast.config.settings import BackupSettings, RepositorySettings, parse_settings
-    from holdfast.sandbox.configs import build_node_settings
-    from holdfast.sandbox.layout import ClusterLayout
+    from holdfast.core.config.settings import BackupSettings, RepositorySettings, parse_settings
+    from holdfast.deploy.sandbox.configs import build_node_settings
+    from holdfast.deploy.sandbox.layout import ClusterLayout
 
     def read_section(path: Path) -> BackupSettings:
         model = create_model("File", backup=(BackupSettings, BackupSettings()))  # ignores the other sections

@@ -29,7 +29,7 @@ def rules(as_json: bool) -> None:
 
     Events name the rule that caused them. To see the rules applied in the last failover, run `holdfast incident show`.
     """
-    from holdfast.ops.rule_tables import list_rules
+    from holdfast.cluster.ops.rule_tables import list_rules
 
     rule_rows = list_rules()
     if as_json:

@@ -13,12 +13,12 @@ import click
 
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import emit_result, json_option, output_option, print_json
-from holdfast.model.formatting import pluralize
+from holdfast.core.model.formatting import pluralize
 
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar
 
-    from holdfast.sim.campaign import CampaignStats
+    from holdfast.lab.sim.campaign import CampaignStats
 
 DEFAULT_SEEDS = 1000
 _MAX_VIOLATIONS_SHOWN = 10
@@ -33,7 +33,7 @@ def sim() -> None:
 @json_option
 def list_rules(as_json: bool) -> None:
     """List the safety rules that can be disabled to check that the simulator detects the result."""
-    from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
+    from holdfast.lab.sim.mutants import MUTANT_DESCRIPTIONS
 
     if as_json:
         print_json([{"rule": name, "description": text} for name, text in MUTANT_DESCRIPTIONS.items()])
@@ -69,9 +69,9 @@ def run_seeds(
     output: Path | None,
 ) -> None:
     """Run simulations. Exit with status 1 if an invariant is violated."""
-    from holdfast.sim.campaign import silence_logs
-    from holdfast.sim.mutants import MUTANT_DESCRIPTIONS
-    from holdfast.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED
+    from holdfast.lab.sim.campaign import silence_logs
+    from holdfast.lab.sim.mutants import MUTANT_DESCRIPTIONS
+    from holdfast.lab.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED
 
     if disabled_rule is not None and disabled_rule not in MUTANT_DESCRIPTIONS:
         raise click.UsageError(
@@ -97,9 +97,9 @@ def run_seeds(
 
 
 def _run_single_seed(seed: int, disabled_rule: str | None) -> CampaignStats:
-    from holdfast.sim.campaign import CampaignStats, create_factory
-    from holdfast.sim.plan import generate_plan
-    from holdfast.sim.run import run_simulation
+    from holdfast.lab.sim.campaign import CampaignStats, create_factory
+    from holdfast.lab.sim.plan import generate_plan
+    from holdfast.lab.sim.run import run_simulation
 
     result = run_simulation(generate_plan(seed), create_factory(disabled_rule))
     for note in result.trace:
@@ -115,7 +115,7 @@ def _run_single_seed(seed: int, disabled_rule: str | None) -> CampaignStats:
 
 
 def _run_many(first: int, count: int, disabled_rule: str | None, jobs: int | None) -> CampaignStats:
-    from holdfast.sim.campaign import CampaignStats, run_campaign
+    from holdfast.lab.sim.campaign import CampaignStats, run_campaign
 
     stats = CampaignStats()
     shown = 0
@@ -147,10 +147,10 @@ def _format_progress(stats: CampaignStats | None) -> str | None:
 
 
 def _show_shrunk(seed: int, disabled_rule: str | None) -> None:
-    from holdfast.sim.campaign import create_factory
-    from holdfast.sim.plan import generate_plan
-    from holdfast.sim.run import run_simulation
-    from holdfast.sim.shrink import shrink
+    from holdfast.lab.sim.campaign import create_factory
+    from holdfast.lab.sim.plan import generate_plan
+    from holdfast.lab.sim.run import run_simulation
+    from holdfast.lab.sim.shrink import shrink
 
     wiring = create_factory(disabled_rule)
     shrunk = shrink(run_simulation(generate_plan(seed), wiring), wiring)

@@ -21,14 +21,14 @@ from holdfast.cli.output import (
     json_option,
     print_json,
 )
-from holdfast.config.game_days import GameDayFault, WeeklySchedule
-from holdfast.model.formatting import format_count, format_duration, format_period, pluralize
+from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
+from holdfast.core.model.formatting import format_count, format_duration, format_period, pluralize
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.config.policy import Policy
-    from holdfast.monitoring.error_budget import SloReport
-    from holdfast.slo.types import GameDay, GameDayHistory
+    from holdfast.api.monitoring.error_budget import SloReport
+    from holdfast.core.config.policy import Policy
+    from holdfast.health.slo.types import GameDay, GameDayHistory
 
 
 @click.command()
@@ -39,7 +39,7 @@ def slo(as_json: bool) -> None:
 
     A burn rate of 1 uses exactly the whole budget in one window.
     """
-    from holdfast.slo.operations import read_slo_report
+    from holdfast.health.slo.operations import read_slo_report
 
     report = run_with_cluster(read_slo_report)
     if as_json:
@@ -103,8 +103,8 @@ def run(ctx: click.Context, fault: str, dry_run: bool, as_json: bool) -> None:
 
     Exit with status 1 if the game day is refused or fails. It continues if the command is interrupted.
     """
-    from holdfast.slo.operations import start_game_day, wait_for_game_day
-    from holdfast.slo.types import GameDayResult
+    from holdfast.health.slo.operations import start_game_day, wait_for_game_day
+    from holdfast.health.slo.types import GameDayResult
 
     steps = StepPrinter(quiet=as_json)
     message = run_with_cluster(lambda cluster: start_game_day(cluster, GameDayFault(fault), dry_run=dry_run))
@@ -127,8 +127,8 @@ def run(ctx: click.Context, fault: str, dry_run: bool, as_json: bool) -> None:
 @json_option
 def history(as_json: bool) -> None:
     """List the last 200 game days, including refused ones, and show when the next is scheduled."""
-    from holdfast.slo.operations import read_game_day_history
-    from holdfast.slo.types import SUSPENSION_REASON
+    from holdfast.health.slo.operations import read_game_day_history
+    from holdfast.health.slo.types import SUSPENSION_REASON
 
     async def read(cluster: ClusterClient) -> tuple[GameDayHistory, Policy]:
         return await read_game_day_history(cluster), await cluster.read_policy()

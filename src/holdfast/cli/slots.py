@@ -13,7 +13,7 @@ from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.cdc.types import SlotsReport
+    from holdfast.cluster.cdc.types import SlotsReport
 
 
 @click.command()
@@ -26,7 +26,7 @@ def slots(ctx: click.Context, gap: str | None, as_json: bool) -> None:
 
     Exit with status 1 if a consumer has stalled, or a slot is lost or is not ready on a promotable standby.
     """
-    from holdfast.cdc.operations import clear_gap, read_slots
+    from holdfast.cluster.cdc.operations import clear_gap, read_slots
 
     if gap is not None:
         run_with_cluster(lambda cluster: clear_gap(cluster, gap))
@@ -44,7 +44,7 @@ def slots(ctx: click.Context, gap: str | None, as_json: bool) -> None:
 
 
 def _format_report(report: SlotsReport) -> Iterator[str]:
-    from holdfast.cdc.rules import describe_gap
+    from holdfast.cluster.cdc.rules import describe_gap
 
     rows = [("SLOT", "DATABASE", "PLUGIN", "STATE", "LAG (BYTES)", "RETAINED (BYTES)", "READY ON")]
     rows += [

@@ -11,22 +11,22 @@ from typing import TYPE_CHECKING
 
 import click
 
+from holdfast.api.procedure.rules import describe_status
+from holdfast.api.procedure.types import ProcedureState
 from holdfast.cli.backup import format_backup_status
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, expand_commands, json_option, print_json
+from holdfast.core.model.findings import Severity
+from holdfast.core.model.quoting import escape_for_terminal
+from holdfast.core.model.region_health import RegionRole
 from holdfast.ha.zone_forecast import ZoneLossForecast
-from holdfast.model.findings import Severity
-from holdfast.model.quoting import escape_for_terminal
-from holdfast.model.region_health import RegionRole
-from holdfast.procedure.rules import describe_status
-from holdfast.procedure.types import ProcedureState
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from holdfast.api.client import ClusterClient
-    from holdfast.ops.status import ClusterStatus, NodeStatus
+    from holdfast.cluster.ops.status import ClusterStatus, NodeStatus
 
 
 @click.command()
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 @click.pass_context
 def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
     """Show the nodes, the quorum and the current fault tolerance. Exit with status 1 if the cluster is unhealthy."""
-    from holdfast.ops.status import read_status
+    from holdfast.cluster.ops.status import read_status
 
     if watch:
         run_with_cluster(lambda cluster: _watch(cluster, as_json))
@@ -49,7 +49,7 @@ async def _watch(cluster: ClusterClient, as_json: bool) -> None:
     from rich.console import Console
     from rich.live import Live
 
-    from holdfast.ops.status import read_status
+    from holdfast.cluster.ops.status import read_status
 
     interval_s = cluster.timeouts.local_watch_interval_ms / 1000
     console = Console()

@@ -28,7 +28,7 @@ def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool
     (temporary tables, for example). If the standby does not receive the last WAL record in time, the old primary is
     restarted and remains primary.
     """
-    from holdfast.ops import switchover as switching
+    from holdfast.cluster.ops import switchover as switching
 
     if sum((dry_run, when is not None, cancel)) > 1 or (cancel and target is not None):
         raise click.UsageError("--dry-run, --at and --cancel are mutually exclusive, and --cancel takes no --to.")
@@ -51,7 +51,7 @@ def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool
 
 
 def _switch_over(target: str | None, force: bool, as_json: bool) -> None:
-    from holdfast.ops.switchover import switch_over
+    from holdfast.cluster.ops.switchover import switch_over
 
     steps = StepPrinter(quiet=as_json)
     steps(f"requesting a switchover to {target or 'the most suitable standby'}")

@@ -11,8 +11,8 @@ from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import StepPrinter, directory_option, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.layout import ClusterLayout
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.layout import ClusterLayout
 
 
 @click.command()
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 def up(directory: Path, nodes: int | None, witness: bool, tls: bool, port: int | None, as_json: bool) -> None:
     """Start a local cluster in the background, creating it if necessary."""
     from holdfast.api.requests import record_audit_event
-    from holdfast.sandbox.startup import bring_up
+    from holdfast.deploy.sandbox.startup import bring_up
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
@@ -92,7 +92,7 @@ def down(directory: Path, as_json: bool) -> None:
 
 async def _stop(root: Path, steps: StepPrinter) -> bool:
     """Stop the cluster, its second region, and the targets of its major upgrades."""
-    from holdfast.sandbox.layout import ClusterLayout
+    from holdfast.deploy.sandbox.layout import ClusterLayout
 
     layouts = [ClusterLayout(root)]
     for layout in layouts:
@@ -104,10 +104,10 @@ async def _stop(root: Path, steps: StepPrinter) -> bool:
 async def _stop_one(layout: ClusterLayout, steps: StepPrinter) -> bool:
     from holdfast.api.requests import record_audit_event
     from holdfast.backup.operations import archive_before_shutdown
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.layout import OutdatedDirectoryError
-    from holdfast.sandbox.supervisor import stop_processes
-    from holdfast.sandbox.supervisor_plan import RunFiles
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.layout import OutdatedDirectoryError
+    from holdfast.deploy.sandbox.supervisor import stop_processes
+    from holdfast.deploy.sandbox.supervisor_plan import RunFiles
 
     try:
         cluster = LocalCluster(layout, layout.load())

@@ -16,15 +16,15 @@ import click
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.cli.procedure import print_plan
-from holdfast.config.timeouts import CutoverTimeouts
-from holdfast.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.config.timeouts import CutoverTimeouts
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.procedure.runner import Procedure
-    from holdfast.procedure.types import PlannedStep, ProcedureStep
-    from holdfast.upgrade.context import Upgrade
-    from holdfast.upgrade.operations import TargetHost
+    from holdfast.api.procedure.runner import Procedure
+    from holdfast.api.procedure.types import PlannedStep, ProcedureStep
+    from holdfast.change.upgrade.context import Upgrade
+    from holdfast.change.upgrade.operations import TargetHost
 
 _DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -82,9 +82,9 @@ def start(
     dry_run: bool, as_json: bool,
 ) -> None:  # fmt: skip
     """Build the target from a copy of the source, and replicate all changes. The clients stay on the source."""
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.upgrade import operations
-    from holdfast.upgrade.context import Upgrade
+    from holdfast.change.upgrade import operations
+    from holdfast.change.upgrade.context import Upgrade
+    from holdfast.deploy.sandbox.cluster import LocalCluster
 
     progress = StepPrinter(quiet=as_json)
 
@@ -119,11 +119,11 @@ async def _open_destination(
     source: ClusterClient, procedure: Procedure, target: Path | None, bin_dir: Path | None
 ) -> AsyncIterator[tuple[Path, ClusterClient]]:
     """Yield the target of ``start``. A local one is created if necessary, and removed unless it is detached."""
+    from holdfast.change.upgrade.operations import read_plan
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.companion import ensure_running, remove_companion
+    from holdfast.deploy.sandbox.upgrade import create_target
     from holdfast.postgres.installation import find_installation
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.companion import ensure_running, remove_companion
-    from holdfast.sandbox.upgrade import create_target
-    from holdfast.upgrade.operations import read_plan
 
     if not procedure.is_new or (target is not None and bin_dir is None):
         location = (target or Path(read_plan(procedure.record).target_config)).absolute()
@@ -153,8 +153,8 @@ async def _open_destination(
 def _open_target(location: Path, name: str | None) -> ClusterClient:
     """Return a client for the target, whose stored path may belong to another cluster on this host."""
     from holdfast.api.client import ClusterClient
-    from holdfast.config.settings import parse_client_settings
-    from holdfast.sandbox.cluster import LocalCluster
+    from holdfast.core.config.settings import parse_client_settings
+    from holdfast.deploy.sandbox.cluster import LocalCluster
 
     if location.is_dir():
         return LocalCluster.open(location)
@@ -169,12 +169,12 @@ def _open_target(location: Path, name: str | None) -> ClusterClient:
 
 def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | None = None) -> TargetHost | None:
     """Return the target's first node, or None unless ``location`` is an agent's file or a local cluster."""
-    from holdfast.adoption.restore import register_first_node, require_agent_user
-    from holdfast.config.settings import NodeSettings, parse_voter_settings
+    from holdfast.change.upgrade.node import FirstNode
+    from holdfast.change.upgrade.operations import TargetHost
+    from holdfast.core.config.settings import NodeSettings, parse_voter_settings
+    from holdfast.deploy.adoption.restore import register_first_node, require_agent_user
+    from holdfast.deploy.sandbox.cluster import LocalCluster
     from holdfast.postgres.installation import find_installation
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.upgrade.node import FirstNode
-    from holdfast.upgrade.operations import TargetHost
 
     if isinstance(target, LocalCluster):
         location = target.layout.node_config(target.nodes[0])
@@ -192,8 +192,8 @@ def _run(
     action: Callable[[Procedure, Upgrade], Awaitable[Any]], target: Path | None, dry_run: bool, as_json: bool
 ) -> Any:
     """Claim an upgrade whose ``start`` is complete, and run ``action``."""
-    from holdfast.upgrade import operations
-    from holdfast.upgrade.context import Upgrade
+    from holdfast.change.upgrade import operations
+    from holdfast.change.upgrade.context import Upgrade
 
     progress = StepPrinter(quiet=as_json)
 
@@ -221,7 +221,7 @@ def _print_result(steps: Sequence[PlannedStep], message: str, dry_run: bool, as_
 
 
 def _describe_steps(steps: Sequence[ProcedureStep], dry_run: bool, prefix: str = "") -> list[PlannedStep]:
-    from holdfast.procedure.types import PlannedStep
+    from holdfast.api.procedure.types import PlannedStep
 
     return [PlannedStep(step.name, prefix + step.description, not dry_run, step.is_irreversible) for step in steps]
 
@@ -232,12 +232,12 @@ def _describe_steps(steps: Sequence[ProcedureStep], dry_run: bool, prefix: str =
 @json_option
 def status(target: Path | None, as_json: bool) -> None:
     """Show the progress of the upgrade, the cluster that serves the clients, and the replication lag."""
-    from holdfast.procedure.rules import describe_status
-    from holdfast.procedure.runner import list_procedures, read_procedure
-    from holdfast.procedure.types import ProcedureKind
-    from holdfast.upgrade import operations
-    from holdfast.upgrade.context import Upgrade
-    from holdfast.upgrade.cutover import read_status
+    from holdfast.api.procedure.rules import describe_status
+    from holdfast.api.procedure.runner import list_procedures, read_procedure
+    from holdfast.api.procedure.types import ProcedureKind
+    from holdfast.change.upgrade import operations
+    from holdfast.change.upgrade.context import Upgrade
+    from holdfast.change.upgrade.cutover import read_status
 
     async def read(source: ClusterClient) -> tuple[dict[str, Any], list[str]]:
         record = await read_procedure(source, ProcedureKind.UPGRADE)
@@ -304,9 +304,9 @@ def rollback(**options: Any) -> None:
 
 
 def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: bool, **choices: Any) -> None:
-    from holdfast.procedure.types import PlannedStep
-    from holdfast.upgrade.cutover import STEPS, CutoverOptions, CutoverResult, check_switch, switch_clusters
-    from holdfast.upgrade.operations import COMMAND
+    from holdfast.api.procedure.types import PlannedStep
+    from holdfast.change.upgrade.cutover import STEPS, CutoverOptions, CutoverResult, check_switch, switch_clusters
+    from holdfast.change.upgrade.operations import COMMAND
 
     options, side = CutoverOptions(**choices), "target" if to_target else "source"
 
@@ -337,9 +337,9 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
 @json_option
 def finish(target: Path | None, dry_run: bool, as_json: bool) -> None:
     """End the replication after the cutover, and allow schema changes. A rollback is then no longer possible."""
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.upgrade import retire
-    from holdfast.upgrade.operations import finish_upgrade
+    from holdfast.change.upgrade.operations import finish_upgrade
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.upgrade import retire
 
     async def work(procedure: Procedure, context: Upgrade) -> tuple[list[ProcedureStep], list[str], str]:
         source = context.source
@@ -369,11 +369,11 @@ def finish(target: Path | None, dry_run: bool, as_json: bool) -> None:
 def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
     """Remove everything that the upgrade has added to the source. The target of a local cluster is deleted."""
     from holdfast.api.client import ClusterClient
-    from holdfast.config.settings import ClusterSettings
-    from holdfast.sandbox.cluster import LocalCluster
-    from holdfast.sandbox.companion import remove_companion
-    from holdfast.upgrade import operations
-    from holdfast.upgrade.context import Upgrade
+    from holdfast.change.upgrade import operations
+    from holdfast.change.upgrade.context import Upgrade
+    from holdfast.core.config.settings import ClusterSettings
+    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast.deploy.sandbox.companion import remove_companion
 
     progress = StepPrinter(quiet=as_json)
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import structlog
 
+from holdfast.core.model.event import HlcTimestamp
 from holdfast.dcs.hlc import MAX_DRIFT_US, is_within_drift, next_timestamp
-from holdfast.model.event import HlcTimestamp
 
 log = structlog.get_logger(__name__)
 

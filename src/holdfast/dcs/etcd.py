@@ -11,8 +11,11 @@ from typing import cast
 
 import structlog
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
+from holdfast.core.model.event import ChainHead, Event
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.etcd_gateway import (
     NOT_FOUND,
@@ -36,9 +39,6 @@ from holdfast.dcs.interface import (
     LeaseExpiredError,
     WatchEvent,
 )
-from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
-from holdfast.model.event import ChainHead, Event
 
 _TRIM_BATCH = 60
 """Deletions per transaction. etcd allows 128 operations, and each deletion may need a chain base update."""

@@ -23,17 +23,17 @@ import aiohttp
 import structlog
 from aiohttp.connector import Connection
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.core.model.etcd_facts import EtcdMember
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
-from holdfast.model.etcd_facts import EtcdMember
-from holdfast.model.retry_timeout import RetryTimeout
-from holdfast.security.file_cache import FileCache
-from holdfast.security.http_client import refuse_proxy
-from holdfast.security.tls import ReloadingContext, create_verifying_context
 from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system.security.file_cache import FileCache
+from holdfast.system.security.http_client import refuse_proxy
+from holdfast.system.security.tls import ReloadingContext, create_verifying_context
 from holdfast.system.tasks import cancel_and_wait
 
 JsonObject = dict[str, Any]

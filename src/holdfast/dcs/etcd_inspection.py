@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.etcd_facts import EtcdFacts
 from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
 from holdfast.dcs.etcd_users import READER
-from holdfast.model.errors import ConfigurationError, HoldfastError
-from holdfast.model.etcd_facts import EtcdFacts
 
 _FAILURES = (HoldfastError, EtcdRejectedError)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from contextlib import aclosing, suppress
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.core.model.etcd_facts import EtcdMember, EtcdRaftStatus
 from holdfast.dcs.etcd_gateway import EtcdGateway, EtcdRejectedError, JsonObject
 from holdfast.dcs.etcd_watch import encode
-from holdfast.model.errors import DcsUnavailableError, HoldfastError
-from holdfast.model.etcd_facts import EtcdMember, EtcdRaftStatus
 
 
 class EtcdMembers:

@@ -6,7 +6,7 @@ from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any, Final
 
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys
 
 READER: Final = "holdfast_reader"
 """Name of the read-only user, and of its role."""

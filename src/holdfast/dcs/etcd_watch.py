@@ -10,7 +10,9 @@ from enum import Enum, auto
 
 import structlog
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.etcd_gateway import (
     OUT_OF_RANGE,
     EtcdGateway,
@@ -29,8 +31,6 @@ from holdfast.dcs.interface import (
     WatchEvent,
     WatchResync,
 )
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system import systemd
 from holdfast.system.cpu_wait import limit_attempt
 

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 import structlog
 
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import ChainHead, Event, HlcTimestamp
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.hash_chain import get_head, seal
 from holdfast.dcs.interface import DcsEntry, KeyPut, WatchEvent, WatchResync
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import StoredStateError
-from holdfast.model.event import ChainHead, Event, HlcTimestamp
 
 log = structlog.get_logger(__name__)
 

@@ -8,10 +8,10 @@ from collections import Counter, deque
 import structlog
 from pydantic import JsonValue
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.interface import Dcs
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.event import Event, HlcTimestamp
 
 log = structlog.get_logger(__name__)
 

@@ -14,9 +14,9 @@ from enum import StrEnum
 
 from pydantic import JsonValue
 
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import VERIFIABLE_CHAIN_FORMATS, ChainHead, ChainLink, Event
 from holdfast.dcs.hlc import sort_causally
-from holdfast.model.errors import StoredStateError
-from holdfast.model.event import VERIFIABLE_CHAIN_FORMATS, ChainHead, ChainLink, Event
 
 
 def compute_digest(fields: Mapping[str, JsonValue]) -> str:

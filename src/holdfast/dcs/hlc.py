@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from holdfast.model.event import Event, HlcTimestamp
+from holdfast.core.model.event import Event, HlcTimestamp
 
 MAX_DRIFT_US = 24 * 3600 * 1_000_000
 """Timestamps further ahead are ignored, so that one wrong clock cannot advance all others."""

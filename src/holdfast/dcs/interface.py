@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Protocol
 
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.event import Event
 from holdfast.dcs.clock import HybridClock
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.event import Event
 
 ABSENT_REVISION = 0
 """Revision of a key that does not exist."""

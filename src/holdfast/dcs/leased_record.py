@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.interface import Dcs, DcsLease, LeaseExpiredError
-from holdfast.model.errors import DcsUnavailableError
 
 log = structlog.get_logger(__name__)
 

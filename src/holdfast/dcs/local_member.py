@@ -16,15 +16,15 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.leased_record import LeasedRecord
-from holdfast.model.cluster_state import ClusterState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
-from holdfast.model.etcd_facts import EtcdMember
 from holdfast.system.commands import run_command
 from holdfast.system.files import remove_durably, write_durably
 from holdfast.system.tasks import cancel_and_wait

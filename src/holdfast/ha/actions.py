@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion, Member, Quorum
+from holdfast.core.model.server_view import Upstream
 from holdfast.ha.candidate_selection import ChoiceReason
-from holdfast.model.cluster_state import ClusterState, ClusterStateVersion, Member, Quorum
-from holdfast.model.server_view import Upstream
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member, NodeChange
+from holdfast.core.model.lsn import Lsn, TimelineSwitch, WalPosition, is_on_history
 from holdfast.ha.durability import WalLossLimit
 from holdfast.ha.quorum import has_enough_participants, has_enough_standbys
-from holdfast.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member, NodeChange
-from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition, is_on_history
 
 
 class ChoiceReason(StrEnum):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
 
 MIN_MEMBERS = 3
 

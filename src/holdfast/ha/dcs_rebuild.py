@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from holdfast.ha.sync_standbys import parse_effective_quorum
-from holdfast.model.cluster_state import (
+from holdfast.core.model.cluster_state import (
     NO_QUORUM,
     ClusterState,
     EpochPhase,
@@ -19,8 +18,9 @@ from holdfast.model.cluster_state import (
     Quorum,
     Region,
 )
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.ha.sync_standbys import parse_effective_quorum
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from holdfast.core.model.cluster_state import ClusterState, Member
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.durability import compute_num_sync, is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.rules import planned_quorum
-from holdfast.model.cluster_state import ClusterState, Member
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
 
 
 def is_candidate_sufficient(state: ClusterState) -> bool:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.config.policy import Durability, Policy
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import ClusterState, Member, Quorum
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.lsn import Lsn
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import default_num_sync
-from holdfast.model.cluster_state import ClusterState, Member, Quorum
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.lsn import Lsn
 
 CLOCK_DRIFT_PERCENT = 2
 """Assumed bound on the difference between the clock rates of two hosts."""

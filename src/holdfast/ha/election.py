@@ -6,6 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Member
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.node_report import HealthState, HealthStatus, NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha import region
 from holdfast.ha.actions import (
     Action,
@@ -30,10 +34,6 @@ from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import ObservedState
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Member
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.node_report import HealthState, HealthStatus, NodeReport
-from holdfast.model.server_view import ServerStatus
 
 
 class CoordinationTrigger(StrEnum):

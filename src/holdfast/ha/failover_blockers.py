@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import LeaderConfiguration, Member
+from holdfast.core.model.findings import Severity
+from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.durability import is_async
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import LeaderConfiguration, Member
-from holdfast.model.findings import Severity
-from holdfast.model.node_report import NodeReport
 
 DEGRADE_HINT = "`holdfast policy set durability=degrading` allows writes without a standby"
 _REBUILDING = "is being rewound or cloned"

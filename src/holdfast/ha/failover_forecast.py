@@ -6,20 +6,20 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from holdfast.config.policy import Policy
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
+from holdfast.core.model.findings import WEAKENING_CODES, Severity
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.region_health import RegionHealth, RegionRole, select_region_health
+from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus
 from holdfast.ha.candidate_selection import ChoiceReason, SelectionCriteria, choose_candidate
 from holdfast.ha.durability import WalLossLimit, compute_num_sync, is_async, lease_duration_ms
 from holdfast.ha.election import prevote_passes, would_join
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, CANNOT_VOTE, find_finding, is_receiving
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Member, Quorum
-from holdfast.model.findings import WEAKENING_CODES, Severity
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.node_report import NodeReport
-from holdfast.model.region_health import RegionHealth, RegionRole, select_region_health
-from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 
 NodeReports = Mapping[str, NodeReport | None]
 """Report of each voter's agent; None if it does not respond."""

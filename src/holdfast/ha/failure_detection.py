@@ -8,8 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from holdfast.config.thresholds import Thresholds
-from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS, Timeouts
+from holdfast.core.config.thresholds import Thresholds
+from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS, Timeouts
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.node_health import DiskSpace, NodeHealth
+from holdfast.core.model.node_report import EvidenceItem, HealthState, HealthStatus
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.health_evidence import (
     HealthEvidence,
     SqlProbeState,
@@ -17,10 +21,6 @@ from holdfast.ha.health_evidence import (
     collect_local_evidence,
     heartbeat_wait_ms,
 )
-from holdfast.model.cluster_state import Member
-from holdfast.model.node_health import DiskSpace, NodeHealth
-from holdfast.model.node_report import EvidenceItem, HealthState, HealthStatus
-from holdfast.model.server_view import ServerStatus
 
 __all__ = [
     "DetectionRule",

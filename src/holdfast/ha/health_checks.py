@@ -11,14 +11,14 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from enum import StrEnum
 
-from holdfast.config.thresholds import Thresholds
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.thresholds import Thresholds
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.findings import ArchiverState, HealthFinding, RecoveryState, ServerSample, Severity
+from holdfast.core.model.node_health import NodeHealth
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.durability import is_async
 from holdfast.ha.observation import Observation
-from holdfast.model.findings import ArchiverState, HealthFinding, RecoveryState, ServerSample, Severity
-from holdfast.model.node_health import NodeHealth
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
 
 
 class HealthCondition(StrEnum):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.config.thresholds import Thresholds
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.thresholds import Thresholds
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.node_health import HeartbeatStats, NodeHealth
+from holdfast.core.model.node_report import EvidenceItem, EvidenceSource, ProxyHealthReport
 from holdfast.ha.observation import PeerState
-from holdfast.model.node_health import HeartbeatStats, NodeHealth
-from holdfast.model.node_report import EvidenceItem, EvidenceSource, ProxyHealthReport
 
 MEGABYTE = 1024 * 1024
 _MIN_REPORTED_WAIT_MS = 200

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.node_report import HealthState, HealthStatus
 from holdfast.ha.durability import commits_asynchronously
 from holdfast.ha.observation import Observation, PeerState
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.node_report import HealthState, HealthStatus
 
 _STEADY_RULES: Final = ("serve.steady", "follow.steady")
 _SETTLE_HEARTBEATS: Final = 2.5

@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, auto
 
+from holdfast.core.model.cluster_state import DeposedLeader, EpochPhase
+from holdfast.core.model.isolation import FencingRecord, NetworkFenceRecord
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.state_table import ObservedState, get_observed_state
-from holdfast.model.cluster_state import DeposedLeader, EpochPhase
-from holdfast.model.isolation import FencingRecord, NetworkFenceRecord
-from holdfast.model.server_view import ServerStatus
 
 
 class AccessLevel(IntEnum):

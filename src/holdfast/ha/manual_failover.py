@@ -6,15 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 
-from holdfast.config.policy import Durability, Policy
-from holdfast.ha.dcs_rebuild import rank_by_wal, select_region
-from holdfast.ha.failover_forecast import ClusterSnapshot, simulate_prevote
-from holdfast.ha.health_checks import find_finding
-from holdfast.ha.observation import ClusterStateProblem, PeerState
-from holdfast.ha.outage_diagnosis import find_cluster_blocker
-from holdfast.ha.repair_backoff import REPAIR_FAILING
-from holdfast.ha.state_table import ObservedState
-from holdfast.model.cluster_state import (
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.model.cluster_state import (
     ClusterState,
     DeposedLeader,
     EpochPhase,
@@ -22,10 +15,17 @@ from holdfast.model.cluster_state import (
     Membership,
     Quorum,
 )
-from holdfast.model.errors import ConfigurationError, HoldfastError
-from holdfast.model.lsn import is_on_history
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.lsn import is_on_history
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.ha.dcs_rebuild import rank_by_wal, select_region
+from holdfast.ha.failover_forecast import ClusterSnapshot, simulate_prevote
+from holdfast.ha.health_checks import find_finding
+from holdfast.ha.observation import ClusterStateProblem, PeerState
+from holdfast.ha.outage_diagnosis import find_cluster_blocker
+from holdfast.ha.repair_backoff import REPAIR_FAILING
+from holdfast.ha.state_table import ObservedState
 
 RESERVED_EPOCHS = 100
 """Epochs that a forced failover skips. Absent nodes may use them, and pg_rewind cannot tell equal timelines apart."""

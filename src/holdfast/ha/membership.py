@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from holdfast.config.policy import Durability, Policy
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.model.cluster_state import ClusterState, Member, NodeChange, NodeOperation
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.actions import Action, CompleteNodeChange, DeleteNodeRecords
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.observation import Observation
@@ -13,9 +16,6 @@ from holdfast.ha.policy_validation import validate_policy
 from holdfast.ha.region import list_nodes
 from holdfast.ha.sync_standbys import find_caught_up_members, parse_effective_quorum
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import ClusterState, Member, NodeChange, NodeOperation
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.node_report import NodeReport
 
 NOT_A_MEMBER = "not_a_member"
 COMPLETION_RULE = "membership.complete"

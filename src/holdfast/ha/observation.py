@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.cluster_state import (
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import (
     ClusterState,
     ClusterStateVersion,
     ElectionParticipant,
@@ -17,11 +17,11 @@ from holdfast.model.cluster_state import (
     Membership,
     Region,
 )
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition, is_on_history
-from holdfast.model.node_report import HealthStatus, NodeReport
-from holdfast.model.region import RemoteView
-from holdfast.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition, is_on_history
+from holdfast.core.model.node_report import HealthStatus, NodeReport
+from holdfast.core.model.region import RemoteView
+from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
 
 
 class ClusterStateProblem(StrEnum):

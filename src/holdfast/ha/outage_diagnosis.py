@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from holdfast.core.model.cluster_state import EpochPhase, Member
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_blockers import (
     DEGRADE_HINT,
     FailoverBlocker,
@@ -14,9 +17,6 @@ from holdfast.ha.failover_blockers import (
     is_rebuilding,
 )
 from holdfast.ha.failover_forecast import ClusterSnapshot, simulate_prevote
-from holdfast.model.cluster_state import EpochPhase, Member
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
 
 
 def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:

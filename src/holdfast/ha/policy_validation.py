@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast.config.policy import Durability, Policy
+from holdfast.core.config.policy import Durability, Policy
 from holdfast.ha.zones import ZoneRule
 
 

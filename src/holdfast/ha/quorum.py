@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-from holdfast.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, Quorum
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, Quorum
+from holdfast.core.model.lsn import Lsn
 
 
 def default_num_sync(size: int) -> int:

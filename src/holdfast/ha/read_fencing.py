@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.node_health import HeartbeatStats
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.durability import CLOCK_DRIFT_PERCENT, is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.sync_standbys import parse_effective_quorum
-from holdfast.model.cluster_state import ClusterState
-from holdfast.model.node_health import HeartbeatStats
-from holdfast.model.server_view import ServerStatus
 
 _NO_PRIMARY = (ServerStatus.STOPPED, ServerStatus.ABSENT, ServerStatus.STARTING, ServerStatus.STANDBY)
 

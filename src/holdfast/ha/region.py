@@ -6,10 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.ha.actions import Action, PollPeers, UpdateRegion
-from holdfast.ha.observation import Observation
-from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import (
+from holdfast.core.model.cluster_state import (
     NO_INCARNATION,
     REGION_COUNT,
     ClusterState,
@@ -21,10 +18,13 @@ from holdfast.model.cluster_state import (
     Quorum,
     Region,
 )
-from holdfast.model.lsn import WalPosition, is_on_history
-from holdfast.model.node_report import NodeReport
-from holdfast.model.region import RemoteView
-from holdfast.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.core.model.lsn import WalPosition, is_on_history
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.region import RemoteView
+from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.ha.actions import Action, PollPeers, UpdateRegion
+from holdfast.ha.observation import Observation
+from holdfast.ha.zones import ZoneRule
 
 RELAY_GOAL: Final = "relay"
 FOLLOW_RELAY_GOAL: Final = "follow_relay"

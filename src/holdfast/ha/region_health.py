@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.lsn import is_on_history
+from holdfast.core.model.region import NOT_PAIRED
+from holdfast.core.model.region_health import RegionHealth, RegionRole
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.durability import is_async
 from holdfast.ha.observation import Observation
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.lsn import is_on_history
-from holdfast.model.region import NOT_PAIRED
-from holdfast.model.region_health import RegionHealth, RegionRole
-from holdfast.model.server_view import ServerStatus
 
 _MAX_FLUSH_SAMPLES: Final = 1024
 

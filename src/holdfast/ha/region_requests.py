@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, Region
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.ha.actions import UpdateRegion
 from holdfast.ha.observation import Observation
 from holdfast.ha.region import (
@@ -15,9 +18,6 @@ from holdfast.ha.region import (
     select_candidate,
 )
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
-from holdfast.model.cluster_state import REGION_COUNT, ClusterState, Region
-from holdfast.model.errors import HoldfastError
-from holdfast.model.region import RegionOperation, RegionRequest
 
 RequestPlan = tuple[UpdateRegion | None, str]
 """The change, or None if the request has already taken effect, and a description for the operator."""

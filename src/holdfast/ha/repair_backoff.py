@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.server_view import RESTART_REQUESTED
 from holdfast.ha import actions as a
 from holdfast.ha.discard_wal import is_removal_blocked
 from holdfast.ha.observation import Observation
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.server_view import RESTART_REQUESTED
 
 REPAIR_FAILING: Final = "repair_failing"
 PROMOTED_EXTERNALLY: Final = "promoted_externally"

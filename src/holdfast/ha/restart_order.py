@@ -6,12 +6,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_config import NEW_BINARIES, NodeConfigStatus
+from holdfast.core.model.cluster_state import ClusterState, Member, Quorum
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.observation import Observation
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_config import NEW_BINARIES, NodeConfigStatus
-from holdfast.model.cluster_state import ClusterState, Member, Quorum
-from holdfast.model.server_view import ServerStatus
 
 
 class RestartMethod(StrEnum):

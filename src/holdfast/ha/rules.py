@@ -5,6 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Member, Quorum
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.lsn import is_on_history
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import (
     Action,
     ApplyPostgresQuorum,
@@ -43,11 +48,6 @@ from holdfast.ha.region import (
     is_on_remote_history,
 )
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Member, Quorum
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.lsn import is_on_history
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus
 
 
 @dataclass(frozen=True, slots=True)

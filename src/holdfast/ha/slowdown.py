@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.node_health import NodeHealth
 from holdfast.ha.observation import PeerState
-from holdfast.model.node_health import NodeHealth
 
 MAX_SLOWDOWN: Final = 10
 _WINDOW_S: Final = 2.0

@@ -8,6 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from holdfast.core.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase, NodeOperation
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import Action
 from holdfast.ha.discard_wal import get_promoted_report, may_rebuild, should_discard_wal
 from holdfast.ha.durability import commits_asynchronously, holds_lease
@@ -24,9 +27,6 @@ from holdfast.ha.region import (
 )
 from holdfast.ha.rules import NODE_RULES, NodeRule, expected_quorum
 from holdfast.ha.wal_verification import is_rolled_back_primary
-from holdfast.model.cluster_state import BARRIER_NAME, ClusterState, EpochPhase, NodeOperation
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.server_view import ServerStatus
 
 
 class ObservedState(StrEnum):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.ha.observation import Observation
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES, find_caught_up_members
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import EpochPhase
 
 
 def select_switchover_target(o: Observation, requested: str | None) -> tuple[str | None, str]:

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from functools import partial
 
-from holdfast.config.policy import Durability
+from holdfast.core.config.policy import Durability
+from holdfast.core.model.cluster_state import BARRIER_NAME, NO_QUORUM, ClusterState, EpochPhase, Member, Quorum
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import Action, ApplyDcsQuorum, ApplyPostgresQuorum
 from holdfast.ha.durability import commits_asynchronously, compute_num_sync, holds_lease, is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import DcsQuorumStep, PostgresQuorumStep, compute_target_quorum, implies, next_quorum_step
 from holdfast.ha.zones import ZoneRule
-from holdfast.model.cluster_state import BARRIER_NAME, NO_QUORUM, ClusterState, EpochPhase, Member, Quorum
-from holdfast.model.server_view import ServerStatus
 
 CATCH_UP_BYTES = 16 * 1024 * 1024
 """Lag within which a standby can confirm commits without delay."""

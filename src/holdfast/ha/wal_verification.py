@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Member
+from holdfast.core.model.lsn import WalPosition
+from holdfast.core.model.node_report import HealthState, NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import has_enough_participants
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Member
-from holdfast.model.lsn import WalPosition
-from holdfast.model.node_report import HealthState, NodeReport
-from holdfast.model.server_view import ServerStatus
 
 _ATTACHED = "attached"
 _NO_USABLE_WAL = ("absent", "foreign-wal")

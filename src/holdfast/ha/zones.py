@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from holdfast.config.policy import Durability, Policy
-from holdfast.model.cluster_state import ClusterState, Member
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.model.cluster_state import ClusterState, Member
+from holdfast.core.model.findings import HealthFinding, Severity
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,18 +8,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from holdfast.config.policy import Policy
-from holdfast.forensics.lost.attribution import Attribution, attribute_transactions
-from holdfast.forensics.lost.loss_proof import (
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_config import ConfigChange
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
+from holdfast.core.model.event import Event
+from holdfast.core.model.formatting import format_count, format_duration, pluralize
+from holdfast.core.model.lost_transactions import LostTransactionReport
+from holdfast.core.model.traffic_series import TrafficSeries, merge_traffic_series
+from holdfast.incident import slo_impact
+from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
+from holdfast.incident.changes import RecentChange, list_recent_changes
+from holdfast.incident.failover_history import DEMOTION_KINDS, FailoverHistory, split_by_failover
+from holdfast.incident.forensics.lost.attribution import Attribution, attribute_transactions
+from holdfast.incident.forensics.lost.loss_proof import (
     assess_losses,
     find_durability_exceptions,
     remove_duplicates,
     was_synchronous,
 )
-from holdfast.incident import slo_impact
-from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
-from holdfast.incident.changes import RecentChange, list_recent_changes
-from holdfast.incident.failover_history import DEMOTION_KINDS, FailoverHistory, split_by_failover
 from holdfast.incident.outage import LostProxy, Outage, OutageBasis, find_lost_proxies, measure_outage
 from holdfast.incident.phases import (
     APPROVAL_DESCRIPTION,
@@ -29,12 +35,6 @@ from holdfast.incident.phases import (
     compute_phase_durations,
 )
 from holdfast.incident.playbook import PlaybookContext, StepStatus, evaluate_playbook
-from holdfast.model.cluster_config import ConfigChange
-from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX
-from holdfast.model.event import Event
-from holdfast.model.formatting import format_count, format_duration, pluralize
-from holdfast.model.lost_transactions import LostTransactionReport
-from holdfast.model.traffic_series import TrafficSeries, merge_traffic_series
 
 _CAPTURE_EVENT_KINDS = ("capture.done", "capture.partial", "capture.failed", "snapshot.done")
 _REPORT_DELAY_MS = 10_000

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
-from holdfast.config.policy import Durability, Policy, ThrottlingMode
-from holdfast.forensics.capture.symptoms import SymptomKind, parse_symptoms
+from holdfast.core.config.policy import Durability, Policy, ThrottlingMode
+from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.event import Event
+from holdfast.core.model.formatting import format_duration
+from holdfast.core.model.node_report import HealthState
 from holdfast.incident.failover_history import FailoverHistory, format_policy_changes
-from holdfast.model.cluster_state import Quorum
-from holdfast.model.event import Event
-from holdfast.model.formatting import format_duration
-from holdfast.model.node_report import HealthState
+from holdfast.incident.forensics.capture.symptoms import SymptomKind, parse_symptoms
 
 RECENT_MS = 15 * 60 * 1000
 """Period before an incident in which symptoms and policy changes count as possible causes."""

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from holdfast.core.model.cluster_config import ConfigChange
+from holdfast.core.model.event import Event
 from holdfast.incident.failover_history import FailoverHistory, flatten_settings, format_event
-from holdfast.model.cluster_config import ConfigChange
-from holdfast.model.event import Event
 
 CHANGES_PERIOD_H: Final = 24
 _CATEGORIES: Final = {

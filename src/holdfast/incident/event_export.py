@@ -12,13 +12,13 @@ from typing import cast
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_agent_events
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, StoredStateError
+from holdfast.core.model.event import ChainHead, Event
 from holdfast.dcs import interface
 from holdfast.dcs.hash_chain import ChainBounds, ChainEntry, ChainReport, verify_chains
 from holdfast.dcs.hlc import sort_causally
 from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, StoredStateError
-from holdfast.model.event import ChainHead, Event
 from holdfast.system.tasks import cancel_and_wait
 
 

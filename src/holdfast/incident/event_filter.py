@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
+from holdfast.core.model.event import Event
 from holdfast.dcs.hlc import sort_causally
-from holdfast.model.event import Event
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, replace
 
 from pydantic import JsonValue
 
+from holdfast.core.model.event import Event
+from holdfast.core.model.node_report import HealthState
 from holdfast.dcs.hlc import sort_causally
-from holdfast.forensics.capture.symptoms import parse_symptoms
+from holdfast.incident.forensics.capture.symptoms import parse_symptoms
 from holdfast.incident.rule_descriptions import describe_rule
-from holdfast.model.event import Event
-from holdfast.model.node_report import HealthState
 
 MAX_ONSET_LOOKBACK_MS = 600_000
 """Maximum time by which a health status change or switchover request may precede the election that it caused."""

@@ -8,17 +8,17 @@ from dataclasses import dataclass, field
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_config import ClusterConfig
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.core.model.event import Event
+from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.dcs.hash_chain import fill_gaps
-from holdfast.forensics.lost.operations import read_lost_reports
 from holdfast.incident.analysis import Incident, build_incidents
 from holdfast.incident.failover_history import split_by_failover
+from holdfast.incident.forensics.lost.operations import read_lost_reports
 from holdfast.incident.slo_impact import ServiceObjectives
-from holdfast.model.cluster_config import ClusterConfig
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError
-from holdfast.model.event import Event
-from holdfast.model.lost_transactions import LostTransactionReport
 
 
 @dataclass(frozen=True, slots=True)

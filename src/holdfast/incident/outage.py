@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
+from holdfast.core.model.event import Event
+from holdfast.core.model.formatting import format_duration
 from holdfast.incident.failover_history import FailoverHistory
-from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX
-from holdfast.model.event import Event
-from holdfast.model.formatting import format_duration
 
 MAX_COMMIT_INTERVAL_MS: Final = 250
 """Longest mean interval between commits at which the last commit marks the time of the failure."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from holdfast.core.model.event import Event
 from holdfast.dcs.hlc import sort_causally
 from holdfast.ha.actions import WaitCondition
-from holdfast.model.event import Event
 
 PHASES = ("detect", "elect", "choose", "promote", "barrier", "reroute")
 """Phases in order. Together they span the time from the fault to the first acknowledged write."""

@@ -11,9 +11,9 @@ from enum import StrEnum
 
 from pydantic import JsonValue
 
+from holdfast.core.model.event import Event
+from holdfast.core.model.formatting import format_count, format_duration, pluralize
 from holdfast.incident.failover_history import FailoverHistory
-from holdfast.model.event import Event
-from holdfast.model.formatting import format_count, format_duration, pluralize
 
 PROXY_REPORT_TIMEOUT_MS = 60_000
 """Time after writes resume beyond which no further proxy report is expected."""

@@ -9,18 +9,14 @@ from itertools import islice
 from typing import NamedTuple
 
 from holdfast import __version__
-from holdfast.forensics.lost.attribution import Attribution
-from holdfast.forensics.lost.loss_proof import remove_duplicates
+from holdfast.core.model.client_identity import ClientIdentity, InterruptedOutcome
+from holdfast.core.model.formatting import format_count, format_duration
+from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
 from holdfast.incident.analysis import Incident, compute_incident_slo_impact, describe_against_objectives
 from holdfast.incident.changes import CHANGES_PERIOD_H
-from holdfast.incident.outage import OutageBasis
-from holdfast.incident.phases import PHASE_END_EVENTS
-from holdfast.incident.playbook import StepState
-from holdfast.incident.slo_impact import CLASS_TABLE_HEADER, ServiceObjectives, build_class_rows
-from holdfast.model.client_identity import ClientIdentity, InterruptedOutcome
-from holdfast.model.formatting import format_count, format_duration
-from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
-from holdfast.report.page import (
+from holdfast.incident.forensics.lost.attribution import Attribution
+from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
+from holdfast.incident.html.page import (
     compile_template,
     format_date,
     format_time,
@@ -30,6 +26,10 @@ from holdfast.report.page import (
     read_uplot_stylesheet,
     to_datetime,
 )
+from holdfast.incident.outage import OutageBasis
+from holdfast.incident.phases import PHASE_END_EVENTS
+from holdfast.incident.playbook import StepState
+from holdfast.incident.slo_impact import CLASS_TABLE_HEADER, ServiceObjectives, build_class_rows
 
 MAX_LISTED = 200
 """Maximum number of transactions per table. `holdfast lost show` lists all of them."""

@@ -1,14 +1,14 @@
 """Descriptions of the rule ids that appear in events."""
 
-from holdfast.admission.ramp import RULES as RAMP_RULES
+from holdfast.core.model.first_response import LIMIT_RULES
+from holdfast.core.model.first_response import RULES as RESPONSE_RULES
+from holdfast.core.model.ramp import RULES as RAMP_RULES
 from holdfast.ha.election import COORDINATION_TABLE
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast.ha.rules import NODE_RULES
-from holdfast.model.first_response import RULES as RESPONSE_RULES
-from holdfast.outcome.application_token_rules import APP_TOKEN_RULES
-from holdfast.outcome.commit_token_rules import TOKEN_RULES
-from holdfast.outcome.rules import RULES as OUTCOME_RULES
-from holdfast.tuning.workload.rules import RULES as LIMIT_RULES
+from holdfast.incident.outcome.application_token_rules import APP_TOKEN_RULES
+from holdfast.incident.outcome.commit_token_rules import TOKEN_RULES
+from holdfast.incident.outcome.rules import RULES as OUTCOME_RULES
 
 ALL_OUTCOME_RULES = {**OUTCOME_RULES, **APP_TOKEN_RULES, **TOKEN_RULES}
 _DESCRIPTIONS = {

@@ -10,8 +10,8 @@ from typing import Final
 
 from pydantic import JsonValue
 
-from holdfast.model.formatting import format_count, format_duration
-from holdfast.monitoring.error_budget import DAY_MS
+from holdfast.api.monitoring.error_budget import DAY_MS
+from holdfast.core.model.formatting import format_count, format_duration
 
 CLASS_TABLE_HEADER: Final = ("class", "held", "refused", "failed", "longest wait", "error budget used")
 _COMMIT_TIMESTAMP: Final = re.compile(r"\A(\d+)-(\d\d)-(\d\d) (\d\d):(\d\d):(\d\d)(\.\d+)? UTC\Z")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.node_health import ActivityStats
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.node_health import ActivityStats
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT, OWNERSHIP_CHECKS, commit_with_fallback
 from holdfast.postgres.session import is_rejection

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import psycopg
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
 from holdfast.postgres.session import SUPERUSER_SETTINGS
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]

@@ -17,9 +17,9 @@ from typing import Any, Final
 import psutil
 from psycopg.errors import InvalidRegularExpression
 
-from holdfast.model.errors import ConfigurationError, PostgresError
-from holdfast.model.hba import split_records
-from holdfast.model.role_lookup import ClientTrust, HbaRule
+from holdfast.core.model.errors import ConfigurationError, PostgresError
+from holdfast.core.model.hba import split_records
+from holdfast.core.model.role_lookup import ClientTrust, HbaRule
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.config_files import ConfigReader
 from holdfast.system.threads import run_in_thread

@@ -6,7 +6,7 @@ import re
 
 import structlog
 
-from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout, read_system_identifier

@@ -14,8 +14,8 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.replication_progress import ReplicationProgress
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.postgres.config import SLOT_PREFIX
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import PROGRESS_COLUMNS, SESSION, build_progress, bypasses_quorum

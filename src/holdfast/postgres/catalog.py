@@ -8,8 +8,8 @@ from typing import Any
 
 import psycopg
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.quoting import format_name
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import format_name
 from holdfast.postgres.session import UNTRACKED, connect, format_error
 
 _DATABASES_QUERY = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"

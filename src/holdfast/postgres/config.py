@@ -16,12 +16,12 @@ import structlog
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.config.settings import PostgresSettings
-from holdfast.model.cluster_config import ClusterConfig
-from holdfast.model.cluster_state import BARRIER_NAME, NODE_NAME, Member
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
-from holdfast.model.server_view import Upstream
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.model.cluster_config import ClusterConfig
+from holdfast.core.model.cluster_state import BARRIER_NAME, NODE_NAME, Member
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
+from holdfast.core.model.server_view import Upstream
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.tls import ServerTlsFiles, build_verification_options

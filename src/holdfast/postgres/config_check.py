@@ -21,7 +21,7 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import CONF_FILE, ConfigWriter, RuntimeConfig, quote_setting, read_settings
 from holdfast.postgres.connection_check import find_connection_failure
 from holdfast.postgres.installation import Installation

@@ -11,7 +11,7 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.cluster_config import NEW_BINARIES, NodeConfigStatus, ParameterOverride
+from holdfast.core.model.cluster_config import NEW_BINARIES, NodeConfigStatus, ParameterOverride
 from holdfast.postgres.config import read_settings
 from holdfast.postgres.config_check import AUTO_CONF_FILE
 from holdfast.postgres.installation import Installation, inspect_bin_dir

@@ -15,16 +15,16 @@ from typing import Final
 
 import structlog
 
-from holdfast.admission.crash_attribution import (
+from holdfast.core.model.crash import BackendEvidence
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.findings import LOW_MEMORY_PERCENT
+from holdfast.core.quarantine_rules import MIN_MEMORY_LIMIT_BYTES
+from holdfast.postgres.crash_attribution import (
     GROWTH_BYTES,
     MemoryHistory,
     combine_evidence,
     find_crashed_backend,
 )
-from holdfast.admission.quarantine import MIN_MEMORY_LIMIT_BYTES
-from holdfast.model.crash import BackendEvidence
-from holdfast.model.errors import PostgresError
-from holdfast.model.findings import LOW_MEMORY_PERCENT
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.process import Postmaster, read_child_titles
 from holdfast.postgres.startup_errors import ServerLogCursor

@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
-from holdfast.model.inventory import format_names
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
+from holdfast.core.model.inventory import format_names
+from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import (
@@ -18,7 +19,6 @@ from holdfast.postgres.inventory import (
     list_unlogged_relations,
 )
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
-from holdfast.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 
 _REQUIRED_SETTINGS: Final = {
     "fsync": "on",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn
-from holdfast.model.outcome import EpochStart
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.outcome import EpochStart
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import EMPTY_COMMIT, NO_LOCK_WAIT, OWNERSHIP_CHECKS, commit_with_fallback
 from holdfast.postgres.session import is_rejection

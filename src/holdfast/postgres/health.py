@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.model.findings import ArchiverState, RecoveryState, ServerSample
+from holdfast.core.model.findings import ArchiverState, RecoveryState, ServerSample
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.locales import is_locale_missing

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.system.account import OsUser, resolve_os_user
 
 MIN_MAJOR_VERSION = 14

@@ -18,11 +18,11 @@ from typing import Literal, Protocol, TypeVar
 import structlog
 from psycopg.conninfo import make_conninfo
 
-from holdfast.config.settings import PostgresSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
-from holdfast.model.lsn import TimelineHistory, WalPosition
-from holdfast.model.outcome import EpochStart
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
+from holdfast.core.model.lsn import TimelineHistory, WalPosition
+from holdfast.core.model.outcome import EpochStart
 from holdfast.postgres.config import ConfigWriter, RuntimeConfig, read_secret
 from holdfast.postgres.environment import build_server_environment
 from holdfast.postgres.installation import Installation

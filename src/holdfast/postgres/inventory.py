@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import psycopg
 
-from holdfast.config.timeouts import INVENTORY_TIMEOUT_S
-from holdfast.model.errors import PostgresError
-from holdfast.model.inventory import DatabaseInventory, Inventory, Tablespace
-from holdfast.model.quoting import format_name
+from holdfast.core.config.timeouts import INVENTORY_TIMEOUT_S
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.inventory import DatabaseInventory, Inventory, Tablespace
+from holdfast.core.model.quoting import format_name
 from holdfast.postgres.session import APPLICATION_NAME, DATABASE, SUPERUSER_SETTINGS, connect, format_error
 
 Fetch = Callable[[str], Awaitable[list[tuple[Any, ...]]]]

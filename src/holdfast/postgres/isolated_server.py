@@ -11,8 +11,8 @@ from typing import Any
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.errors import PostgresError
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import PostgresError
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import PidFile, Postmaster, kill_server_processes

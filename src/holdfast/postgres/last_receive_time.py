@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 
 
 class WalReceiveTracker:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import psutil
 
-from holdfast.model.cluster_state import INCARNATION
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.cluster_state import INCARNATION
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.system.account import OsUser
 from holdfast.system.files import make_directory, remove_durably, write_durably
 

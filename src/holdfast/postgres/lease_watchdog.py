@@ -25,7 +25,7 @@ from pathlib import Path
 
 import psutil
 
-from holdfast.model.errors import PostgresError
+from holdfast.core.model.errors import PostgresError
 from holdfast.system.cpu_wait import CpuAwareTimeout
 
 _POLL_S = 0.02

@@ -7,7 +7,7 @@ from typing import Final
 
 import structlog
 
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.programs import run_executable
 
 _log = structlog.get_logger(__name__)

@@ -8,7 +8,7 @@ import signal
 from functools import partial
 from pathlib import Path
 
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import HealthFinding, Severity
 from holdfast.postgres import operator_files, quorum_lsn, replication, schema
 from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.epochs import restore_epoch_records

@@ -10,7 +10,7 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.system.files import write_durably
 

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import HealthFinding, Severity
 from holdfast.postgres.config import quote_setting
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS, read_required_parameters

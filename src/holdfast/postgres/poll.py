@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from holdfast.model.cluster_state import Member
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
-from holdfast.model.region import REGION_APPLICATION_NAME
-from holdfast.model.server_view import Replica, ServerStatus, ServerView
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.region import REGION_APPLICATION_NAME
+from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.postgres.config import REPLICATION_ROLE, parse_upstream_address
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession

@@ -18,7 +18,7 @@ from typing import Literal
 import psutil
 import structlog
 
-from holdfast.model.errors import HostEnvironmentError, PostgresError
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_user_arguments
 from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree

@@ -15,9 +15,9 @@ from typing import Any
 
 import structlog
 
-from holdfast.config.timeouts import PROGRAM_IDLE_TIMEOUT_S
-from holdfast.model.errors import HostEnvironmentError, PostgresError
-from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.core.config.timeouts import PROGRAM_IDLE_TIMEOUT_S
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.system.account import OsUser

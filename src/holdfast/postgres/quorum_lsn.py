@@ -7,8 +7,8 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from holdfast.model.cluster_state import Quorum
-from holdfast.model.replication_progress import QuorumProgress
+from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.postgres.config import BARRIER, REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 

@@ -14,12 +14,12 @@ import psycopg
 import structlog
 from psycopg.conninfo import make_conninfo
 
-from holdfast.model.cluster_state import Member
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
-from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
-from holdfast.model.server_view import Upstream
-from holdfast.model.session_options import build_options
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
+from holdfast.core.model.server_view import Upstream
+from holdfast.core.model.session_options import build_options
 from holdfast.postgres import archive_slots, operator_files, volumes
 from holdfast.postgres.config import build_upstream_conninfo
 from holdfast.postgres.instance import Instance

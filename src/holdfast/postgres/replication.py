@@ -15,11 +15,11 @@ from functools import partial
 
 import structlog
 
-from holdfast.model.cluster_state import Member, Quorum
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
-from holdfast.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
-from holdfast.model.server_view import Upstream, WalSender
+from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
+from holdfast.core.model.server_view import Upstream, WalSender
 from holdfast.postgres.activity_stats import HEARTBEAT_SQL, LOCAL_ROW
 from holdfast.postgres.config import BARRIER, RuntimeConfig, get_slot_name, get_slot_node
 from holdfast.postgres.epochs import record_epoch_start

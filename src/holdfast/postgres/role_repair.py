@@ -11,8 +11,8 @@ import secrets
 from collections.abc import Mapping
 from typing import Final
 
-from holdfast.model.errors import PostgresError
-from holdfast.pgwire.scram import ITERATIONS, ScramSecret, derive_keys
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.pgwire.scram import ITERATIONS, ScramSecret, derive_keys
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import AgentAuthenticationError

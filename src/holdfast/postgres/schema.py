@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from holdfast.model.errors import PostgresError
+from holdfast.core.model.errors import PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.session import DATABASE, DEFAULT_DEADLINE, PROBE_ROLE, SuperuserSession, is_rejection
 

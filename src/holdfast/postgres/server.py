@@ -14,15 +14,22 @@ from typing import Literal
 
 import structlog
 
-from holdfast.config.settings import PostgresSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.cluster_state import Member, Quorum
-from holdfast.model.errors import HoldfastError, HostEnvironmentError, PostgresError
-from holdfast.model.findings import ServerSample
-from holdfast.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
-from holdfast.model.node_health import ActivityStats, HostResources
-from holdfast.model.server_view import ABSENT_SERVER, RESTART_REQUESTED, ServerStatus, ServerView, Upstream, WalSender
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.errors import HoldfastError, HostEnvironmentError, PostgresError
+from holdfast.core.model.findings import ServerSample
+from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.node_health import ActivityStats, HostResources
+from holdfast.core.model.server_view import (
+    ABSENT_SERVER,
+    RESTART_REQUESTED,
+    ServerStatus,
+    ServerView,
+    Upstream,
+    WalSender,
+)
 from holdfast.postgres import activity_stats, bootstrap, rejoin, replication
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.crashes import CrashMonitor, is_crashed_primary

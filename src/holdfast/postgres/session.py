@@ -18,8 +18,8 @@ from psycopg.abc import Buffer, PQGen
 from psycopg.adapt import Loader
 from psycopg.conninfo import make_conninfo
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
 from holdfast.system.cpu_wait import CpuAwareTimeout, PidSource
 
 T = TypeVar("T")
@@ -136,7 +136,7 @@ async def connect(
 ) -> psycopg.AsyncConnection[tuple[Any, ...]]:
     """Open an autocommit connection that does not depend on server, database or role defaults.
 
-    ``settings`` override those of `holdfast.model.session_options`. Passing the server's ``major`` version saves a
+    ``settings`` override those of `holdfast.core.model.session_options`. Passing the server's ``major`` version saves a
     round trip. With ``close_on_cancel``, cancelling a statement closes the connection at once, without contacting the
     server. ``keywords`` go to psycopg. Raises psycopg.Error.
     """

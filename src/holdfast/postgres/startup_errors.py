@@ -8,7 +8,7 @@ import re
 import time
 from pathlib import Path
 
-from holdfast.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.postgres.layout import InstanceLayout
 
 _MAX_READ_BYTES = 256 * 1024

@@ -11,7 +11,7 @@ from typing import Final
 
 import structlog
 
-from holdfast.model.errors import PostgresError
+from holdfast.core.model.errors import PostgresError
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
-from holdfast.sql.commit_settings import SKIPS_WAIT, scan_settings
 
 DEFAULT_COMMIT_LEVEL: Final = "off"
 """The default of CREATE SUBSCRIPTION. Any other text, even ``false``, is the operator's choice."""

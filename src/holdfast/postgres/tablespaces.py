@@ -7,7 +7,7 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.catalog_files import may_hold_data, read_version_directory_name
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.mounts import require_mounted

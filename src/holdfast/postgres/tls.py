@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from holdfast.config.settings import TlsSettings
+from holdfast.core.config.settings import TlsSettings
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.security.tls import watch_credentials
 from holdfast.system.files import make_directory, write_if_changed
+from holdfast.system.security.tls import watch_credentials
 
 
 def build_verification_options(ca_file: Path | None) -> dict[str, str]:

@@ -21,7 +21,7 @@ from typing import Final
 
 import psutil
 
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout, is_mount_point
 from holdfast.postgres.mounts import record_mounts, require_mounted
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory

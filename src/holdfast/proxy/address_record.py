@@ -7,12 +7,12 @@ import socket
 from collections.abc import Sized
 from dataclasses import replace
 
-from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import PROXY_CLIENT_COUNT_INTERVAL_S, PROXY_RECORD_LEASE_S
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.config.timeouts import PROXY_CLIENT_COUNT_INTERVAL_S, PROXY_RECORD_LEASE_S
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
 from holdfast.dcs.leased_record import LeasedRecord
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.topology import ProxyRecord
 
 _CLIENT_COUNT_TOLERANCE_RATIO = 0.05
 

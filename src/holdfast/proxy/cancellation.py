@@ -18,18 +18,18 @@ import aiohttp
 import structlog
 from pydantic import ValidationError
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.api_version import build_api_url
-from holdfast.model.backend_waits import BACKEND_WAITS_PATH, BackendWait, BackendWaits, classify_wait
-from holdfast.model.errors import ProtocolViolationError
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.backend_waits import BACKEND_WAITS_PATH, BackendWait, BackendWaits, classify_wait
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError, log_in
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.session import Session
-from holdfast.security.http_client import create_session
-from holdfast.sql.readonly import is_read_only
 from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
 

@@ -15,11 +15,11 @@ from typing import Protocol, TypeVar, cast
 
 import structlog
 
-from holdfast.config.policy import ReadRoute
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.client_identity import ClientIdentity
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.role_lookup import (
+from holdfast.core.config.policy import ReadRoute
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.role_lookup import (
     HbaRefusal,
     HbaRule,
     LoginAttempt,
@@ -28,11 +28,11 @@ from holdfast.model.role_lookup import (
     select_method,
     truncate_name,
 )
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.md5 import MD5_SALT_BYTES
-from holdfast.pgwire.replication import ReplicationMode, get_replication_mode
-from holdfast.pgwire.scram import AuthenticationError, ChannelBindingError, ScramServer
-from holdfast.pgwire.startup import (
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.md5 import MD5_SALT_BYTES
+from holdfast.core.pgwire.replication import ReplicationMode, get_replication_mode
+from holdfast.core.pgwire.scram import AuthenticationError, ChannelBindingError, ScramServer
+from holdfast.core.pgwire.startup import (
     LOGIN_BYTES_MAX,
     MAX_MINOR_VERSION,
     CancelRequest,

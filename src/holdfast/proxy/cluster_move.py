@@ -17,16 +17,16 @@ from typing import Final, Protocol
 
 import structlog
 
-from holdfast.config.settings import ProxySettings, parse_settings
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.core.config.settings import ProxySettings, parse_settings
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.cluster_move import ClusterMove, MoveReport
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
+from holdfast.core.model.errors import ConfigurationError, StoredStateError
+from holdfast.core.model.topology import format_process_name
+from holdfast.core.pgwire import messages as m
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.dcs.leased_record import LeasedRecord
-from holdfast.model.cluster_move import ClusterMove, MoveReport
-from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
-from holdfast.model.errors import ConfigurationError, StoredStateError
-from holdfast.model.topology import format_process_name
-from holdfast.pgwire import messages as m
 from holdfast.proxy.admin.session import ConsoleSession
 from holdfast.proxy.client import ProxyClient, ProxyContext
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind

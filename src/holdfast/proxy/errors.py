@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.cluster_state import ClusterState
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.pgwire import messages as m
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN, CANNOT_CONNECT_NOW, OUTCOME_UNKNOWN, ConnectionLoss
 
 _RETRY_HINT = "Retry the transaction. The connection remains usable."

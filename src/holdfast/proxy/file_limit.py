@@ -7,7 +7,7 @@ from typing import Final
 
 import structlog
 
-from holdfast.config.settings import ListenerSettings
+from holdfast.core.config.settings import ListenerSettings
 
 log = structlog.get_logger(__name__)
 

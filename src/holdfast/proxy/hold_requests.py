@@ -9,11 +9,11 @@ from contextlib import suppress
 
 import structlog
 
-from holdfast.config.timeouts import ProcedureTimeouts
+from holdfast.core.config.timeouts import ProcedureTimeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.dcs.interface import Dcs, DcsEntry, DcsLease, KeyDeleted, KeyPut, WatchEvent, WatchResync
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, StoredStateError
-from holdfast.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.active_holds import matches_session
 from holdfast.proxy.session.session import Session

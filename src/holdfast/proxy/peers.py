@@ -15,19 +15,26 @@ import structlog
 from aiohttp import web
 from pydantic import ValidationError
 
-from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, StoredStateError
+from holdfast.core.model.proxy_peers import (
+    LOOKUP_KEYS_MAX,
+    PEER_PATH,
+    CancelKey,
+    ConnectionShortage,
+    PeerReply,
+    PeerRequest,
+)
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import DcsEntry, KeyDeleted, KeyPut, WatchEvent, WatchResync
-from holdfast.model.api_version import build_api_url
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, StoredStateError
-from holdfast.model.proxy_peers import LOOKUP_KEYS_MAX, PEER_PATH, CancelKey, ConnectionShortage, PeerReply, PeerRequest
-from holdfast.model.topology import ProxyRecord
 from holdfast.proxy.group import WorkerGroup
-from holdfast.security.tls import get_client_context
-from holdfast.security.tokens import Tokens
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.http_server import HttpRoute
+from holdfast.system.security.tls import get_client_context
+from holdfast.system.security.tokens import Tokens
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)

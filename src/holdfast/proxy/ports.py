@@ -11,15 +11,15 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from holdfast.config.settings import ListenerSettings
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.config.settings import ListenerSettings
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.net.streams import SocketListener
 from holdfast.proxy.status import ProxyStatusSource, create_status_server
-from holdfast.security.tls import get_server_context
 from holdfast.system.http_server import HttpRoute
 from holdfast.system.pending_connections import PendingConnections
+from holdfast.system.security.tls import get_server_context
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 
 API_PORT_SETTING: Final = "api_port"

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from holdfast.config.settings import ProxySettings
+from holdfast.core.config.settings import ProxySettings
 from holdfast.dcs.interface import Dcs
 from holdfast.proxy.garbage_collection import collect_garbage_when_idle
 from holdfast.proxy.pool.users import UserRegistry

@@ -19,25 +19,25 @@ import structlog
 from pydantic import JsonValue
 
 from holdfast import __version__
-from holdfast.config.reload import merge_reloadable
-from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.api.monitoring.budget_ledger import BudgetLedger
+from holdfast.api.monitoring.tracing import create_span_writer
+from holdfast.core.config.reload import merge_reloadable
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.first_response import IncidentKind
+from holdfast.core.model.latency import LATENCY_BOUNDS_S
+from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
+from holdfast.core.model.ramp import RampAction, RampRequest
+from holdfast.core.model.traffic_series import TrafficSeries
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.dcs.leased_record import LeasedRecord
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
-from holdfast.model.findings import HealthFinding
-from holdfast.model.first_response import IncidentKind
-from holdfast.model.latency import LATENCY_BOUNDS_S
-from holdfast.model.proxy_peers import PeerReply, PeerRequest
-from holdfast.model.ramp import RampAction, RampRequest
-from holdfast.model.traffic_series import TrafficSeries
-from holdfast.monitoring.budget_ledger import BudgetLedger
-from holdfast.monitoring.tracing import create_span_writer
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import StartupMessage
 from holdfast.proxy.address_record import AddressPublisher
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
@@ -89,12 +89,12 @@ from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
 from holdfast.proxy.throttle.server_load import poll_activity, poll_load_during_ramp
 from holdfast.proxy.throttle.throttle import describe_throttling
-from holdfast.security.tls import check_certificates, read_expiry
-from holdfast.security.tokens import Tokens
 from holdfast.system import systemd
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import PendingConnections, read_file_limit
+from holdfast.system.security.tls import check_certificates, read_expiry
+from holdfast.system.security.tokens import Tokens
 from holdfast.system.services import OptionalServices, Service
 from holdfast.system.sockets import LISTEN_BACKLOG
 from holdfast.system.tasks import cancel_and_wait

@@ -8,15 +8,15 @@ from typing import Protocol
 
 from aiohttp import web
 
+from holdfast.api.monitoring.exposition import HEADERS, render_metrics
+from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
+from holdfast.api.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.api.monitoring.tls_metrics import TLS_METRICS
 from holdfast.api.openapi import Operation, add_openapi_page
-from holdfast.config.policy import Policy
-from holdfast.config.settings import TlsSettings
-from holdfast.monitoring.exposition import HEADERS, render_metrics
-from holdfast.monitoring.policy_metrics import POLICY_METRICS
-from holdfast.monitoring.proxy_metrics import PROXY_METRICS
-from holdfast.monitoring.tls_metrics import TLS_METRICS
-from holdfast.security.tls import read_expiry
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import TlsSettings
 from holdfast.system.http_server import HttpRoute, HttpServer, cache_under_load
+from holdfast.system.security.tls import read_expiry
 
 _OPERATIONS = {
     "GET /health": Operation("Return 200 if the proxy has or recently had a primary and is not stopping, else 503."),

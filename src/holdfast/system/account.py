@@ -6,7 +6,7 @@ import os
 import pwd
 from dataclasses import dataclass
 
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 
 
 @dataclass(frozen=True, slots=True)

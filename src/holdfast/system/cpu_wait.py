@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Final, Self
 
-from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.system.procfs import read_kernel_file
 
 _MIN_SAMPLES: Final = 4

@@ -16,8 +16,8 @@ from typing import ClassVar, TypeVar
 
 import psutil
 
-from holdfast.model.errors import HoldfastError, PostgresError
-from holdfast.model.node_health import DiskSpace, ResourcePressure
+from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.node_health import DiskSpace, ResourcePressure
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.procfs import read_kernel_file
 

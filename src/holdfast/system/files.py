@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.account import OsUser
 
 _FICLONE = 0x40049409  # ioctl_ficlone(2)

@@ -27,14 +27,14 @@ from urllib.parse import parse_qsl
 import structlog
 from aiohttp import web
 
-from holdfast.config.timeouts import (
+from holdfast.core.config.timeouts import (
     HTTP_ACCEPT_RETRY_S,
     HTTP_ANONYMOUS_TIMEOUT_S,
     HTTP_DEFER_ACCEPT_S,
     HTTP_KEEPALIVE_S,
 )
-from holdfast.model.api_version import API_PREFIX, VERSION_HEADERS, list_served_paths
-from holdfast.model.requester import EPOCH_HEADER, USER_HEADER
+from holdfast.core.model.api_version import API_PREFIX, VERSION_HEADERS, list_served_paths
+from holdfast.core.model.requester import EPOCH_HEADER, USER_HEADER
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import OUT_OF_RESOURCES, PendingConnections, read_file_limit
 from holdfast.system.tls_socket import TlsSocket

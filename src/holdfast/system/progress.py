@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
-from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
 from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
 from holdfast.system.procfs import read_counters, read_kernel_file
 

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.findings import HealthFinding, Severity
 
 log = structlog.get_logger(__name__)
 

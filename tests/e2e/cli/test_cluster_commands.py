@@ -24,21 +24,21 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import describe_requester
-from holdfast.model.cluster_state import Member
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.lost_transactions import (
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.lost_transactions import (
     RECOVERY_SCRIPT,
     LostTransaction,
     LostTransactionReport,
     SalvageResult,
     TupleCounts,
 )
-from holdfast.model.lsn import Lsn
-from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import OPERATOR_NAME
-from holdfast.sandbox.processes import ProcessHandle, find_postmaster
-from holdfast.sql.fingerprint import fingerprint
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import OPERATOR_NAME
+from holdfast.deploy.sandbox.processes import ProcessHandle, find_postmaster
 from tests.support.cli.runner import DEADLINE_S, assert_refused, holdfast
 from tests.support.ports import free_port
 from tests.support.sandbox.fixtures import processes_below

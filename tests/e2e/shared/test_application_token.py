@@ -13,13 +13,13 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.forensics.lost.operations import read_lost_reports
-from holdfast.model.cluster_state import ClusterState, EpochPhase
-from holdfast.model.lsn import Lsn
-from holdfast.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome
-from holdfast.outcome.operations import find_outcome_by_token
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.processes import kill_postgres
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.processes import kill_postgres
+from holdfast.incident.forensics.lost.operations import read_lost_reports
+from holdfast.incident.outcome.operations import find_outcome_by_token
 from tests.e2e.shared.test_lost import walsender
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.forensics.capture.operations import read_captures
-from holdfast.forensics.capture.repository import FILES_DIR, verify_capture
+from holdfast.core.model.capture import CaptureFileKind, CaptureState, CaptureTrigger
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.incident.analysis import build_incidents
-from holdfast.model.capture import CaptureFileKind, CaptureState, CaptureTrigger
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.incident.forensics.capture.operations import read_captures
+from holdfast.incident.forensics.capture.repository import FILES_DIR, verify_capture
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     children_named,

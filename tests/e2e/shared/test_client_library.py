@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast_client import OutcomeApi, Unavailable, UsageError
 from tests.support.client.fixtures import execute, open_app
 from tests.support.e2e.scenarios import NEWEST, policy_cluster

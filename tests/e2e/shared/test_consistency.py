@@ -17,13 +17,13 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.forensics.consistency.operations import ComparisonProgress, Throttle, compare_standbys
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.quoting import format_name
-from holdfast.ops.status import read_status
+from holdfast.cluster.ops.status import read_status
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.quoting import format_name
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.prerequisites import find_server_user
+from holdfast.incident.forensics.consistency.operations import ComparisonProgress, Throttle, compare_standbys
 from holdfast.postgres.installation import Installation
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.prerequisites import find_server_user
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, other_node, wait_until_healthy
 from tests.support.e2e.scenarios import wait_for_report

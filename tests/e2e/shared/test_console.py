@@ -13,12 +13,12 @@ from playwright.async_api import expect
 from psycopg.conninfo import make_conninfo
 
 from holdfast.api.requests import send_request
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.event import Event
+from holdfast.core.model.requester import EPOCH_HEADER
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.incident.analysis import build_incidents
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.event import Event
-from holdfast.model.requester import EPOCH_HEADER
-from holdfast.ops.switchover import switch_over
-from holdfast.sandbox.cluster import LocalCluster
 from tests.support.e2e.console import Console, lost_host, open_console, traffic
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
@@ -250,7 +250,7 @@ async def test_data_that_cannot_be_refreshed_is_marked_as_stale(cluster: LocalCl
         await console.wait_for_headline(f"Primary {leader}.")
         await page.reload()
         await expect(page.locator("#session")).to_contain_text(f"via {node}")
-        async with frozen(*children_named(process_of(cluster, node), "holdfast.web.collector")):
+        async with frozen(*children_named(process_of(cluster, node), "holdfast.health.web.collector")):
             await expect(page.locator("#session")).to_contain_text(re.compile(f"via (?!{node})"))
             await console.wait_for_headline(f"Primary {leader}.")
         async with frozen(process_of(cluster, "etcd")):

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator
 import psycopg
 import pytest
 
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from tests.e2e.shared.test_failover import wait_until_epoch_serves
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from holdfast.response.operations import diagnose
-from holdfast.response.types import Problem
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.health.response.operations import diagnose
+from holdfast.health.response.types import Problem
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader
 from tests.support.installations import oldest_and_newest, version_id
 

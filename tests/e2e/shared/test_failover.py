@@ -9,13 +9,13 @@ import time
 import psycopg
 import pytest
 
-from holdfast.drill.observer import NullObserver
-from holdfast.drill.options import DrillOptions
-from holdfast.drill.primary_crash import run_primary_crash
-from holdfast.drill.scenario import WorkloadSpec
-from holdfast.model.event import Event
-from holdfast.ops.switchover import switch_over
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.core.model.event import Event
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.lab.drill.observer import NullObserver
+from holdfast.lab.drill.options import DrillOptions
+from holdfast.lab.drill.primary_crash import run_primary_crash
+from holdfast.lab.drill.scenario import WorkloadSpec
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

@@ -11,12 +11,12 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.server_view import ServerStatus
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.processes import find_postmaster
-from holdfast.sandbox.supervisor import wait_for_exit
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.processes import find_postmaster
+from holdfast.deploy.sandbox.supervisor import wait_for_exit
 from tests.e2e.shared.test_dcs_rebuild import rebuild_dcs, wait_until_alarmed
 from tests.support.e2e.fixtures import children_named, connect, other_node, read_cluster_state, wait_until_healthy
 from tests.support.e2e.processes import kill_process, reconfigured, status_at

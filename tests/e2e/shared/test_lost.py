@@ -9,14 +9,14 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.forensics.lost.loss_proof import remove_duplicates
-from holdfast.forensics.lost.operations import (
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
+from holdfast.incident.forensics.lost.operations import (
     drop_duplicate_reports,
     read_lost_reports,
     read_salvaged_rows,
     read_script,
 )
-from holdfast.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.installations import version_id

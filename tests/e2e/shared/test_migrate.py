@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.migrate.types import Method
+from holdfast.change.migrate.types import Method
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
-from holdfast.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
 from tests.support.migrate.schemas import APPS, apply_django_migrations, dump_schema

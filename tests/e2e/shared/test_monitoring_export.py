@@ -1,4 +1,4 @@
-"""``holdfast monitoring export`` on a running cluster. tests/extended/monitoring runs Prometheus on its files."""
+"""``holdfast monitoring export`` on a running cluster. tests/extended/api/monitoring runs Prometheus on its files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import yaml
 from aiohttp import ClientTimeout
 
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import run_json
 from tests.support.cli.runner import holdfast
 

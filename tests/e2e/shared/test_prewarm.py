@@ -9,11 +9,11 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.model.event import Event
-from holdfast.model.node_report import CacheReport
-from holdfast.ops.status import read_status
-from holdfast.ops.switchover import switch_over
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.core.model.event import Event
+from holdfast.core.model.node_report import CacheReport
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

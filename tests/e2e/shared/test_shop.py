@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import aiohttp
 import pytest
 
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast_client.http import MAX_BODY_BYTES
 from shop import schema
 from shop.reconciliation import reconcile

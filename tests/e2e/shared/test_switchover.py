@@ -9,16 +9,16 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from holdfast.model.errors import HoldfastError
-from holdfast.model.event import Event
-from holdfast.ops.switchover import (
+from holdfast.cluster.ops.switchover import (
     cancel_switchover,
     dry_run_switchover,
     read_scheduled_switchover,
     schedule_switchover,
     switch_over,
 )
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.event import Event
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,

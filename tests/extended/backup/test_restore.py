@@ -16,18 +16,18 @@ from holdfast.backup.configuration import ConfigurationVersion, StoredConfigurat
 from holdfast.backup.recovery import open_isolated_server
 from holdfast.backup.repository import list_clusters
 from holdfast.backup.verification import verify_backup
-from holdfast.config.settings import BackupSettings
-from holdfast.drill.adoption.hosts import wait_for
-from holdfast.drill.hosts.probes import fetch
-from holdfast.model.cluster_state import NO_QUORUM
-from holdfast.model.lsn import WalPosition
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.cluster_state import NO_QUORUM
+from holdfast.core.model.lsn import WalPosition
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import ClusterLayout, remove_cluster
+from holdfast.lab.drill.adoption.hosts import wait_for
+from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.postgres.config_files import ServerFiles
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.volumes import remove_entry
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import ClusterLayout, remove_cluster
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import write_durably
 from tests.support.backup.commands import run_json

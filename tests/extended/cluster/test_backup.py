@@ -12,9 +12,9 @@ import pytest
 from holdfast.api.requests import send_request
 from holdfast.backup.operations import create_backup, list_jobs
 from holdfast.backup.types import BackupKind
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
-from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.backup.commands import attempt, run_json, suspend_engine, wait_for_summary
 from tests.support.cli.runner import assert_refused

@@ -11,12 +11,12 @@ import psycopg
 import pytest
 import tomlkit
 
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
-from holdfast.ops.cluster_config import change_config, read_config
-from holdfast.ops.restart import restart_agents, restart_node, restart_rolling
-from holdfast.ops.status import read_status
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.cluster.ops.cluster_config import change_config, read_config
+from holdfast.cluster.ops.restart import restart_agents, restart_node, restart_rolling
+from holdfast.cluster.ops.status import read_status
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import (
     connect,

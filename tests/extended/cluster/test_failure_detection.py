@@ -14,17 +14,17 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.forensics.capture.symptoms import SymptomKind, parse_symptoms
+from holdfast.cluster.ops.status import read_status
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.event import Event
+from holdfast.core.model.node_report import HealthState
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import remove_cluster
+from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
+from holdfast.incident.forensics.capture.symptoms import SymptomKind, parse_symptoms
 from holdfast.incident.operations import read_incident_log
-from holdfast.model.event import Event
-from holdfast.model.node_report import HealthState
-from holdfast.ops.status import read_status
-from holdfast.ops.switchover import switch_over
 from holdfast.postgres.installation import Installation
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import remove_cluster
-from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from holdfast.api.inventory import HOST_CHECK_PATH, HostCheck
-from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
-from holdfast.model.cluster_state import NodeOperation
-from holdfast.model.errors import HoldfastError
-from holdfast.ops.membership import change_node
-from holdfast.ops.restart import restart_rolling
-from holdfast.ops.switchover import dry_run_switchover, schedule_switchover, switch_over
+from holdfast.cluster.ops.membership import change_node
+from holdfast.cluster.ops.restart import restart_rolling
+from holdfast.cluster.ops.switchover import dry_run_switchover, schedule_switchover, switch_over
+from holdfast.core.model.cluster_state import NodeOperation
+from holdfast.core.model.errors import HoldfastError
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from holdfast.postgres.installation import Installation
-from holdfast.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.e2e.fixtures import (
     connect,

@@ -13,13 +13,13 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import send_request
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import KeyDeleted
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
-from holdfast.model.server_view import ServerStatus
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
-from holdfast.sandbox.supervisor import wait_for_exit
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
+from holdfast.deploy.sandbox.supervisor import wait_for_exit
 from holdfast.system.files import write_atomically
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,

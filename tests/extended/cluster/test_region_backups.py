@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.cdc.operations import read_slots
-from holdfast.drill.hosts.probes import fetch
-from holdfast.model.archive import FallbackState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.node_report import NodeReport
+from holdfast.change.region.operations import promote_region, rejoin_region, switch_regions
+from holdfast.cluster.cdc.operations import read_slots
+from holdfast.core.model.archive import FallbackState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.node_report import NodeReport
+from holdfast.deploy.sandbox import prerequisites
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import PROXY_NAME, remove_cluster
+from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.postgres.installation import Installation
-from holdfast.region.operations import promote_region, rejoin_region, switch_regions
-from holdfast.sandbox import prerequisites
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import PROXY_NAME, remove_cluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state, wait_until_healthy

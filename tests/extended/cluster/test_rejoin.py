@@ -11,9 +11,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.model.event import Event
+from holdfast.core.model.event import Event
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.config import REPLICATION_ROLE, get_slot_name
-from holdfast.sandbox.cluster import LocalCluster
 from holdfast.system.files import remove_durably
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,

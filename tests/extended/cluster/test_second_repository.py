@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.drill.hosts.probes import fetch
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.postgres.installation import Installation
-from holdfast.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.e2e.fixtures import current_leader, run_cluster, wait_until_healthy
 from tests.support.e2e.scenarios import wait_for_report

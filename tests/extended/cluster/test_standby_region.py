@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.ops.cluster_config import read_config
-from holdfast.sandbox.cluster import LocalCluster
+from holdfast.cluster.ops.cluster_config import read_config
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.deploy.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, wait_until_healthy
 from tests.support.regions import regions

@@ -10,11 +10,11 @@ from functools import partial
 import psycopg
 import pytest
 
-from holdfast.config.connection_strings import build_connection_strings
-from holdfast.drill.adoption.hosts import wait_for
-from holdfast.drill.hosts.cluster import HostCluster
-from holdfast.drill.hosts.host import Host
-from holdfast.drill.hosts.probes import fetch, probe_connection
+from holdfast.core.config.connection_strings import build_connection_strings
+from holdfast.lab.drill.adoption.hosts import wait_for
+from holdfast.lab.drill.hosts.cluster import HostCluster
+from holdfast.lab.drill.hosts.host import Host
+from holdfast.lab.drill.hosts.probes import fetch, probe_connection
 from holdfast.postgres.session import ClosableConnection
 from tests.support.project_files import ROOT
 

@@ -11,11 +11,11 @@ from itertools import pairwise
 import psycopg
 import pytest
 
-from holdfast.drill.hosts.cluster import WRITE_PORT, HostCluster
-from holdfast.drill.hosts.probes import fetch, wait_until
+from holdfast.cluster.ops.switchover import switch_over
 from holdfast.incident.operations import read_incident_log
 from holdfast.incident.outage import LostProxy, OutageBasis
-from holdfast.ops.switchover import switch_over
+from holdfast.lab.drill.hosts.cluster import WRITE_PORT, HostCluster
+from holdfast.lab.drill.hosts.probes import fetch, wait_until
 from holdfast.system.tasks import cancel_and_wait
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1200)]

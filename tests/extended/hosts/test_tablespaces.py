@@ -7,9 +7,9 @@ import signal
 
 import psycopg
 
-from holdfast.drill.hosts.cluster import HostCluster
-from holdfast.drill.hosts.probes import wait_until
-from holdfast.model.event import Event
+from holdfast.core.model.event import Event
+from holdfast.lab.drill.hosts.cluster import HostCluster
+from holdfast.lab.drill.hosts.probes import wait_until
 
 TIMEOUT_S = 180
 STANDBYS = ("n2", "n3")

@@ -16,14 +16,14 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.config.connection_strings import build_connection_strings
-from holdfast.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast.drill.hosts.host import Host, ServiceManager
-from holdfast.drill.hosts.namespaces import TrafficDirection
-from holdfast.drill.hosts.probes import fetch, wait_until
+from holdfast.core.config.connection_strings import build_connection_strings
+from holdfast.deploy.vip.network import run_program
+from holdfast.deploy.vip.rules import ESTABLISHED_PRIORITY, identify_router
+from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast.lab.drill.hosts.host import Host, ServiceManager
+from holdfast.lab.drill.hosts.namespaces import TrafficDirection
+from holdfast.lab.drill.hosts.probes import fetch, wait_until
 from holdfast.postgres.session import ClosableConnection
-from holdfast.vip.network import run_program
-from holdfast.vip.rules import ESTABLISHED_PRIORITY, identify_router
 from tests.support.regions import read_commands
 
 pytestmark = [

@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[3]
 _FAST = "tests/unit/proxy/test_fast_path.py::test_fast_path_matches_general_path"
 TESTS = (
     *(
-        "tests/unit/pgwire",
+        "tests/unit/core/pgwire",
         "tests/unit/proxy/protocol",
         "tests/unit/proxy/test_streams.py",
         "tests/unit/proxy/test_tls.py",
@@ -69,12 +69,12 @@ def test_coverage_instrumented_module_runs_without_fuzzer(tmp_path: Path) -> Non
     sources = tmp_path / "src"
     shutil.copytree(ROOT / "src", sources, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     try:
-        compile_modules(sources, ["holdfast/pgwire/frames"], COVERAGE_FLAGS)
+        compile_modules(sources, ["holdfast/core/pgwire/frames"], COVERAGE_FLAGS)
     except CompileError as reason:
         if "needs GCC 12" in str(reason):
             pytest.skip("no GCC 12 here")
         raise
-    code = "from holdfast.pgwire import frames as f; assert f.__file__.endswith('.so'), f.__file__"
+    code = "from holdfast.core.pgwire import frames as f; assert f.__file__.endswith('.so'), f.__file__"
     _run(sources, "-c", f"{code}; assert f.FrameDecoder().feed(bytes((90, 0, 0, 0, 5, 73)))[1]")
 
 

@@ -101,7 +101,7 @@ FOUND_BY_TEST = {
         "sql/commit_settings.py",
         'parts.append(b" ")',
         "parts.append(sql[span.start : span.end])",
-        "tests/unit/sql/test_commit_settings.py",
+        "tests/unit/core/sql/test_commit_settings.py",
     ),
     "state-check-needs-set-config": Mutant(
         "proxy/protocol/inspection.py",

@@ -11,11 +11,11 @@ from typing import Any
 import postgast
 from postgres_source import fetch_tests
 
+from holdfast.core.sql.lexer import Statement, TokenKind, TransactionControl, classify_control, is_chained, tokenize
+from holdfast.core.sql.readonly import is_read_only
+from holdfast.core.sql.script import analyze
+from holdfast.core.sql.session_effects import find_effects, may_have_effect
 from holdfast.proxy.protocol.fast_batch import is_plain
-from holdfast.sql.lexer import Statement, TokenKind, TransactionControl, classify_control, is_chained, tokenize
-from holdfast.sql.readonly import is_read_only
-from holdfast.sql.script import analyze
-from holdfast.sql.session_effects import find_effects, may_have_effect
 from tests.support.proxy.fixtures import bin_dir, with_oldest_and_newest
 
 __all__ = ["bin_dir"]

@@ -17,13 +17,13 @@ from typing import Any
 
 import pytest
 
-from holdfast.config.settings import CaptureSettings
-from holdfast.forensics.capture.repository import FILES_DIR, MANIFEST_FILE, read_capture, verify_capture
-from holdfast.forensics.capture.upload import CaptureUploader, create_uploader
-from holdfast.model.capture import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState, CaptureTrigger
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.sandbox.prerequisites import find_server_user
-from holdfast.storage.s3 import PART_BYTES, S3Bucket, S3Credentials
+from holdfast.core.config.settings import CaptureSettings
+from holdfast.core.model.capture import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState, CaptureTrigger
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.deploy.sandbox.prerequisites import find_server_user
+from holdfast.incident.forensics.capture.repository import FILES_DIR, MANIFEST_FILE, read_capture, verify_capture
+from holdfast.incident.forensics.capture.upload import CaptureUploader, create_uploader
+from holdfast.system.storage.s3 import PART_BYTES, S3Bucket, S3Credentials
 from tests.support.agent.object_storage import KEY, FakeStorage, build_authorization_header, storage
 from tests.support.ports import free_port
 

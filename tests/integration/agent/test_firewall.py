@@ -13,8 +13,8 @@ import pytest
 
 from holdfast.agent.fencing import firewall
 from holdfast.agent.fencing.firewall import Firewall
-from holdfast.config.settings import IsolationSettings, NodeSettings, parse_settings
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.config.settings import IsolationSettings, NodeSettings, parse_settings
+from holdfast.core.model.errors import ConfigurationError
 from tests.support.agent.firewall_probe import CONFIG
 
 ROOT = Path(__file__).parents[3]

@@ -12,10 +12,10 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.agent.subscription_service import SubscriptionService
-from holdfast.model.cluster_state import Quorum
-from holdfast.model.findings import Severity
-from holdfast.model.quoting import quote_literal
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.findings import Severity
+from holdfast.core.model.quoting import quote_literal
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.server import Server
 from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.system.tasks import cancel_and_wait

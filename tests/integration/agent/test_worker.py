@@ -15,16 +15,16 @@ from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.service import WorkerEnvironment
 from holdfast.api.worker import start_worker
-from holdfast.forensics.capture.repository import StoredCapture
-from holdfast.forensics.consistency.queries import ConsistencyReader
-from holdfast.forensics.reconcile.queries import KeyedTable
-from holdfast.model.errors import ConfigurationError, PostgresError
+from holdfast.change.upgrade.inspection import CopySource
+from holdfast.core.model.errors import ConfigurationError, PostgresError
+from holdfast.health.tuning.advisor.fact_reader import FactReader
+from holdfast.health.tuning.advisor.proposal import is_covered
+from holdfast.incident.forensics.capture.repository import StoredCapture
+from holdfast.incident.forensics.consistency.queries import ConsistencyReader
+from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres.as_owner import OwnerFunction
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.tasks import cancel_and_wait
-from holdfast.tuning.advisor.fact_reader import FactReader
-from holdfast.tuning.advisor.proposal import is_covered
-from holdfast.upgrade.inspection import CopySource
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab

@@ -9,10 +9,10 @@ import pytest
 
 from holdfast.api.service import NotPrimaryError
 from holdfast.backup.types import BackupKind, BackupRecord
-from holdfast.model.archive import ArchiveState, WalGap
-from holdfast.model.cluster_state import NO_QUORUM, Quorum
-from holdfast.model.lsn import Lsn
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.archive import ArchiveState, WalGap
+from holdfast.core.model.cluster_state import NO_QUORUM, Quorum
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.archive_slots import RetentionSlot
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT
 from holdfast.postgres.wal.timelines import build_placeholder

@@ -20,10 +20,10 @@ from holdfast.backup.pgbackrest import PgBackRest
 from holdfast.backup.repository import CommittedHistory, Repository, create_repository, list_clusters, open_repository
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
-from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import BackupError, ConfigurationError, RepositoryDamageError
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
+from holdfast.deploy.sandbox.s3_server import S3Server
 from holdfast.postgres.wal.timelines import format_segment_name
-from holdfast.sandbox.s3_server import S3Server
 from tests.support.drill.servers import Server
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.ports import free_port

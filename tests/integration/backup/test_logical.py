@@ -13,9 +13,9 @@ from holdfast.backup.keys import generate_wrapped_key, unwrap_key
 from holdfast.backup.logical import dump_databases, fetch_dumps, send_feedback, verify_dumps
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import UNLOGGED_ON_STANDBY
-from holdfast.config.settings import BackupSettings
-from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
-from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab, ignore_progress
 

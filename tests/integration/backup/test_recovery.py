@@ -20,14 +20,14 @@ from holdfast.backup.repository import CommittedHistory
 from holdfast.backup.types import BackupRecord
 from holdfast.backup.verification import verify_backup
 from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_INTERRUPTED
-from holdfast.config.settings import CaptureSettings
-from holdfast.drill.hosts import probes
-from holdfast.forensics.capture.inventory import CaptureWalRange
-from holdfast.forensics.capture.repository import verify_capture
-from holdfast.forensics.capture.worker import CaptureJob, CaptureWorker
-from holdfast.model.capture import CaptureRequest, CaptureTrigger
-from holdfast.model.errors import BackupError
-from holdfast.model.lsn import Lsn
+from holdfast.core.config.settings import CaptureSettings
+from holdfast.core.model.capture import CaptureRequest, CaptureTrigger
+from holdfast.core.model.errors import BackupError
+from holdfast.core.model.lsn import Lsn
+from holdfast.incident.forensics.capture.inventory import CaptureWalRange
+from holdfast.incident.forensics.capture.repository import verify_capture
+from holdfast.incident.forensics.capture.worker import CaptureJob, CaptureWorker
+from holdfast.lab.drill.hosts import probes
 from holdfast.system.files import make_directory
 from tests.support.backup.plain import list_files
 from tests.support.backup.source import Source, ignore, start_restore

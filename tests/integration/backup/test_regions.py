@@ -15,13 +15,13 @@ from holdfast.backup.archived_wal import read_archive
 from holdfast.backup.fallback import ArchiveFallback
 from holdfast.backup.planning import RestoreTarget, find_recoverable_windows
 from holdfast.backup.types import BackupKind
-from holdfast.config.settings import BackupSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.archive import ArchiveFallbackReport, FallbackState
-from holdfast.model.cluster_state import NO_QUORUM, Member, Region
-from holdfast.model.errors import BackupError, PostgresError
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus, Upstream
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.core.model.cluster_state import NO_QUORUM, Member, Region
+from holdfast.core.model.errors import BackupError, PostgresError
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus, Upstream
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT
 from holdfast.postgres.wal.timelines import list_timelines

@@ -19,13 +19,13 @@ from holdfast.backup.rescue.load import load_table, resolve_subject
 from holdfast.backup.rescue.source import describe_table
 from holdfast.backup.rescue.standby import StoppedStandby, Workspace
 from holdfast.backup.rescue.types import EventKind, LoadRequest, RescuedTable, RescueRequest, RescueResult
-from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database
-from holdfast.model.archive import ArchiveState
-from holdfast.model.cluster_state import NO_QUORUM
-from holdfast.model.errors import BackupError
-from holdfast.model.findings import HealthFinding
-from holdfast.model.lsn import Lsn
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.cluster_state import NO_QUORUM
+from holdfast.core.model.errors import BackupError
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from holdfast.system.files import make_directory

@@ -18,8 +18,8 @@ from holdfast.backup.planning import RestoreTarget
 from holdfast.backup.repository import CommittedHistory, Repository, open_repository
 from holdfast.backup.types import BackupKind, VerificationRecord
 from holdfast.backup.verification import verify_backup
-from holdfast.model.errors import BackupError, HoldfastError, HostEnvironmentError
-from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.core.model.errors import BackupError, HoldfastError, HostEnvironmentError
+from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.postgres.config_files import ServerFiles
 from tests.support.backup.source import Source, describe, ignore
 from tests.support.postgres.fixtures import installation, lab, template

@@ -17,7 +17,7 @@ import pytest
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from holdfast.sandbox.inventory import find_application_server
+from holdfast.deploy.sandbox.inventory import find_application_server
 from holdfast_client import cache as module
 from holdfast_client.cache import Cache
 from holdfast_client.context import current_request

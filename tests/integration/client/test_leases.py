@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast_client import LeaseHeld, LeaseLost, RetryPolicy
 from tests.support.client.fixtures import (
     PATIENT_S,

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.config.policy import Policy
-from holdfast.model.cluster_state import NodeState
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import NodeState
 from holdfast_client import PRIMARY, STALE_OK, Overloaded, RequestContext, UsageError, current_request
 from holdfast_client.runner import AsyncRunner
 from tests.support.client.fixtures import (

@@ -13,7 +13,7 @@ from psycopg.rows import dict_row
 from psycopg_pool import ConnectionPool
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast_client import (
     Database,
     DeadlineExceeded,

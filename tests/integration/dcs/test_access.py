@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 import trustme
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
+from holdfast.core.model.event import Event
 from holdfast.dcs.etcd import EtcdDcs, build_dry_run_settings
 from holdfast.dcs.etcd_inspection import inspect_endpoint
 from holdfast.dcs.interface import APPENDS_PER_TRIM, WatchEvent, WatchResync
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError
-from holdfast.model.event import Event
-from holdfast.sandbox.etcd_installation import EtcdInstallation
+from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
 from tests.support.dcs.harness import TIMEOUT_S, EtcdProcess, Watcher
 
 Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]

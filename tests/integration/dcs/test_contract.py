@@ -9,6 +9,9 @@ from functools import partial
 
 import pytest
 
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.event import ChainHead, Event, HlcTimestamp
 from holdfast.dcs.hash_chain import ChainBounds, ChainReport, verify_chains
 from holdfast.dcs.hash_chain import ChainEntry as ChainEntry
 from holdfast.dcs.interface import (
@@ -24,9 +27,6 @@ from holdfast.dcs.interface import (
     WatchEvent,
     WatchResync,
 )
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.event import ChainHead, Event, HlcTimestamp
 from tests.support.dcs.harness import TIMEOUT_S, DcsHarness, Watcher
 
 Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]

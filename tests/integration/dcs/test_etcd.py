@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 import structlog.testing
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
+from holdfast.core.model.event import Event
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import KeyDeleted, KeyPut, WatchDisconnected, WatchEvent, WatchResync
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
-from holdfast.model.event import Event
-from holdfast.sandbox.etcd_installation import EtcdInstallation
+from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
 from tests.support.dcs.harness import EtcdProcess, Watcher
 from tests.support.ports import free_port
 

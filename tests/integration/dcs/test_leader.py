@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 from holdfast.agent.dcs_leader_service import DcsLeaderService
-from holdfast.config.policy import Policy
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.etcd_gateway import EtcdGateway, GatewayStream
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.interface import WatchResync
-from holdfast.drill.hosts.probes import wait_until
 from holdfast.ha.dcs_members import rank_leaders
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError
+from holdfast.lab.drill.hosts.probes import wait_until
 from tests.integration.dcs.test_etcd import MakeClient, Watching
 from tests.support.dcs.harness import EtcdProcess
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.local_member import LocalMember, prepare_start
-from holdfast.drill.hosts.probes import wait_until
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.lab.drill.hosts.probes import wait_until
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.dcs.harness import EtcdProcess
 

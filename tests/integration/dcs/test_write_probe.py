@@ -8,10 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from holdfast.agent.health_checker import probe_dcs
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.etcd_watch import build_key_range
-from holdfast.model.dcs_keys import DcsKeys
 from tests.support.dcs.harness import EtcdProcess
 
 pytestmark = pytest.mark.live

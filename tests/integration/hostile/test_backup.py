@@ -13,7 +13,7 @@ from holdfast.backup.rescue.load import load_table, resolve_subject
 from holdfast.backup.rescue.standby import Workspace
 from holdfast.backup.rescue.types import LoadRequest, RescueRequest
 from holdfast.backup.verification import verify_backup
-from holdfast.model.errors import BackupError
+from holdfast.core.model.errors import BackupError
 from holdfast.postgres.inventory import read_inventory
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from tests.support.backup.source import Source, ignore

@@ -14,15 +14,21 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
-from holdfast.forensics.consistency.queries import ConsistencyReader
-from holdfast.forensics.lost.salvage.extract import extract_transactions
-from holdfast.forensics.lost.salvage.preamble import FINISH, build_call, build_preamble
-from holdfast.forensics.reconcile.queries import KeyedTable
-from holdfast.model.errors import PostgresError
-from holdfast.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
-from holdfast.model.lsn import Lsn
-from holdfast.model.quoting import format_name, quote_identifier
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quoting import format_name, quote_identifier
+from holdfast.health.tuning.advisor.fact_reader import FactReader
+from holdfast.health.tuning.advisor.index_rules import build_migration
+from holdfast.health.tuning.advisor.queries import suggest_index
+from holdfast.health.tuning.prewarm.queries import BufferCache
+from holdfast.health.tuning.workload.deadlock_log import DeadlockLogReader
+from holdfast.health.tuning.workload.queries import list_client_sessions
+from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
+from holdfast.incident.forensics.consistency.queries import ConsistencyReader
+from holdfast.incident.forensics.lost.salvage.extract import extract_transactions
+from holdfast.incident.forensics.lost.salvage.preamble import FINISH, build_call, build_preamble
+from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
 from holdfast.postgres.epochs import read_epoch_starts
@@ -30,12 +36,6 @@ from holdfast.postgres.server import Server
 from holdfast.postgres.session import connect
 from holdfast.postgres.startup_errors import ServerLogCursor
 from holdfast.postgres.wal.control_file import WalEndFinder
-from holdfast.tuning.advisor.fact_reader import FactReader
-from holdfast.tuning.advisor.index_rules import build_migration
-from holdfast.tuning.advisor.queries import suggest_index
-from holdfast.tuning.prewarm.queries import BufferCache
-from holdfast.tuning.workload.deadlock_log import DeadlockLogReader
-from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres import hostile
 from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, VALUE, Connection, HostileDatabase
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, ignore_progress

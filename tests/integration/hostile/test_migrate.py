@@ -8,14 +8,14 @@ from unittest import mock
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.migrate import operations
-from holdfast.migrate.check.rehearsal import RehearsalRequest, rehearse
-from holdfast.migrate.operations import MigrationTarget, open_migration
-from holdfast.migrate.scratch import open_scratch_server
-from holdfast.migrate.types import MigrationLimits, MigrationRefusedError
-from holdfast.tuning.advisor.index_rules import build_migration
-from holdfast.tuning.advisor.types import IndexProposal
+from holdfast.change.migrate import operations
+from holdfast.change.migrate.check.rehearsal import RehearsalRequest, rehearse
+from holdfast.change.migrate.operations import MigrationTarget, open_migration
+from holdfast.change.migrate.scratch import open_scratch_server
+from holdfast.change.migrate.types import MigrationLimits, MigrationRefusedError
+from holdfast.health.tuning.advisor.index_rules import build_migration
+from holdfast.health.tuning.advisor.types import IndexProposal
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.backup.source import Source, ignore
 from tests.support.dcs.cluster_client import create_client
 from tests.support.postgres.hostile import HostileDatabase

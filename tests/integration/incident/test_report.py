@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from pydantic import JsonValue
 
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.core.model.event import Event
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
+from holdfast.core.model.lsn import Lsn
 from holdfast.incident.analysis import Incident, build_incidents
+from holdfast.incident.html.page import write_report_file
 from holdfast.incident.report import MAX_LISTED, render_incident_html, render_incident_markdown
 from holdfast.incident.slo_impact import ServiceObjectives
-from holdfast.model.cluster_state import Member
-from holdfast.model.errors import HostEnvironmentError
-from holdfast.model.event import Event
-from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
-from holdfast.model.lsn import Lsn
-from holdfast.report.page import write_report_file
 from tests.support.browser import dump_dom, require_browser, take_screenshot
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 

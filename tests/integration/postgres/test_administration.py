@@ -11,9 +11,9 @@ import psutil
 import pytest
 
 from holdfast.agent.probes import SqlProbe
-from holdfast.model.cluster_state import NO_QUORUM, Member, NodeRecord
-from holdfast.model.errors import PostgresError
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import NO_QUORUM, Member, NodeRecord
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import bootstrap
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.epochs import read_epoch_starts

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus, ParameterOverride
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus, ParameterOverride
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.postgres import config_check
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.config_status import add_server_status, find_overrides
-from holdfast.security.pki import CertificateAuthority
+from holdfast.system.security.pki import CertificateAuthority
 from tests.support.postgres.lab import Lab
 from tests.support.tls import write_credentials
 

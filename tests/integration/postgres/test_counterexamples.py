@@ -17,9 +17,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.model.cluster_state import NO_QUORUM, Member, Quorum
-from holdfast.model.errors import PostgresError
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.config import BARRIER, REPLICATION_ROLE, RuntimeConfig
 from holdfast.postgres.programs import build_user_arguments, run_program
 from holdfast.postgres.server import Server

@@ -12,11 +12,11 @@ import psycopg
 import pytest
 
 from holdfast.agent.probation_memory import ProbationMemoryLimiter
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.sql.fingerprint import fingerprint
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.system.tasks import cancel_and_wait
-from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres.lab import DEADLINE_S, Lab
 
 pytestmark = pytest.mark.live

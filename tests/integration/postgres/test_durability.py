@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.cluster_state import NO_QUORUM, Member, Quorum
-from holdfast.model.findings import Severity
+from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
+from holdfast.core.model.findings import Severity
 from holdfast.postgres.config import REPLICATION_ROLE, ConfigWriter
 from holdfast.postgres.server import Server
 from tests.support.postgres.lab import DEADLINE_S, PASSWORD, Lab

@@ -11,10 +11,10 @@ import subprocess
 import psutil
 import pytest
 
-from holdfast.model.cluster_state import NO_QUORUM, Member
-from holdfast.model.errors import PostgresError
-from holdfast.model.lost_transactions import LostTransactionReport
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import NO_QUORUM, Member
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lost_transactions import LostTransactionReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.programs import build_user_arguments, run_program

@@ -10,10 +10,10 @@ import threading
 import psycopg
 import pytest
 
-from holdfast.model.cluster_state import Member, Quorum
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import is_on_history
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import is_on_history
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.wal.timelines import is_placeholder, list_timelines, write_placeholders
 from tests.support.postgres.lab import DEADLINE_S, Lab, new_incarnation

@@ -8,7 +8,7 @@ import itertools
 import psutil
 import pytest
 
-from holdfast.config.thresholds import Thresholds
+from holdfast.core.config.thresholds import Thresholds
 from holdfast.ha.health_checks import HealthChecks
 from holdfast.postgres.server import Server
 from tests.support.ha.builders import TIMEOUTS, observation

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.config.thresholds import Thresholds
+from holdfast.core.config.thresholds import Thresholds
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.ha.health_checks import HealthChecks
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.server import Server

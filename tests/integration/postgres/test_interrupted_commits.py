@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from holdfast.agent.backend_waits_route import build_backend_waits_route
-from holdfast.model.cluster_state import (
+from holdfast.core.model.cluster_state import (
     ClusterState,
     EpochPhase,
     LeaderConfiguration,

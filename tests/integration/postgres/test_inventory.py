@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
-from holdfast.model.inventory import Tablespace
+from holdfast.change.upgrade.inspection import CopySource
+from holdfast.change.upgrade.queries import ReplicatedDatabases
+from holdfast.core.model.inventory import Tablespace
+from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations, read_database_inventory, read_inventory
 from holdfast.postgres.session import connect
-from holdfast.upgrade.inspection import CopySource
-from holdfast.upgrade.queries import ReplicatedDatabases
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab
 

@@ -11,13 +11,13 @@ import psycopg
 import pytest
 
 from holdfast.agent.fencing.isolation import NodeIsolation
-from holdfast.config.settings import NodeSettings, parse_settings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import NodeSettings, parse_settings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import NO_QUORUM
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import MemoryDcs
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import NO_QUORUM
-from holdfast.model.server_view import ServerStatus
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.system.clock import monotonic_ms
 from tests.support.agent.firewall_probe import CONFIG

@@ -9,12 +9,12 @@ from typing import cast
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.peer_access import PeerAccessService
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import Member, NodeRecord, NodeState, Region
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import Member, NodeRecord, NodeState, Region
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.topology import ProxyRecord
 from holdfast.postgres.config import HbaState
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.ha.builders import make_state, observation

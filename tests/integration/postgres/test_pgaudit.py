@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.admission.crash_attribution import find_crashed_backend
-from holdfast.model.cluster_config import ClusterConfig
-from holdfast.model.cluster_state import NO_QUORUM
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_config import ClusterConfig
+from holdfast.core.model.cluster_state import NO_QUORUM
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.health.tuning.workload.deadlock_log import parse_deadlocks
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.config_check import check_configuration
-from holdfast.tuning.workload.deadlock_log import parse_deadlocks
+from holdfast.postgres.crash_attribution import find_crashed_backend
 from tests.support.postgres.lab import Lab
 
 pytestmark = [pytest.mark.live, pytest.mark.extended]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.durability import DurabilityCheck
 from holdfast.postgres.server import Server
-from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres.lab import PARAMETERS, Lab
 
 pytestmark = pytest.mark.live

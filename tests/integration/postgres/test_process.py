@@ -15,16 +15,16 @@ import psycopg
 import pytest
 from pydantic import ValidationError
 
-from holdfast.config.settings import PostgresSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
-from holdfast.model.server_view import ServerStatus
-from holdfast.outcome.queries import read_next_xid
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.health.tuning.workload.queries import list_client_sessions
+from holdfast.incident.outcome.queries import read_next_xid
 from holdfast.postgres import process
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.process import PidFile, Postmaster, find_server_processes, read_child_titles
 from holdfast.system.disk import DiskTimeoutError
-from holdfast.tuning.workload.queries import list_client_sessions
 from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, Lab
 
 pytestmark = pytest.mark.live
@@ -33,8 +33,8 @@ STARTER = """
 import asyncio, sys, time
 from collections.abc import Iterator
 from pathlib import Path
-from holdfast.config.settings import PostgresSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.server import Server
 

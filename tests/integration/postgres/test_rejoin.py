@@ -11,12 +11,12 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.forensics.lost.divergent_wal import read_lost_transaction_reports
-from holdfast.model.cluster_state import BARRIER_NAME, NO_QUORUM, Member
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
-from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import BARRIER_NAME, NO_QUORUM, Member
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.postgres import rejoin
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.programs import ProgramResult

@@ -11,11 +11,11 @@ from unittest.mock import Mock
 import psycopg.conninfo
 import pytest
 
-from holdfast.model.cluster_state import NO_QUORUM, Member
-from holdfast.model.errors import PostgresError
-from holdfast.model.lost_transactions import LostTransactionReport, TupleCounts
-from holdfast.model.lsn import WalPosition, is_on_history
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import NO_QUORUM, Member
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
+from holdfast.core.model.lsn import WalPosition, is_on_history
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import rejoin
 from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.server import Server

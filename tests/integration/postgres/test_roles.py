@@ -10,8 +10,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from holdfast.model.errors import ConfigurationError, PostgresError
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.errors import ConfigurationError, PostgresError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import config
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.role_repair import SUPERUSER

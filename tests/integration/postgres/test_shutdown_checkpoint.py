@@ -8,8 +8,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from holdfast.model.lsn import WalPosition
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.lsn import WalPosition
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.shutdown_checkpoint import CleanShutdown, read_clean_shutdown

@@ -14,11 +14,11 @@ import pytest
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.probes import HttpPeerClient
 from holdfast.agent.slots import SlotManager
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.node_report import HealthState, HealthStatus
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import Member, Quorum
-from holdfast.model.node_report import HealthState, HealthStatus
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY
 from holdfast.postgres.server import Server
 from holdfast.system.clock import monotonic_ms

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.server_view import ServerStatus
 from tests.support.postgres.lab import Lab
 from tests.support.starvation import starve
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.errors import HostEnvironmentError
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import mounts
 from holdfast.postgres.catalog_files import may_hold_data
 from holdfast.system.files import make_directory

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.cluster_state import Member
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import operator_files, volumes
 from holdfast.postgres.layout import WORK_DIR
 from holdfast.postgres.server import Server

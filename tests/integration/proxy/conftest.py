@@ -1,6 +1,6 @@
 import pytest
 
-from holdfast.model.replication_progress import QuorumProgress
+from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.proxy.replication.sampler import QuorumLsnSampler
 from tests.support.proxy.fixtures import (
     bin_dir,

@@ -15,11 +15,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.admission.limiter import LONG_RUNNING_MS, ConcurrencyLimiter
-from holdfast.admission.ramp import RULES
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.ramp import RampAction, RampRequest
-from holdfast.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.ramp import RULES, RampAction, RampRequest
+from holdfast.proxy.admission.limiter import LONG_RUNNING_MS, ConcurrencyLimiter
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.throttle.admission import Admission

@@ -15,9 +15,9 @@ import psycopg
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.model.errors import ConfigurationError
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.scram import derive_keys
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.scram import derive_keys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.limits import KEYS_PER_CACHED_USER_MAX
 from holdfast.proxy.pool.users import KeysMissingError, UserRegistry

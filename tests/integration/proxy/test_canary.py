@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 
-from holdfast.model.canary import FAILED_BUCKET, CanaryRoute
-from holdfast.sql.fingerprint import fingerprint
+from holdfast.core.model.canary import FAILED_BUCKET, CanaryRoute
+from holdfast.core.sql.fingerprint import fingerprint
 from tests.support.proxy.cluster import KEYS, until
 from tests.support.proxy.differential import RawClient, ThreeNodeCluster, servers, sqlstates, trio, values
 

@@ -7,7 +7,7 @@ import asyncio
 import psycopg
 import pytest
 
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.run import Proxy
 from tests.support.proxy.cluster import Cluster, fetch

@@ -10,10 +10,10 @@ import psycopg
 import pytest
 import trustme
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.certificates import compute_end_point_hash
-from holdfast.pgwire.scram import PLUS_MECHANISM, ScramClient, derive_keys
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.certificates import compute_end_point_hash
+from holdfast.core.pgwire.scram import PLUS_MECHANISM, ScramClient, derive_keys
+from holdfast.core.pgwire.startup import TLS_REQUEST
 from tests.integration.proxy.test_encryption import authority, tls_server, tls_settings, write_certificate
 from tests.integration.proxy.test_login import RawClient
 from tests.support.proxy.cluster import Cluster, fetch

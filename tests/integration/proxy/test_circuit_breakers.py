@@ -13,8 +13,8 @@ import aiohttp
 import psycopg
 import pytest
 
-from holdfast.admission.circuit_breaker import BreakerState
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.proxy.admission.circuit_breaker import BreakerState
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.circuit_breakers import CircuitBreakers
 from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerUnavailableError

@@ -12,7 +12,7 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from tests.integration.proxy.test_admission import connections, set_policy
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until

@@ -22,16 +22,23 @@ from holdfast.api.cluster_move import (
     read_move,
     wait_until_moved,
 )
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.config.settings import ClientSettings, ClusterSettings, ProxySettings
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.config.toml_writer import to_toml
+from holdfast.api.procedure.hold import hold_clients
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.config.settings import ClientSettings, ClusterSettings, ProxySettings
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.config.toml_writer import to_toml
+from holdfast.core.model.cluster_state import (
+    NO_QUORUM,
+    ClusterState,
+    EpochPhase,
+    LeaderConfiguration,
+    NodeRecord,
+    NodeState,
+)
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.interface import Dcs
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, LeaderConfiguration, NodeRecord, NodeState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import HoldfastError
-from holdfast.procedure.hold import hold_clients
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.proxy import cluster_move
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry

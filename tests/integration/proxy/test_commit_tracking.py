@@ -10,7 +10,7 @@ import asyncpg
 import psycopg
 import pytest
 
-from holdfast.model.outcome import TransactionOutcome
+from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.fixtures import with_oldest_and_newest

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import psycopg
 import pytest
 
-from holdfast.dcs.memory import DcsFault
-from holdfast.model.cluster_state import NodeState
+from holdfast.core.model.cluster_state import NodeState
+from holdfast.lab.memory_dcs import DcsFault
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.run import Proxy
 from tests.support.proxy.cluster import Cluster, fetch, until

@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 import pytest
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.core.sql.lexer import LONG_SQL_BYTES
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss, classify_connection_loss
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseStep
-from holdfast.sql.lexer import LONG_SQL_BYTES
 from tests.support.proxy.fixtures import ServerMaker, with_oldest_and_newest
 from tests.unit.proxy.test_commit_tracking import executed, parsed
 

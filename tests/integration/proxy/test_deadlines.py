@@ -8,9 +8,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.admission.deadlines import SessionWait, check_deadline
-from holdfast.config.timeouts import Timeouts
-from holdfast.config.traffic_classes import TrafficClass
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.traffic_classes import TrafficClass
+from holdfast.proxy.admission.deadlines import SessionWait, check_deadline
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.integration.proxy.test_admission import in_flight, set_policy
 from tests.support.proxy.cluster import Pair, fetch, until

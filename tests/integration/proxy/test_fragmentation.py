@@ -7,7 +7,7 @@ import asyncio
 import psycopg
 import pytest
 
-from holdfast.model.server_view import Upstream
+from holdfast.core.model.server_view import Upstream
 from tests.support.postgres.tcp_relay import Relay
 from tests.support.proxy.cluster import Cluster
 from tests.support.proxy.servers import Server

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.commit_tracking import build_read_only_messages, build_token_messages
 from tests.support.proxy.generated import statements as s
 from tests.support.proxy.generated.backend import Backend, split_messages

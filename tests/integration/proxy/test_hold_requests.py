@@ -11,8 +11,8 @@ from typing import Any
 import asyncpg
 import pytest
 
-from holdfast.pgwire import messages as m
-from holdfast.procedure.hold import ClientHold, HoldError, hold_clients
+from holdfast.api.procedure.hold import ClientHold, HoldError, hold_clients
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.dcs.cluster_client import create_client
 from tests.support.proxy.cluster import KEYS, fetch, until

@@ -9,9 +9,9 @@ from contextlib import suppress
 import psycopg
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.event import Event
-from holdfast.model.traffic_series import TrafficSeries
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.event import Event
+from holdfast.core.model.traffic_series import TrafficSeries
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import Server

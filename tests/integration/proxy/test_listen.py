@@ -9,7 +9,7 @@ import asyncpg
 import psycopg
 import pytest
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 from tests.support.proxy.standby_reads import both_pool_modes, pair

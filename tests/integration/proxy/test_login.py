@@ -15,8 +15,8 @@ import pytest
 import trustme
 from structlog.testing import capture_logs
 
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.pgwire import messages as m
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from tests.support.proxy.cluster import Cluster, fetch, until

@@ -15,10 +15,10 @@ import psycopg
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.model.cluster_state import NodeState
-from holdfast.model.role_lookup import LoginCheck, Md5Check
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.core.model.cluster_state import NodeState
+from holdfast.core.model.role_lookup import LoginCheck, Md5Check
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.endpoint.client_trust import ClientTrustCache
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, CONCURRENT_DIRECTORY_LOGINS_MAX

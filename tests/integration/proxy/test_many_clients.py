@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from raw_clients import ClientSwarm
 
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server

@@ -7,9 +7,9 @@ import gc
 import psycopg
 import pytest
 
-from holdfast.model.ramp import RampAction
-from holdfast.monitoring.exposition import render_metrics
-from holdfast.monitoring.proxy_metrics import NAMED_SERIES_MAX, OTHER, PROXY_METRICS
+from holdfast.api.monitoring.exposition import render_metrics
+from holdfast.api.monitoring.proxy_metrics import NAMED_SERIES_MAX, OTHER, PROXY_METRICS
+from holdfast.core.model.ramp import RampAction
 from tests.integration.proxy.test_admission import admission, set_policy
 from tests.support.metrics import parsed, scrape
 from tests.support.proxy.cluster import Cluster, Pair, until

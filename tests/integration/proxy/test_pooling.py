@@ -12,8 +12,8 @@ import pytest
 import pytest_asyncio
 from pydantic import ValidationError
 
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.cluster_state import NodeState
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import NodeState
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.support.proxy.fixtures import ServerMaker, with_oldest_and_newest

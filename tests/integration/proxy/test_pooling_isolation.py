@@ -12,8 +12,8 @@ import psycopg
 import pytest
 import pytest_asyncio
 
-from holdfast.model.cluster_state import NodeRecord, NodeState
-from holdfast.pgwire import messages as m
+from holdfast.core.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX
 from holdfast.proxy.pool import server_connection as server

@@ -14,13 +14,13 @@ import psycopg
 import pytest
 import trustme
 
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.ops.proxy_warnings import describe_restrictions
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.proxy_protocol import V2_SIGNATURE, parse_proxy_header
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.proxy_protocol import V2_SIGNATURE, parse_proxy_header
+from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.limits import PENDING_LOGINS_MIN
-from holdfast.security.pki import CertificateAuthority
+from holdfast.system.security.pki import CertificateAuthority
 from tests.integration.proxy.test_encryption import write_certificate
 from tests.support.flood import exchange, flood
 from tests.support.proxy.cluster import Cluster, fetch, until

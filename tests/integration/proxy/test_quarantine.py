@@ -16,14 +16,14 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.admission.quarantine import apply_operator_decision
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.crash import BackendEvidence, CrashReport
-from holdfast.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
-from holdfast.pgwire import messages as m
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.crash import BackendEvidence, CrashReport
+from holdfast.core.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
+from holdfast.core.pgwire import messages as m
+from holdfast.core.quarantine_rules import apply_operator_decision
+from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.throttle.quarantine import PROMPT_REFUSALS_MAX, RETRY_MS, Quarantine
-from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 from tests.support.proxy.standby_reads import AUTO, wait_for_standby_read

@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy
 from psycopg import errors
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import PASSWORD, USER

@@ -9,10 +9,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.config.policy import Policy
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.cluster_state import NodeState
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.cluster_state import NodeState
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import SURVIVABLE, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server

@@ -9,12 +9,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.config.policy import Policy, ReadRoute
-from holdfast.model.cluster_state import NodeState
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.core.config.policy import Policy, ReadRoute
+from holdfast.core.model.cluster_state import NodeState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.sql.readonly import READ_ONLY_FUNCTIONS
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session.session import Session
-from holdfast.sql.readonly import READ_ONLY_FUNCTIONS
 from tests.support.proxy.cluster import Pair, fetch, until
 from tests.support.proxy.servers import USER, Server
 from tests.support.proxy.standby_reads import (

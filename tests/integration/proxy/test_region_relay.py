@@ -10,10 +10,10 @@ import pytest
 
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.role_lookup import build_role_routes
-from holdfast.model.cluster_state import ClusterState, Member, NodeRecord, NodeState, Region
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.region import REGION_APPLICATION_NAME
-from holdfast.model.server_view import Upstream
+from holdfast.core.model.cluster_state import ClusterState, Member, NodeRecord, NodeState, Region
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.region import REGION_APPLICATION_NAME
+from holdfast.core.model.server_view import Upstream
 from holdfast.postgres.server import Server
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy

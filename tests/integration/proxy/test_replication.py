@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
-from holdfast.model.cluster_state import NO_QUORUM, NodeRecord, NodeState, Quorum
+from holdfast.core.model.cluster_state import NO_QUORUM, NodeRecord, NodeState, Quorum
 from holdfast.postgres.quorum_lsn import sample_quorum_progress, wait_for_quorum
 from holdfast.postgres.server import Server
 from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX

@@ -11,8 +11,8 @@ import pytest
 from aiohttp import web
 
 from holdfast.agent.role_lookup import RoleReader
-from holdfast.model.cluster_state import NodeRecord, NodeState
-from holdfast.model.role_lookup import ROLE_PATH, RoleAccess
+from holdfast.core.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.model.role_lookup import ROLE_PATH, RoleAccess
 from holdfast.postgres.session import SuperuserSession
 from holdfast.proxy.endpoint.role_lookup import RoleLookupClient
 from holdfast.proxy.pool.users import UserRegistry

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import NodeState
 from holdfast.dcs.interface import DcsEntry, DcsSnapshot, KeyPut, WatchResync
-from holdfast.model.cluster_state import NodeState
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.routing.router import Routing
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, member, until, wait_until_active

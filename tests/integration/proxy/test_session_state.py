@@ -14,7 +14,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.catalog import CatalogCache
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until, wait_until_active

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.session.state_copy import copy_session_state
 from tests.support.proxy.cluster import until
 from tests.support.proxy.differential import (

@@ -9,7 +9,7 @@ from typing import cast
 import psycopg
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.session.session import Session

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.sql.readonly import KEYWORDS, TYPES
+from holdfast.core.sql.readonly import KEYWORDS, TYPES
 from tests.support.proxy.fixtures import with_oldest_and_newest
 from tests.support.proxy.servers import Server
 

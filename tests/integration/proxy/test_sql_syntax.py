@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack
 import psycopg
 import pytest
 
-from holdfast.pgwire import messages as m
-from holdfast.sql.script import analyze
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.script import analyze
 from tests.integration.proxy.test_admission import set_policy
 from tests.integration.proxy.test_connection_loss_outcomes import exchange
 from tests.integration.proxy.test_transaction_replay import WAITING_SESSIONS, enable_replay, get_results

@@ -10,9 +10,9 @@ import asyncpg
 import psycopg
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
-from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until
 from tests.support.proxy.servers import PASSWORD, USER, Server
 

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from aiohttp import web
 
-from holdfast.model.cluster_state import (
+from holdfast.core.model.cluster_state import (
     NO_QUORUM,
     ClusterState,
     EpochPhase,
@@ -20,9 +20,9 @@ from holdfast.model.cluster_state import (
     Quorum,
     Region,
 )
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.model.region import RemoteRegion
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.model.region import RemoteRegion
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.system.http_server import HttpServer

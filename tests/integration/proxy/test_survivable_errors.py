@@ -12,9 +12,9 @@ import psycopg
 import pytest
 from psycopg.pq import TransactionStatus
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.first_response import WriteRestriction
-from holdfast.model.quarantine import QuarantineState
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.first_response import WriteRestriction
+from holdfast.core.model.quarantine import QuarantineState
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.throttle import throttle as throttle_module
 from tests.integration.proxy.test_admission import Connection, set_policy, waiting

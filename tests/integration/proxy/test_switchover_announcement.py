@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.model.cluster_state import NodeState
+from holdfast.core.model.cluster_state import NodeState
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.cluster import KEYS, Pair, fetch, until, wait_until_active
 

@@ -12,11 +12,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.admission import query_limit
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.server_activity import ServerActivity, ThrottleReport
-from holdfast.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.postgres.session import ClosableConnection
+from holdfast.proxy.admission import query_limit
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.throttle import bursts
 from holdfast.proxy.throttle import throttle as throttle_module

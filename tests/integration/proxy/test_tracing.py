@@ -14,8 +14,8 @@ from aiohttp import web
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from structlog.testing import capture_logs
 
-from holdfast.model.errors import ConfigurationError
-from holdfast.monitoring.tracing import create_span_writer
+from holdfast.api.monitoring.tracing import create_span_writer
+from holdfast.core.model.errors import ConfigurationError
 from tests.integration.proxy.test_admission import admission, set_policy
 from tests.support.metrics import parsed
 from tests.support.proxy.cluster import Cluster, until

@@ -9,8 +9,8 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.model.cluster_state import Quorum
-from holdfast.model.outcome import TransactionOutcome
+from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.integration.proxy.test_admission import set_policy
 from tests.support.proxy.cluster import SURVIVABLE, Pair, fetch, member, until

@@ -12,15 +12,15 @@ import trustme
 from aiohttp import web
 from structlog.testing import capture_logs
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.cluster_state import NodeRecord, NodeState
-from holdfast.model.commit_token import TokenResult, serialize_token_results
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.lsn import Lsn
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.ops.proxy_warnings import describe_restrictions
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.model.commit_token import TokenResult, serialize_token_results
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.impact import ImpactMonitor
 from holdfast.proxy.net.limits import CONCURRENT_AUTH_QUERIES_MAX, PENDING_LOGINS_MIN

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import psycopg
 import pytest
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.first_response import WriteRestriction
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.first_response import WriteRestriction
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session import throttling
 from holdfast.proxy.throttle import throttle as throttle_module

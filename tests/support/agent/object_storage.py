@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 from aiohttp import web
 
-from holdfast.storage.s3 import S3Credentials
+from holdfast.system.storage.s3 import S3Credentials
 
 KEY = S3Credentials("AKIDEXAMPLE", "secret/of+it")
 _SIGNED = re.compile(r"SignedHeaders=([a-z0-9;-]+), Signature=([0-9a-f]{64})\Z")

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.service import ServiceRoute
-from holdfast.config.settings import ClientApiSettings, ClientSettings, DcsSettings
-from holdfast.model.topology import AgentAddress, ClusterTopology
+from holdfast.core.config.settings import ClientApiSettings, ClientSettings, DcsSettings
+from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.system.http_server import HttpRoute, HttpServer
 from holdfast.system.sockets import LISTEN_BACKLOG, listen
 from tests.support.ports import free_port

@@ -12,14 +12,14 @@ from aiohttp import web
 
 from holdfast.backup.archiver import Archiver
 from holdfast.backup.segments import build_segment_route
-from holdfast.config.settings import BackupSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.api_version import VERSION_HEADERS
-from holdfast.model.cluster_state import Region
-from holdfast.model.errors import DcsUnavailableError, PostgresError
-from holdfast.model.findings import HealthFinding
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.api_version import VERSION_HEADERS
+from holdfast.core.model.cluster_state import Region
+from holdfast.core.model.errors import DcsUnavailableError, PostgresError
+from holdfast.core.model.findings import HealthFinding
 from holdfast.postgres.server import Server
-from holdfast.security.tokens import Tokens
+from holdfast.system.security.tokens import Tokens
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.ports import free_port
 from tests.support.postgres.lab import DEADLINE_S, Lab

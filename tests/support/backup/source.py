@@ -12,14 +12,14 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from holdfast.adoption.restore import describe_plan
 from holdfast.backup.planning import RestoreTarget
 from holdfast.backup.recovery import Recovery, open_recovery
 from holdfast.backup.repository import Repository, create_repository
 from holdfast.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
-from holdfast.config.settings import BackupSettings
-from holdfast.model.archive import ArchiveState
-from holdfast.model.lsn import Lsn
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.lsn import Lsn
+from holdfast.deploy.adoption.restore import describe_plan
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.server import Server
 from holdfast.postgres.wal.timelines import format_segment_name, parse_segment_number, read_history

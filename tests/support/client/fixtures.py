@@ -22,8 +22,8 @@ from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from holdfast.model.server_view import Upstream
-from holdfast.pgwire import messages as m
+from holdfast.core.model.server_view import Upstream
+from holdfast.core.pgwire import messages as m
 from holdfast_client import SCHEMA_SQL, AsyncDatabase, Database
 from holdfast_client.connections import resolve
 from holdfast_client.runner import complete

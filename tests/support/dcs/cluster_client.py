@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from holdfast.api.client import ClusterClient
-from holdfast.config.settings import ClientSettings
+from holdfast.core.config.settings import ClientSettings
 from holdfast.dcs.interface import Dcs
 
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import WatchEvent
-from holdfast.sandbox.etcd_installation import EtcdInstallation, find_etcd
+from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation, find_etcd
 from tests.support.dcs.harness import DcsHarness, EtcdHarness, EtcdProcess, MemoryHarness, Watcher
 from tests.support.ports import free_port
 

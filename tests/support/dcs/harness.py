@@ -15,13 +15,13 @@ from typing import Any, Protocol
 import aiohttp
 from aiohttp import web
 
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchConnected, WatchDisconnected, WatchEvent, WatchResync
-from holdfast.dcs.memory import DcsFault, MemoryBackend, MemoryDcs
-from holdfast.sandbox.etcd_installation import EtcdInstallation
-from holdfast.sandbox.etcd_server import PrivateEtcd
+from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
+from holdfast.deploy.sandbox.etcd_server import PrivateEtcd
+from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from tests.support.ports import free_port
 
 TIMEOUT_S = 60

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psycopg
 
-from holdfast.model.cluster_state import (
+from holdfast.core.model.cluster_state import (
     ClusterState,
     EpochPhase,
     LeaderConfiguration,
@@ -22,10 +22,10 @@ from holdfast.model.cluster_state import (
     NodeState,
     Quorum,
 )
-from holdfast.model.event import Event
+from holdfast.core.model.event import Event
+from holdfast.deploy.sandbox.prerequisites import find_server_user
+from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, remove_shared_memory
-from holdfast.sandbox.prerequisites import find_server_user
-from holdfast.sandbox.processes import ProcessHandle, find_descendants
 from tests.support.ports import free_port
 
 

@@ -14,15 +14,15 @@ import psutil
 import psycopg
 import pytest
 
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.event import Event
 from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
-from holdfast.model.cluster_state import ClusterState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.event import Event
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.layout import remove_cluster
+from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.session import ClosableConnection
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.layout import remove_cluster
-from holdfast.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.installations import oldest_and_newest, readable, version_id
 from tests.support.ports import next_window
 from tools.launcher.building import build, has_compiler

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import psutil
 
-from holdfast.model.node_report import HealthState
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.processes import find_postmaster
+from holdfast.core.model.node_report import HealthState
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.processes import find_postmaster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     children_named,

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 
 from aiohttp import ClientError
 
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.supervisor import wait_for_exit
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.supervisor import wait_for_exit
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
 )

@@ -11,11 +11,11 @@ import psutil
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.cluster_state import ClusterState, EpochPhase
-from holdfast.model.node_report import NodeReport
-from holdfast.sandbox.cluster import LocalCluster
-from holdfast.sandbox.processes import kill_postgres
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase
+from holdfast.core.model.node_report import NodeReport
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.deploy.sandbox.processes import kill_postgres
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     watch_cluster_state,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.ha.observation import Observation, PeerState
-from holdfast.model.cluster_state import (
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import (
     BARRIER_NAME,
     NO_QUORUM,
     ClusterState,
@@ -17,9 +16,10 @@ from holdfast.model.cluster_state import (
     Quorum,
     Region,
 )
-from holdfast.model.lsn import Lsn, WalPosition
-from holdfast.model.node_report import HealthState, HealthStatus, NodeReport
-from holdfast.model.server_view import Replica, ServerStatus, ServerView
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.node_report import HealthState, HealthStatus, NodeReport
+from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
+from holdfast.ha.observation import Observation, PeerState
 
 N1, N2, N3 = (Member(f"n{i}", f"0000000{i}") for i in (1, 2, 3))
 TIMEOUTS = Timeouts()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import JsonValue
 
-from holdfast.model.event import Event
+from holdfast.core.model.event import Event
 
 T0 = 1_000_000.0
 

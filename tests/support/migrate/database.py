@@ -14,11 +14,11 @@ import psycopg
 import pytest
 
 from holdfast.api.client import ClusterClient
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.migrate import operations
-from holdfast.migrate.operations import Migration, MigrationTarget, open_migration
-from holdfast.migrate.scratch import ScratchServer, open_scratch_server
-from holdfast.migrate.types import MigrationLimits, MigrationResult
+from holdfast.change.migrate import operations
+from holdfast.change.migrate.operations import Migration, MigrationTarget, open_migration
+from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
+from holdfast.change.migrate.types import MigrationLimits, MigrationResult
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres import subscription_trigger
 from tests.support.dcs.cluster_client import create_client
 from tests.support.proxy.servers import USER, Server

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast.model.cluster_state import Member, Quorum
+from holdfast.core.model.cluster_state import Member, Quorum
 from tests.support.postgres.environments import Environment, Write
 from tests.support.postgres.lab import DEADLINE_S
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from holdfast.model.cluster_state import Member, Quorum
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import WalPosition
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import WalPosition
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.config import BARRIER
 from tests.support.postgres import replay_contracts
 from tests.support.postgres.commits import (

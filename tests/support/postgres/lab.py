@@ -17,11 +17,11 @@ from unittest import mock
 
 import psycopg
 
-from holdfast.config.settings import PostgresSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.forensics.lost.service import report_lost_transactions
-from holdfast.model.cluster_state import NO_QUORUM, Member, Quorum
-from holdfast.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
+from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.incident.forensics.lost.service import report_lost_transactions
 from holdfast.postgres.config import RuntimeConfig
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import find_server_processes

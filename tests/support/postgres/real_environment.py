@@ -10,7 +10,7 @@ from typing import Any
 
 import psycopg
 
-from holdfast.model.server_view import Upstream
+from holdfast.core.model.server_view import Upstream
 from holdfast.postgres import config
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server

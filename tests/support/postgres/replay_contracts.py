@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.model.cluster_state import Quorum
-from holdfast.model.errors import PostgresError
-from holdfast.model.server_view import ServerStatus
+from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.server_view import ServerStatus
 from tests.support.postgres.commits import commit_row
 from tests.support.postgres.environments import Environment
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from holdfast.model.server_view import Upstream
+from holdfast.core.model.server_view import Upstream
 
 _CHUNK_BYTES = 65_536
 

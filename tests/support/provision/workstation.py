@@ -18,8 +18,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from holdfast.drill.hosts.bed import Bed, open_bed
-from holdfast.drill.hosts.namespaces import private_network
+from holdfast.lab.drill.hosts.bed import Bed, open_bed
+from holdfast.lab.drill.hosts.namespaces import private_network
 from tests.support.installations import any_bin_dir
 from tests.support.project_files import ROOT
 

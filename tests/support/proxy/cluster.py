@@ -10,11 +10,10 @@ from typing import Any, Protocol
 
 import psycopg
 
-from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.config.settings import DcsSettings, ListenerSettings, ProxySettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import (
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.settings import DcsSettings, ListenerSettings, ProxySettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import (
     NO_QUORUM,
     ClusterState,
     EpochPhase,
@@ -23,8 +22,9 @@ from holdfast.model.cluster_state import (
     NodeRecord,
     NodeState,
 )
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.event import Event
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.event import Event
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.session import ClosableConnection
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.model.cluster_state import NodeState
-from holdfast.pgwire import messages as m
+from holdfast.core.model.cluster_state import NodeState
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.run import Proxy
 from tests.support.proxy.cluster import Cluster, until
 from tests.support.proxy.fixtures import new_home

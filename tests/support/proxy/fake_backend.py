@@ -6,9 +6,9 @@ import asyncio
 import socket
 from typing import Any
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
-from holdfast.pgwire.parameters import ServerParameters
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.core.pgwire.parameters import ServerParameters
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import ServerTarget
 

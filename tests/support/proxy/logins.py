@@ -14,12 +14,12 @@ import psycopg
 import pytest
 
 from holdfast.agent.role_lookup import RoleReader
-from holdfast.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.model.cluster_state import NodeRecord, NodeState
 from holdfast.postgres.session import SuperuserSession
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
-from holdfast.security.pki import CertificateAuthority
 from holdfast.system.http_server import HttpRoute, HttpServer
+from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.sockets import listen
 from tests.support.logins import BASE_DN, CompanyCa, Directory
 from tests.support.ports import free_port

@@ -11,8 +11,8 @@ import pytest
 
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
-from holdfast.security.pki import CertificateAuthority
-from holdfast.security.tls import PROXY_NAME
+from holdfast.system.security.pki import CertificateAuthority
+from holdfast.system.security.tls import PROXY_NAME
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import KEYS, Cluster, until
 from tests.support.tls import write_credentials

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from holdfast.config.policy import Policy
-from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.pgwire import messages as m
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.server_connection import ServerConnection
 from tests.support.proxy.cluster import member

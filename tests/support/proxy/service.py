@@ -17,12 +17,12 @@ import psutil
 import psycopg
 from psycopg.rows import dict_row
 
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.config.settings import DcsSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.config.toml_writer import to_toml
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.config.settings import DcsSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.toml_writer import to_toml
 from holdfast.dcs.etcd import EtcdDcs
-from holdfast.dcs.memory import MemoryDcs
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import KEYS, Cluster, until
 from tests.support.proxy.servers import USER

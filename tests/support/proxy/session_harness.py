@@ -14,10 +14,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
-from holdfast.config.settings import DcsSettings, ListenerSettings, ProxySettings
-from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.config.settings import DcsSettings, ListenerSettings, ProxySettings
+from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.client import ProxyClient, ProxyContext
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.net.reactor import Reactor
@@ -32,7 +33,6 @@ from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.state_check import StateCheck
-from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.fake_backend import Backend, Sink
 
 

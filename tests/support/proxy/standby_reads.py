@@ -11,10 +11,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from holdfast.config.policy import ReadRoute
-from holdfast.model.cluster_state import NodeState
-from holdfast.model.lsn import Lsn
-from holdfast.pgwire import messages as m
+from holdfast.core.config.policy import ReadRoute
+from holdfast.core.model.cluster_state import NodeState
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.reads.standby_selection import EpochLsn, StandbyEligibility

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import trustme
 
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.core.pgwire.startup import TLS_REQUEST
 from tests.support.ports import free_port
 
 HOST = "127.0.0.1"

@@ -15,18 +15,18 @@ from typing import Any
 from unittest import mock
 
 from holdfast.agent.region import RegionMonitor
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.cluster_state import ClusterState, Member
-from holdfast.model.lsn import WalPosition
-from holdfast.model.region import REGION_SLOT_NODE, RegionReport, build_standby_state
-from holdfast.model.server_view import ServerStatus, Upstream
-from holdfast.model.topology import ProxyRecord
-from holdfast.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
-from holdfast.sim.dcs import SimulatedDcsServer, run_sync
-from holdfast.sim.environment import CLUSTER, Environment
-from holdfast.sim.faults import FAULT_KINDS
-from holdfast.sim.host import SimulatedHost
-from holdfast.sim.invariants import (
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import ClusterState, Member
+from holdfast.core.model.lsn import WalPosition
+from holdfast.core.model.region import REGION_SLOT_NODE, RegionReport, build_standby_state
+from holdfast.core.model.server_view import ServerStatus, Upstream
+from holdfast.core.model.topology import ProxyRecord
+from holdfast.lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
+from holdfast.lab.sim.dcs import SimulatedDcsServer, run_sync
+from holdfast.lab.sim.environment import CLUSTER, Environment
+from holdfast.lab.sim.faults import FAULT_KINDS
+from holdfast.lab.sim.host import SimulatedHost
+from holdfast.lab.sim.invariants import (
     LIVENESS,
     SPLIT_BRAIN,
     WRITE_LOST,
@@ -34,12 +34,12 @@ from holdfast.sim.invariants import (
     InvariantViolation,
     ObservedServer,
 )
-from holdfast.sim.loop import SimulatedProcess, reject_future, resolve_future, wait_with_timeout
-from holdfast.sim.postgres import SimulatedPostgres
-from holdfast.sim.server import SimulatedServer
-from holdfast.sim.timeouts import SIMULATED_TIMEOUTS
-from holdfast.sim.wiring import ComponentFactory
-from holdfast.sim.world import World
+from holdfast.lab.sim.loop import SimulatedProcess, reject_future, resolve_future, wait_with_timeout
+from holdfast.lab.sim.postgres import SimulatedPostgres
+from holdfast.lab.sim.server import SimulatedServer
+from holdfast.lab.sim.timeouts import SIMULATED_TIMEOUTS
+from holdfast.lab.sim.wiring import ComponentFactory
+from holdfast.lab.sim.world import World
 
 _HOST_FAULTS = ("kill-postgres", "kill-agent", "crash-host", "freeze-host", "freeze-agent", "isolate")
 _DCS_FAULTS = (("dcs-unresponsive",), ("dcs-down",), ("late-writes", "0.3"), ("drop-responses", "0.3"))

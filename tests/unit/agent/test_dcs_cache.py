@@ -20,8 +20,8 @@ from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient
-from holdfast.config.policy import Policy
-from holdfast.config.settings import (
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import (
     ApiSettings,
     ClusterSettings,
     DcsSettings,
@@ -29,19 +29,19 @@ from holdfast.config.settings import (
     NodeSettings,
     PostgresSettings,
 )
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Quorum
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.event import HlcTimestamp
+from holdfast.core.model.requester import CLOCK_HEADER
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.hlc import sort_causally
 from holdfast.dcs.interface import DcsEntry, KeyPut, WatchEvent, WatchResync
-from holdfast.dcs.memory import DcsFault, MemoryBackend, MemoryDcs
 from holdfast.ha import actions as a
 from holdfast.ha.candidate_selection import ChoiceReason
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Quorum
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.event import HlcTimestamp
-from holdfast.model.requester import CLOCK_HEADER
-from holdfast.model.topology import ProxyRecord
+from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from holdfast.postgres.server import Server
 from holdfast.system.disk import DiskExecutor
 from tests.support.ha.builders import BOTH, N2, N3, TIMEOUTS, make_state, observation, participant

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast.agent.durability_monitor import DurabilityMonitor
-from holdfast.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
+from holdfast.core.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
 
 
 @pytest.mark.parametrize(

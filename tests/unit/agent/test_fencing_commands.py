@@ -11,13 +11,13 @@ import pytest
 
 from holdfast.agent.fencing.command import FencingCommand
 from holdfast.agent.fencing.network_fencing import NetworkFencing
-from holdfast.config.policy import Policy
-from holdfast.config.settings import FencingSettings, IsolationSettings
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import FencingSettings, IsolationSettings
+from holdfast.core.model.cluster_state import ClusterState, Member, Quorum
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import ClusterState, Member, Quorum
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.sim.host import build_node_settings
+from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast.lab.sim.host import build_node_settings
 from tests.support.ha.builders import (
     N1,
     N2,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from holdfast.agent.findings import HealthFindings
+from holdfast.core.model.findings import HealthFinding, Severity
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import TIMEOUTS
 
 FULL = HealthFinding("disk_full", Severity.ALARM, "the disk is full", "1 byte is free.", "Free space.")

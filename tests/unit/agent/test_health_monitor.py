@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from holdfast.agent.health_monitor import ACTIVITY_WINDOW_SIZE, CpuBusyTracker, LoadTracker, StallTracker
-from holdfast.model.node_health import ActivityStats, HeartbeatStats, ServerLoad
+from holdfast.core.model.node_health import ActivityStats, HeartbeatStats, ServerLoad
 
 
 def test_stall_time_grows_until_counter_changes() -> None:

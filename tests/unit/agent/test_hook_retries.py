@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from holdfast.agent.hooks import RoleChange, RoleChangeHooks
-from holdfast.config.settings import HookSettings
+from holdfast.core.config.settings import HookSettings
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import MemoryDcs
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import TIMEOUTS
 
 

@@ -15,10 +15,10 @@ from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.run import _run_until_stopped, build_service_routes
 from holdfast.agent.witness import Witness
-from holdfast.config.settings import WitnessSettings
+from holdfast.core.config.settings import WitnessSettings
+from holdfast.core.model.lsn import Lsn
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.lsn import Lsn
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.flood import exchange, flood, read_until_closed
 from tests.support.ha.builders import N1, N2, at, observation, peer, report
 from tests.support.ports import free_port
@@ -42,9 +42,9 @@ RETURNS_DATA = {
 
 WITNESS_WITH_FEW_FILES = """
 import asyncio, resource, sys
-from holdfast.config.settings import WitnessSettings
+from holdfast.core.config.settings import WitnessSettings
 from holdfast.agent.run import run_witness
-from holdfast.dcs.memory import MemoryDcs
+from holdfast.lab.memory_dcs import MemoryDcs
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
 asyncio.run(run_witness(WitnessSettings.model_validate_json(sys.argv[1]), MemoryDcs("main")))
 """

@@ -9,9 +9,9 @@ import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.fencing.lease import LeaseHolder, LeaseKeeper
-from holdfast.dcs.memory import MemoryBackend, MemoryDcs
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.sim.loop import SimulatedLoop, SimulatedProcess
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
+from holdfast.lab.sim.loop import SimulatedLoop, SimulatedProcess
 from holdfast.system.clock import monotonic_ms
 from tests.support.ha.builders import N1, TIMEOUTS
 

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.membership import request_node_change
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.core.model.dcs_keys import DcsKeys
 from tests.support.ha.builders import N1, observation
 
 

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 from holdfast.agent.observation_builder import Observer, PollResult
 from holdfast.agent.persistent_state import PersistentState
+from holdfast.core.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import ClusterStateProblem, PeerState
 from holdfast.ha.rules import NODE_RULES
-from holdfast.model.cluster_state import NodeRecord, NodeState
-from holdfast.model.lsn import Lsn
-from holdfast.model.node_report import HealthState
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import (
     BOTH,
     N1,

@@ -12,11 +12,11 @@ from holdfast.agent.findings import HealthFindings
 from holdfast.agent.membership import delete_node_records
 from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.zones import ZoneService
-from holdfast.config.policy import Durability, Policy
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import MemoryBackend, MemoryDcs
 from holdfast.ha.observation import Observation
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
 from tests.support.ha.builders import TIMEOUTS, make_state, observation
 
 KEYS = DcsKeys("main")

@@ -7,7 +7,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from holdfast.agent.probes import HttpPeerClient
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
 from tests.support.ha.builders import N1, report
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.agent.persistent_state import PERSISTENT_STATE_FORMAT, IdGenerator, PersistentState, PersistentStateFile
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.disk import DiskExecutor
 
 STATE = PersistentState("main", "id", 3, "0000000a")

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 
 from holdfast.agent.peers import MAX_CONCURRENT_PROBES, PrimaryProbe
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.cluster_state import Member, NodeRecord, NodeState
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import Member, NodeRecord, NodeState
 
 TIMEOUTS = Timeouts(probe_interval_ms=100, probe_timeout_ms=50, hang_timeout_ms=500)
 RECORD = NodeRecord(Member("n1", "0a0a0a0a"), NodeState.PRIMARY, 1, "127.0.0.1", 5432, "http://127.0.0.1:1")

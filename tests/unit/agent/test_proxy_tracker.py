@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from holdfast.agent.proxy_tracker import ProxyTracker
-from holdfast.model.topology import ProxyRecord
+from holdfast.core.model.topology import ProxyRecord
 
 RECORD = ProxyRecord("h:1", "h:1", "h:2", None, process_id="a", clients=4)
 RESTARTED = replace(RECORD, process_id="b", clients=0)

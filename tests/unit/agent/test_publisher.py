@@ -11,10 +11,10 @@ import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.publisher import NodePublisher
+from holdfast.core.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsLease, KeyPut, WatchEvent, WatchResync
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import NodeRecord, NodeState
-from holdfast.model.dcs_keys import DcsKeys
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N1, N2, TIMEOUTS
 
 KEYS = DcsKeys("main")

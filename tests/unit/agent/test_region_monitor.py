@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from holdfast.agent.region import RegionMonitor
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.region import RegionReport, RemoteRegion
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.region import RegionReport, RemoteRegion
 from tests.unit.ha.test_region import DR, HOME, SWITCHING, relay, remote_report, view
 
 

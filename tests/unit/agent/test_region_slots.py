@@ -6,8 +6,8 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 from holdfast.agent.slots import SlotManager
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.region import REGION_SLOT_NODE
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.region import REGION_SLOT_NODE
 from tests.unit.ha.test_region import FENCED, NODES, leader
 
 

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from holdfast.agent.run import run_node
-from holdfast.config.settings import (
+from holdfast.core.config.settings import (
     ApiSettings,
     ClusterSettings,
     DcsSettings,
@@ -18,9 +18,9 @@ from holdfast.config.settings import (
     NodeSettings,
     PostgresSettings,
 )
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres import installation
 from holdfast.postgres.layout import InstanceLayout
 from tests.unit.postgres.test_installation import make_fake_installation

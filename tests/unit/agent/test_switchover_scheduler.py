@@ -9,11 +9,11 @@ from typing import cast
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.dcs.event_log import EventLog
-from holdfast.dcs.memory import DcsFault, MemoryBackend, MemoryDcs
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.scheduled_switchover import PlannedSwitchover
+from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 
 KEYS = DcsKeys("main")
 TIMEOUTS = Timeouts(dcs_request_timeout_ms=100, loop_interval_ms=20)

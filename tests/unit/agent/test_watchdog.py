@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.agent.fencing.watchdog import Watchdog, WatchdogDevice
-from holdfast.config.settings import FencingSettings
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.config.settings import FencingSettings
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.cpu_wait import CpuAwareDeadline, CpuWaitMeter
 
 

@@ -21,9 +21,9 @@ from holdfast.agent.probes import HttpPeerClient
 from holdfast.agent.run import build_service_routes
 from holdfast.api.agent_client import AgentClient
 from holdfast.api.service import ServiceRoute
-from holdfast.config.settings import WitnessSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.errors import ConfigurationError, IncompatibleVersionError
+from holdfast.core.config.settings import WitnessSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import ConfigurationError, IncompatibleVersionError
 from tests.support.ports import free_port
 
 READER = {"Authorization": "Bearer reader"}

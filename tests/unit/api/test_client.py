@@ -9,11 +9,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from holdfast.api.client import ClusterClient
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.config.settings import ClientApiSettings, ClientSettings, DcsSettings
-from holdfast.model.cluster_state import LeaderConfiguration, Member, NodeRecord, NodeState, Quorum
-from holdfast.model.server_view import ServerStatus
-from holdfast.model.topology import ClusterTopology
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.config.settings import ClientApiSettings, ClientSettings, DcsSettings
+from holdfast.core.model.cluster_state import LeaderConfiguration, Member, NodeRecord, NodeState, Quorum
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.core.model.topology import ClusterTopology
 from tests.support.ha.builders import make_state, report
 
 NOWHERE = "http://127.0.0.1:1"

@@ -11,9 +11,10 @@ from aiohttp import web
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
 from holdfast.api.service import ServiceRoute
-from holdfast.config.settings import ClientApiSettings
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import (
+from holdfast.cluster.ops.dcs_rebuild import propose_rebuild
+from holdfast.cluster.ops.status import check_proxies, read_status
+from holdfast.core.config.settings import ClientApiSettings
+from holdfast.core.model.cluster_state import (
     NO_QUORUM,
     ClusterState,
     EpochPhase,
@@ -22,12 +23,11 @@ from holdfast.model.cluster_state import (
     NodeRecord,
     NodeState,
 )
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import ConfigurationError, HoldfastError, StoredStateError
-from holdfast.model.findings import Severity
-from holdfast.model.topology import AgentAddress, ClusterTopology, ProxyRecord
-from holdfast.ops.dcs_rebuild import propose_rebuild
-from holdfast.ops.status import check_proxies, read_status
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, HoldfastError, StoredStateError
+from holdfast.core.model.findings import Severity
+from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 
 KEYS = DcsKeys("main")

@@ -13,12 +13,12 @@ from holdfast.api import agent_client
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.service import ServiceRoute
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.topology import ClusterTopology
-from holdfast.ops.failover_check import forecast_failover
-from holdfast.ops.status import read_status
-from holdfast.response.operations import diagnose
+from holdfast.cluster.ops.failover_check import forecast_failover
+from holdfast.cluster.ops.status import read_status
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.response.operations import diagnose
+from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.dcs.cluster_client import create_client
 from tests.support.ha.builders import make_state

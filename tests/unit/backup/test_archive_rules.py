@@ -15,9 +15,9 @@ from holdfast.backup.archive_rules import (
     rebase_state,
 )
 from holdfast.backup.segments import LocalWal
-from holdfast.model.archive import ArchiveState, WalGap
-from holdfast.model.cluster_state import Region
-from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
+from holdfast.core.model.archive import ArchiveState, WalGap
+from holdfast.core.model.cluster_state import Region
+from holdfast.core.model.lsn import Lsn, TimelineSwitch, WalPosition
 
 SIZE = 1 << 24
 HISTORY = (

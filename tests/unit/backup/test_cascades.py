@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast.backup.rescue.cascades import Dependent, ForeignKey, describe_cascades, follow_foreign_keys
 from holdfast.backup.rescue.types import EventKind, RescueRequest, TableEvent
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 
 
 def refer(child: int, parent: int, on_delete: str = "a", on_update: str = "a", column: str = "id") -> Dependent:

@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 
-from holdfast.adoption.restored_configuration import ConfigurationInstaller, adapt_policy
 from holdfast.backup import configuration
 from holdfast.backup.configuration import ConfigurationVersion, StoredConfiguration
 from holdfast.backup.planning import Archive, RestorePlan, RestoreTarget, StopPoint
@@ -16,10 +15,11 @@ from holdfast.backup.portable_settings import find_rejected
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.backup.store import open_store
 from holdfast.backup.types import BackupKind, BackupRecord
-from holdfast.config.policy import Policy
-from holdfast.config.settings import BackupSettings
-from holdfast.model.errors import RepositoryDamageError
-from holdfast.model.lsn import Lsn, WalPosition
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import BackupSettings
+from holdfast.core.model.errors import RepositoryDamageError
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.deploy.adoption.restored_configuration import ConfigurationInstaller, adapt_policy
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from tests.support.cli.runner import holdfast
 

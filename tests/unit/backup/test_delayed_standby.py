@@ -10,7 +10,7 @@ from holdfast.backup.planning import Archive
 from holdfast.backup.repository import CommittedHistory
 from holdfast.backup.rescue.delayed import can_continue, choose_seed
 from holdfast.backup.types import BackupKind, BackupRecord
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.control_file import ControlFile
 
 SIZE = 0x1000000

@@ -12,9 +12,9 @@ import pytest
 
 from holdfast.backup.jobs import JobRunner
 from holdfast.backup.types import JobAccess, JobProgress
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.errors import BackupError, ConfigurationError
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.system.services import OptionalServices
 from holdfast.system.tasks import cancel_and_wait
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.backup.engines.options import build_storage_options
-from holdfast.config.settings import BackupSettings, RepositorySettings
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.config.settings import BackupSettings, RepositorySettings
+from holdfast.core.model.errors import ConfigurationError
 
 
 def test_s3_without_a_key_uses_the_role_of_the_instance() -> None:

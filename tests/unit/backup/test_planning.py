@@ -10,9 +10,9 @@ import pytest
 from holdfast.backup.planning import Archive, RestoreTarget, check_history, choose_backup, find_recoverable_windows
 from holdfast.backup.repository import CommittedHistory
 from holdfast.backup.types import BackupKind, BackupRecord
-from holdfast.model.archive import ArchiveState
-from holdfast.model.errors import BackupError
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.archive import ArchiveState
+from holdfast.core.model.errors import BackupError
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.timelines import format_segment_name
 
 SIZE = 4 * 1024**2

@@ -21,9 +21,9 @@ from holdfast.backup.rules import (
 )
 from holdfast.backup.summary import Attempts, BackupListing, BackupSummary, ListedBackup, WindowBounds
 from holdfast.backup.types import BackupKind, BackupRecord, JobKind, VerificationRecord
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.lsn import Lsn, TimelineSwitch
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.lsn import Lsn, TimelineSwitch
 
 FULL, DIFFERENTIAL, LOGICAL = BackupKind.FULL, BackupKind.DIFFERENTIAL, BackupKind.LOGICAL
 START_MS = 20_000 * DAY_MS

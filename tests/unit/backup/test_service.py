@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast.backup.service import BackupService
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError
 
 
 async def test_two_test_restores_do_not_count_on_the_same_space(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,8 +9,8 @@ from holdfast.backup.planning import Archive
 from holdfast.backup.repository import CommittedHistory
 from holdfast.backup.summary import BackupSummary, WindowBounds, build_status
 from holdfast.backup.types import BackupKind, BackupRecord
-from holdfast.model.archive import ArchiveState, WalGap
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.archive import ArchiveState, WalGap
+from holdfast.core.model.lsn import Lsn
 
 SIZE = 16 * 1024**2
 BACKUP = BackupRecord("b", BackupKind.FULL, 1, 2, 1, Lsn(SIZE), Lsn(SIZE + 8), 1, 1)

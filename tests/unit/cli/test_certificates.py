@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.certificates import certificates
-from holdfast.config.settings import TlsSettings
-from holdfast.model.errors import ConfigurationError
-from holdfast.security.tls import check_certificates
+from holdfast.core.config.settings import TlsSettings
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.system.security.tls import check_certificates
 
 
 def run(arguments: str) -> str:

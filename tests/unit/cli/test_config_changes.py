@@ -7,13 +7,13 @@ import pytest
 
 from holdfast.cli import restart
 from holdfast.cli.exit_status import report_errors
+from holdfast.cluster.ops.cluster_config import ConfigChangeResult
+from holdfast.cluster.ops.restart import StartFailureWatch
+from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.hba import find_hba_warnings, normalize_rule
 from holdfast.ha.repair_backoff import REPAIR_FAILING
-from holdfast.model.cluster_config import ClusterConfig, NodeConfigStatus
-from holdfast.model.errors import HoldfastError
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.hba import find_hba_warnings, normalize_rule
-from holdfast.ops.cluster_config import ConfigChangeResult
-from holdfast.ops.restart import StartFailureWatch
 
 
 @pytest.mark.parametrize(

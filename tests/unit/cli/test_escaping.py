@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from holdfast.cli.output import echo
-from holdfast.model.lost_transactions import LostTransaction, TupleCounts
-from holdfast.model.lsn import Lsn
-from holdfast.model.quoting import format_name
+from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quoting import format_name
 
 
 def test_terminal_controls_are_escaped_and_line_structure_is_kept(capsys: pytest.CaptureFixture[str]) -> None:

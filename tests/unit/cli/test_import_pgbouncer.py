@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from holdfast.cli import main
-from holdfast.config.settings import ProxySettings, parse_settings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import ProxySettings, parse_settings
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.proxy.admin.pgbouncer.conversion import import_config
 from holdfast.proxy.admin.pgbouncer.ini import PgBouncerIni
 

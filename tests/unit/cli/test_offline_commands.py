@@ -14,11 +14,11 @@ from click.testing import CliRunner
 from holdfast import __version__
 from holdfast.cli import main
 from holdfast.cli.exit_status import report_errors
-from holdfast.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
-from holdfast.sandbox import layout as sandbox_layout
-from holdfast.sandbox.layout import ClusterLayout
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.deploy.sandbox import layout as sandbox_layout
+from holdfast.deploy.sandbox.layout import ClusterLayout
 from tests.support.cli.runner import holdfast
-from tests.unit.sandbox.test_layout import cluster_file
+from tests.unit.deploy.sandbox.test_layout import cluster_file
 
 
 def test_version_is_printed_as_text_and_json() -> None:
@@ -45,7 +45,7 @@ def test_help_lists_all_but_hidden_commands() -> None:
 
 
 def test_rules_prints_every_rule() -> None:
-    from holdfast.ops.rule_tables import list_rules
+    from holdfast.cluster.ops.rule_tables import list_rules
 
     text = holdfast("rules").stdout
     assert all(row.rule in text for row in list_rules())

@@ -14,11 +14,11 @@ from holdfast.cli import _COMMANDS, main
 from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status, _show
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.cluster.ops.status import ClusterStatus, NodeStatus
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.node_report import CacheReport
 from holdfast.ha.zone_forecast import ZoneLossForecast
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.node_report import CacheReport
-from holdfast.ops.status import ClusterStatus, NodeStatus
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.hash_chain import ChainEntry, compute_digest, get_head, seal, verify_chains
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.cluster_state import ClusterState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import StoredStateError
-from holdfast.model.event import Event, HlcTimestamp
+from holdfast.lab.memory_dcs import MemoryDcs
 
 CLUSTER_STATE = (
     b'{"cluster":"main","cluster_id":"c","system_identifier":"1","epoch":1,"phase":"serving","candidate":null,'

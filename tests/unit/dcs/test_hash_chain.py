@@ -11,6 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import ChainHead, Event, HlcTimestamp
 from holdfast.dcs.hash_chain import (
     ChainBounds,
     ChainBreak,
@@ -22,8 +24,6 @@ from holdfast.dcs.hash_chain import (
     verify_chains,
 )
 from holdfast.dcs.hlc import sort_causally
-from holdfast.model.errors import StoredStateError
-from holdfast.model.event import ChainHead, Event, HlcTimestamp
 
 
 def make_chain(count: int, source: str = "n1", head: ChainHead | None = None) -> list[Event]:

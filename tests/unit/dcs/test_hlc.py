@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.hlc import sort_causally
-from holdfast.model.errors import StoredStateError
-from holdfast.model.event import Event, HlcTimestamp
 
 START_US = 1_795_260_000_000_000
 DRIFT_MAX_US = 5_000_000

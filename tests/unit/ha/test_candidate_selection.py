@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.config.policy import Durability, NodeTags, Policy
+from holdfast.core.config.policy import Durability, NodeTags, Policy
+from holdfast.core.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member, Quorum
+from holdfast.core.model.lsn import Lsn, TimelineSwitch
 from holdfast.ha.candidate_selection import ChoiceReason, SelectionCriteria, choose_candidate
 from holdfast.ha.durability import WalLossLimit
-from holdfast.model.cluster_state import ElectionParticipant, LeaderConfiguration, Member, Quorum
-from holdfast.model.lsn import Lsn, TimelineSwitch
 from tests.support.ha.builders import BOTH, N1, N2, N3, participant
 
 COMMITTED = LeaderConfiguration(N1, 1, BOTH)

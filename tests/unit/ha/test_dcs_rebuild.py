@@ -6,16 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, Membership, Region
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.actions import PersistStateVersion, RaiseAlarm
 from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
 from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
 from holdfast.ha.observation import ClusterStateProblem
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import decide
-from holdfast.model.cluster_state import ClusterState, EpochPhase, Membership, Region
-from holdfast.model.node_report import NodeReport
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, participant, report
 
 ALARM = "there is no cluster state although this node has promised an epoch"

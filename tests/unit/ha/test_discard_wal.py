@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.config.policy import Durability, Policy
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.model.cluster_state import ElectionParticipant, EpochPhase, LeaderConfiguration, Member, Quorum
+from holdfast.core.model.lsn import Lsn, TimelineSwitch
+from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.discard_wal import are_others_sufficient, should_discard_wal
 from holdfast.ha.observation import Observation, PeerState
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.state_table import GoalState, decide, get_goal_state, get_observed_state
-from holdfast.model.cluster_state import ElectionParticipant, EpochPhase, LeaderConfiguration, Member, Quorum
-from holdfast.model.lsn import Lsn, TimelineSwitch
-from holdfast.model.server_view import Replica, ServerStatus, ServerView
 from tests.support.ha.builders import (
     N1,
     N2,

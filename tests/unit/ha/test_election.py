@@ -7,7 +7,12 @@ from itertools import product
 
 import pytest
 
-from holdfast.config.policy import Durability, Policy, PromotionMode
+from holdfast.core.config.policy import Durability, Policy, PromotionMode
+from holdfast.core.model.cluster_state import EpochPhase, Quorum
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.ha.election import (
@@ -19,11 +24,6 @@ from holdfast.ha.election import (
     prevote_passes,
 )
 from holdfast.ha.observation import Observation, PeerState
-from holdfast.model.cluster_state import EpochPhase, Quorum
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.lsn import Lsn
-from holdfast.model.node_report import HealthState
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import (
     N1,
     N2,

@@ -6,10 +6,10 @@ from itertools import combinations, permutations, product
 
 import pytest
 
+from holdfast.core.model.cluster_state import ClusterState, LeaderConfiguration, Member, Quorum
 from holdfast.ha.candidate_selection import SelectionCriteria, choose_candidate
 from holdfast.ha.election import coordinate
 from holdfast.ha.observation import PeerState
-from holdfast.model.cluster_state import ClusterState, LeaderConfiguration, Member, Quorum
 from tests.support.ha.builders import BOTH, N1, N2, N3, NOW_MS, make_state, observation, participant, peer
 
 N4 = Member("n4", "00000004")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.node_health import DiskSpace, NodeHealth
+from holdfast.core.model.node_report import HealthState, NodeReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_forecast import ClusterForecast, ClusterSnapshot, DurationEstimate, build_forecast
-from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.node_health import DiskSpace, NodeHealth
-from holdfast.model.node_report import HealthState, NodeReport
-from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_health, make_state, report
 
 LAST = DurationEstimate(700, "the last failover")
@@ -106,7 +106,7 @@ def test_no_candidate_without_voter_majority() -> None:
 
 
 def test_five_nodes_survive_loss_of_standby_then_primary() -> None:
-    from holdfast.model.cluster_state import Member
+    from holdfast.core.model.cluster_state import Member
 
     others = [N2, N3, Member("n4", "00000004"), Member("n5", "00000005")]
     five = replace(

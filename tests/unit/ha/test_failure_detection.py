@@ -6,7 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.thresholds import Thresholds
+from holdfast.core.config.thresholds import Thresholds
+from holdfast.core.model.node_health import DiskSpace, HeartbeatStats, NodeHealth
+from holdfast.core.model.node_report import (
+    EvidenceSource,
+    HealthState,
+    HealthStatus,
+    ProxyContactResult,
+    ProxyHealthReport,
+)
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failure_detection import (
     LOCAL_RULES,
     PEER_RULES,
@@ -18,9 +27,6 @@ from holdfast.ha.failure_detection import (
 from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState
 from holdfast.ha.observation import PeerState
 from holdfast.ha.state_table import GoalState
-from holdfast.model.node_health import DiskSpace, HeartbeatStats, NodeHealth
-from holdfast.model.node_report import EvidenceSource, HealthState, HealthStatus, ProxyContactResult, ProxyHealthReport
-from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import N1, NOW_MS, TIMEOUTS, peer
 
 LONG_AGO_MS = NOW_MS - 60_000

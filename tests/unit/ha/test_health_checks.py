@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.thresholds import Thresholds
+from holdfast.core.config.thresholds import Thresholds
+from holdfast.core.model.cluster_state import LeaderConfiguration, Quorum
+from holdfast.core.model.findings import ArchiverState, RecoveryState, ServerSample
+from holdfast.core.model.node_health import DiskSpace, NodeHealth
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.health_checks import HealthChecks, HealthCondition
-from holdfast.model.cluster_state import LeaderConfiguration, Quorum
-from holdfast.model.findings import ArchiverState, RecoveryState, ServerSample
-from holdfast.model.node_health import DiskSpace, NodeHealth
-from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import BOTH, N1, N2, N3, TIMEOUTS, at, make_state, observation, peer, report
 from tests.unit.ha.test_failover_forecast import HEALTHY, forecast_for
 

@@ -6,7 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import (
+    ClusterState,
+    DeposedLeader,
+    EpochPhase,
+    LeaderConfiguration,
+    Member,
+    Quorum,
+    Region,
+)
+from holdfast.core.model.isolation import IsolationRecord, NetworkFenceRecord
+from holdfast.core.model.lsn import TimelineSwitch
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.isolation import (
     AccessLevel,
     LeadershipHistory,
@@ -17,18 +29,6 @@ from holdfast.ha.isolation import (
     update_leadership_history,
 )
 from holdfast.ha.observation import ClusterStateProblem, Observation
-from holdfast.model.cluster_state import (
-    ClusterState,
-    DeposedLeader,
-    EpochPhase,
-    LeaderConfiguration,
-    Member,
-    Quorum,
-    Region,
-)
-from holdfast.model.isolation import IsolationRecord, NetworkFenceRecord
-from holdfast.model.lsn import TimelineSwitch
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, peer, primary, standby, streaming
 
 STOPPED = ServerView(ServerStatus.STOPPED)

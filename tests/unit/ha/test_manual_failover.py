@@ -6,7 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Quorum, Region
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.node_report import NodeReport, ReplicaReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import StopPostgres
 from holdfast.ha.dcs_members import select_new_members
 from holdfast.ha.election import find_best_candidate, prevote_passes
@@ -14,11 +19,6 @@ from holdfast.ha.manual_failover import FailoverPlan, check_forced_epoch, plan_e
 from holdfast.ha.observation import ClusterStateProblem
 from holdfast.ha.rules import planned_quorum
 from holdfast.ha.state_table import decide
-from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Quorum, Region
-from holdfast.model.errors import HoldfastError
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.node_report import NodeReport, ReplicaReport
-from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_state, observation, participant, peer, primary, report
 
 SERVING = make_state()

@@ -6,7 +6,18 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import (
+    ClusterState,
+    EpochPhase,
+    Member,
+    Membership,
+    NodeChange,
+    NodeOperation,
+    Quorum,
+    Region,
+)
+from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus
 from holdfast.ha import actions as a
 from holdfast.ha.dcs_rebuild import RebuildInput, RebuildPlan, RebuildRefusal, plan_rebuild
 from holdfast.ha.election import coordinate, find_available_members, find_best_candidate
@@ -23,17 +34,6 @@ from holdfast.ha.restart_order import has_regained_quorum_place
 from holdfast.ha.state_table import decide
 from holdfast.ha.switchover import select_switchover_target
 from holdfast.ha.sync_standbys import plan_membership_change
-from holdfast.model.cluster_state import (
-    ClusterState,
-    EpochPhase,
-    Member,
-    Membership,
-    NodeChange,
-    NodeOperation,
-    Quorum,
-    Region,
-)
-from holdfast.model.server_view import ABSENT_SERVER, ServerStatus
 from tests.support.ha.builders import (
     BOTH,
     N1,

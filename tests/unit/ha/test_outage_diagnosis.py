@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy, PromotionMode
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy, PromotionMode
+from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Member, Quorum
+from holdfast.core.model.node_report import HealthState, NodeReport, ReplicaReport
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_blockers import FailoverBlocker
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
 from holdfast.ha.state_table import GoalState, ObservedState
-from holdfast.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Member, Quorum
-from holdfast.model.node_report import HealthState, NodeReport, ReplicaReport
-from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import BARRIER, BOTH, N1, N2, N3, at, make_health, make_initial_state, make_state, report
 
 LOST = make_health(HealthState.UNREACHABLE)

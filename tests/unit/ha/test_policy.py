@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, NodeTags, Policy
+from holdfast.core.model.cluster_state import EpochPhase, Quorum
+from holdfast.core.model.errors import ConfigurationError, StoredStateError
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.lsn import Lsn
 from holdfast.ha.durability import compute_num_sync, may_acquire_lease, may_grant_lease, may_have_granted_lease
 from holdfast.ha.policy_validation import validate_policy
-from holdfast.model.cluster_state import EpochPhase, Quorum
-from holdfast.model.errors import ConfigurationError, StoredStateError
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.lsn import Lsn
 from tests.support.ha.builders import N1, N3, make_state, observation
 
 VOTERS = ("n1", "n2", "n3")

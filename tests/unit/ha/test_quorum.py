@@ -7,7 +7,9 @@ from itertools import chain, combinations
 
 import pytest
 
-from holdfast.config.policy import Durability, Policy
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, Quorum
+from holdfast.core.model.lsn import Lsn
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.quorum import (
     DcsQuorumStep,
@@ -20,8 +22,6 @@ from holdfast.ha.quorum import (
     is_flushed_by_quorum,
     next_quorum_step,
 )
-from holdfast.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, Quorum
-from holdfast.model.lsn import Lsn
 
 M = tuple(Member(f"n{i}", f"0000000{i}") for i in range(1, 5))
 LEADER = Member("n9", "00000009")

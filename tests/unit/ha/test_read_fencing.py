@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from holdfast.core.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Quorum
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.node_health import HeartbeatStats
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms, have_old_read_leases_expired
 from holdfast.ha.state_table import decide
-from holdfast.model.cluster_state import ClusterState, ElectionParticipant, EpochPhase, Quorum
-from holdfast.model.lsn import Lsn
-from holdfast.model.node_health import HeartbeatStats
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import (
     BARRIER,
     BOTH,

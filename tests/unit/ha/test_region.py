@@ -8,14 +8,8 @@ from typing import Any
 import pytest
 
 from holdfast.agent.region import merge_report
-from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.ha import actions as a
-from holdfast.ha import region as rules
-from holdfast.ha.election import coordinate, find_best_candidate
-from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
-from holdfast.ha.region_requests import plan_request, select_switchover_node
-from holdfast.ha.state_table import GoalState, decide
-from holdfast.model.cluster_state import (
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.cluster_state import (
     ClusterState,
     EpochPhase,
     LeaderConfiguration,
@@ -25,9 +19,9 @@ from holdfast.model.cluster_state import (
     Quorum,
     Region,
 )
-from holdfast.model.errors import HoldfastError
-from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
-from holdfast.model.region import (
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.lsn import Lsn, TimelineSwitch, WalPosition
+from holdfast.core.model.region import (
     RegionOperation,
     RegionReport,
     RegionRequest,
@@ -35,7 +29,13 @@ from holdfast.model.region import (
     RemoteView,
     build_standby_state,
 )
-from holdfast.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
+from holdfast.ha import actions as a
+from holdfast.ha import region as rules
+from holdfast.ha.election import coordinate, find_best_candidate
+from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
+from holdfast.ha.region_requests import plan_request, select_switchover_node
+from holdfast.ha.state_table import GoalState, decide
 from tests.support.ha.builders import (
     N1,
     N2,

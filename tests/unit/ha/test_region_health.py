@@ -11,20 +11,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.cluster.ops.status import is_healthy
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, Region
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.formatting import format_utc
+from holdfast.core.model.region import NOT_PAIRED, RegionReport, RemoteRegion, RemoteView
+from holdfast.core.model.region_health import RegionHealth, RegionRole
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_forecast import ClusterSnapshot, build_forecast
 from holdfast.ha.observation import Observation
 from holdfast.ha.outage_diagnosis import find_cluster_blocker
 from holdfast.ha.region_health import RegionSample, RegionTracker, describe_role
-from holdfast.model.cluster_state import NO_QUORUM, ClusterState, Region
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.formatting import format_utc
-from holdfast.model.region import NOT_PAIRED, RegionReport, RemoteRegion, RemoteView
-from holdfast.model.region_health import RegionHealth, RegionRole
-from holdfast.model.server_view import ServerStatus
-from holdfast.ops.status import is_healthy
-from holdfast.response.rules import ClusterFacts, NodeFacts, find_problems
-from holdfast.response.types import NodeEvidence
+from holdfast.health.response.rules import ClusterFacts, NodeFacts, find_problems
+from holdfast.health.response.types import NodeEvidence
 from tests.support.ha.builders import N1, N2, N3, at, make_state, observation, primary, report, standby
 
 START = round(1000 * datetime(2030, 1, 1, tzinfo=UTC).timestamp())

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import EpochPhase, Quorum
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.election import find_available_members
 from holdfast.ha.observation import Observation
 from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, ActionBackoff, ActionType, find_blocked_rebuild
 from holdfast.ha.state_table import GoalState, decide
-from holdfast.model.cluster_state import EpochPhase, Quorum
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import N1, N2, NOW_MS, TIMEOUTS, at, make_state, observation, peer, standby
 
 STOPPED = observation(server=ServerView(ServerStatus.STOPPED))

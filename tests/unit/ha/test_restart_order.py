@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from holdfast.core.model.cluster_config import NEW_BINARIES, ClusterConfig, NodeConfigStatus
+from holdfast.core.model.cluster_state import Member, Quorum
 from holdfast.ha.restart_order import is_needed_by_quorum, plan_rolling_restart
-from holdfast.model.cluster_config import NEW_BINARIES, ClusterConfig, NodeConfigStatus
-from holdfast.model.cluster_state import Member, Quorum
 
 CURRENT = NodeConfigStatus(ClusterConfig())
 RAISED = replace(CURRENT, pending_restart=("max_connections",), pending_increases=("max_connections",))

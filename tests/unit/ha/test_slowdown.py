@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from holdfast.agent.observation_builder import Observer
+from holdfast.core.model.node_health import NodeHealth
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.actions import KillPostgres
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.rules import NODE_RULES
 from holdfast.ha.slowdown import MAX_SLOWDOWN, SlowdownEstimator, find_slowdown, scale_timeouts
-from holdfast.model.node_health import NodeHealth
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import N1, N3, NOW_MS, TIMEOUTS, peer, standby
 from tests.unit.agent.test_observation_builder import poll
 

@@ -10,16 +10,16 @@ from typing import get_args
 
 import pytest
 
-from holdfast.config.policy import Policy
+from holdfast.cluster.ops.rule_tables import list_rules
+from holdfast.core.config.policy import Policy
+from holdfast.core.model.cluster_state import EpochPhase, Member, Quorum
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.lsn import Lsn, TimelineSwitch
+from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.rules import NODE_RULES, expected_quorum
 from holdfast.ha.state_table import STATE_TABLE, GoalState, ObservedState, decide, get_rule
-from holdfast.model.cluster_state import EpochPhase, Member, Quorum
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.lsn import Lsn, TimelineSwitch
-from holdfast.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
-from holdfast.ops.rule_tables import list_rules
 from tests.support.ha.builders import (
     BARRIER,
     BOTH,

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from holdfast.config.policy import Durability, Policy
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Member, Quorum
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
 from holdfast.ha.switchover import select_switchover_target
@@ -15,9 +18,6 @@ from holdfast.ha.sync_standbys import (
     decide_lease_action,
     plan_membership_change,
 )
-from holdfast.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Member, Quorum
-from holdfast.model.lsn import Lsn
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import (
     BARRIER,
     BOTH,

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.config.settings import NodeSettings, parse_settings
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.config.settings import NodeSettings, parse_settings
+from holdfast.core.model.errors import ConfigurationError
 
 
 @pytest.mark.parametrize(

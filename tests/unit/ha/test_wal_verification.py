@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from holdfast.core.model.cluster_state import EpochPhase, LeaderConfiguration, Quorum
+from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.actions import OpenSwitchoverEpoch, PollPeers
 from holdfast.ha.state_table import decide
 from holdfast.ha.wal_verification import WalVerifier
-from holdfast.model.cluster_state import EpochPhase, LeaderConfiguration, Quorum
-from holdfast.model.server_view import ServerStatus, ServerView
 from tests.support.ha.builders import N1, N2, N3, NOW_MS, at, make_state, observation, peer, standby
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from holdfast.config.policy import Durability, NodeTags, Policy
+from holdfast.core.config.policy import Durability, NodeTags, Policy
+from holdfast.core.model.cluster_state import ClusterState, Quorum
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.policy_validation import validate_policy
 from holdfast.ha.zone_forecast import forecast_zone_losses
 from holdfast.ha.zones import ZoneRule, check_zone_redundancy
-from holdfast.model.cluster_state import ClusterState, Quorum
-from holdfast.model.server_view import ServerStatus
 from tests.support.ha.builders import N1, N2, N3, at, make_state, report
 
 NODES = ("n1", "n2", "n3")

@@ -6,18 +6,18 @@ import dataclasses
 
 from pydantic import JsonValue
 
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.drill.catalogue import CATALOGUE
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.event import Event
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
+from holdfast.core.model.lsn import Lsn
 from holdfast.ha.failure_detection import list_detection_rules
 from holdfast.incident.analysis import Incident, build_incidents, describe_against_objectives
 from holdfast.incident.causes import _CAUSES_BY_RULE
 from holdfast.incident.failover_history import format_event
 from holdfast.incident.phases import PHASES
 from holdfast.incident.slo_impact import ServiceObjectives
-from holdfast.model.cluster_state import Member
-from holdfast.model.event import Event
-from holdfast.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
-from holdfast.model.lsn import Lsn
+from holdfast.lab.drill.catalogue import CATALOGUE
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover, health_event
 
 

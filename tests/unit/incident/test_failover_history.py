@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 from pydantic import JsonValue
 
+from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.incident.failover_history import find_failovers, find_last_failover, format_event_with_kind
-from holdfast.model.event import Event, HlcTimestamp
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event
 
 

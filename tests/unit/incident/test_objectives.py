@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.incident.operations import get_objectives
 from holdfast.incident.slo_impact import ServiceObjectives
-from holdfast.model.errors import ConfigurationError
 
 
 def test_objectives_are_read_from_policy() -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from holdfast.cli.playbook import WIDTH, render_steps
+from holdfast.core.model.event import Event
 from holdfast.incident.analysis import build_incidents
 from holdfast.incident.playbook import (
     PROXY_REPORT_TIMEOUT_MS,
@@ -25,7 +26,6 @@ from holdfast.incident.playbook import (
     find_concurrent_steps,
     find_prerequisites,
 )
-from holdfast.model.event import Event
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover
 
 BEFORE = [CREATED, SERVING]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.core.model.event import Event
 from holdfast.incident.analysis import build_incidents, describe_against_objectives
 from holdfast.incident.report import render_incident_html
 from holdfast.incident.slo_impact import ServiceObjectives
-from holdfast.model.event import Event
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover
 
 OBJECTIVES = ServiceObjectives(rto_ms=5000, rpo_ms=0)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import JsonValue
 
-from holdfast.model.traffic_series import (
+from holdfast.core.model.traffic_series import (
     LEAD_MS,
     MAX_BUCKETS,
     TrafficSample,

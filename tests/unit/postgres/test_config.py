@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from holdfast.config.settings import PostgresSettings
-from holdfast.model.cluster_state import NODE_NAME, Member, Quorum
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.server_view import Upstream
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.model.cluster_state import NODE_NAME, Member, Quorum
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.server_view import Upstream
 from holdfast.postgres.config import (
     BARRIER,
     STRIPPED_SETTINGS,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres import installation as finder
 from holdfast.postgres.installation import (
     ENVIRONMENT_VARIABLE,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.postgres import programs
 from holdfast.postgres.programs import run_executable
 from holdfast.system.procfs import read_process_state

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from pathlib import Path
 
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.spare_segments import remove_spare_segments
 from holdfast.postgres.wal.timelines import format_segment_name
 

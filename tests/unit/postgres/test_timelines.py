@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn, TimelineSwitch, WalPosition
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn, TimelineSwitch, WalPosition
 from holdfast.postgres.wal.timelines import (
     build_placeholder,
     find_timeline_at,

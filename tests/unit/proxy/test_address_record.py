@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from holdfast.dcs.memory import MemoryBackend, MemoryDcs
-from holdfast.model.topology import ProxyRecord
+from holdfast.core.model.topology import ProxyRecord
+from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
 from holdfast.proxy.address_record import AddressPublisher
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.backend_waits import classify_wait
+from holdfast.core.model.backend_waits import classify_wait
 from holdfast.proxy.cancellation import decide_cancel
 
 RUNNING = ("", "")

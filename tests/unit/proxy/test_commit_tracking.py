@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.pgwire import messages as m
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.token_source import TokenSource
 from holdfast.proxy.protocol.response_queue import CommitToken

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.readonly import TEXT_BYTES_MAX, is_read_only
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
-from holdfast.sql.readonly import TEXT_BYTES_MAX, is_read_only
 from tests.support.proxy.session_harness import SessionHarness
 
 

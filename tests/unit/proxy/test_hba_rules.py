@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from holdfast.model.role_lookup import HbaRule, LoginAttempt, select_hba_rule
+from holdfast.core.model.role_lookup import HbaRule, LoginAttempt, select_hba_rule
 
 ADMIT = "host all all 0.0.0.0/0 scram-sha-256"
 DATABASE = "d" * 63

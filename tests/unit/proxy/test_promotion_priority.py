@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast.admission.ramp import start_ramp
-from holdfast.model.ramp import RampAction
-from holdfast.model.server_activity import ServerActivity
+from holdfast.core.model.ramp import RampAction
+from holdfast.core.model.server_activity import ServerActivity
+from holdfast.proxy.admission.ramp import start_ramp
 from holdfast.proxy.throttle import throttle as throttle_module
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.orphans import OrphanedStatements

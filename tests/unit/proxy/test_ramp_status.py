@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict
 
-from holdfast.model.node_health import UNKNOWN_LOAD, ServerLoad
+from holdfast.core.model.node_health import UNKNOWN_LOAD, ServerLoad
 from holdfast.proxy.throttle.admission import Admission
 
 

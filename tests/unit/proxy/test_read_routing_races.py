@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.config.policy import ReadRoute
-from holdfast.model.quarantine import QuarantineState
-from holdfast.pgwire import messages as m
+from holdfast.core.config.policy import ReadRoute
+from holdfast.core.model.quarantine import QuarantineState
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.shared_statements import PREPARED_MAX
 from holdfast.proxy.protocol.stateful_objects import Hazards, HazardsBuilder, StateChangeRisk
 from tests.support.proxy.standby_reads import RoutedHarness, harness

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from holdfast.pgwire.messages import ErrorReport
+from holdfast.core.pgwire.messages import ErrorReport
 from holdfast.proxy.errors import (
     build_connection_limit_error,
     build_database_paused_error,

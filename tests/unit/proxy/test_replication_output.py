@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from holdfast.model.replication_progress import QuorumProgress
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import BUFFERED_BYTES_MAX
-from holdfast.pgwire.replication import (
+from holdfast.core.model.replication_progress import QuorumProgress
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import BUFFERED_BYTES_MAX
+from holdfast.core.pgwire.replication import (
     COPY_BOTH,
     ReplicationMode,
     build_keepalive,

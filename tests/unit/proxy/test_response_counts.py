@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.model.quarantine import QuarantineState
-from holdfast.pgwire import messages as m
+from holdfast.core.model.quarantine import QuarantineState
+from holdfast.core.pgwire import messages as m
 from tests.support.proxy.fake_backend import SYNC_REP_WARNING
 from tests.support.proxy.session_harness import SessionHarness
 

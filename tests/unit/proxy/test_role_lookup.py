@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
+from holdfast.core.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsEntry, KeyPut
-from holdfast.model.cluster_state import NodeRecord, NodeState
-from holdfast.model.dcs_keys import DcsKeys
 from holdfast.proxy.endpoint.role_lookup import RoleLookupClient, RoleLookupError
 from holdfast.proxy.routing.router import Routing
 from tests.support.ha.builders import N1, make_state

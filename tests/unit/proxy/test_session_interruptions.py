@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.pgwire import messages as m
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
 from tests.support.proxy.replay_harness import ReplayHarness

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from holdfast.admission.limiter import Permit
-from holdfast.model.quarantine import QuarantineState
-from holdfast.pgwire import messages as m
+from holdfast.core.model.quarantine import QuarantineState
+from holdfast.core.pgwire import messages as m
+from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from tests.support.proxy.session_harness import SessionHarness
 from tests.unit.proxy.test_fast_path import Event, sessions, steps

@@ -9,14 +9,14 @@ from typing import cast
 
 import pytest
 
-from holdfast.config.policy import DEFAULT_POLICY
-from holdfast.model.quarantine import QuarantineState
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.quarantine import QuarantineState
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.admin.session import AdminConsole, ConsoleSession
 from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
-from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.session_harness import SessionHarness
 from tests.unit.proxy.test_commit_tracking import executed, parsed
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey, PoolLimits
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 from holdfast.proxy.reads.standby_selection import (
     INITIAL_GRACE_MS,
     SAMPLES_MAX,

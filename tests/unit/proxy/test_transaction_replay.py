@@ -10,12 +10,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.config.policy import Durability, Policy
-from holdfast.config.timeouts import ProxyTimeouts, Timeouts
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.model.quarantine import QuarantineState
-from holdfast.pgwire import messages as m
+from holdfast.core.config.policy import Durability, Policy
+from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.model.quarantine import QuarantineState
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.replay_rules import check_sql
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES

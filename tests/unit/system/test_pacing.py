@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from holdfast.sim.loop import SimulatedLoop, SimulatedProcess
+from holdfast.lab.sim.loop import SimulatedLoop, SimulatedProcess
 from holdfast.system import pacing
 
 

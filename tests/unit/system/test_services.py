@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.findings import HealthFinding
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.findings import HealthFinding
 from holdfast.system.services import OptionalServices
 
 TIMEOUTS = Timeouts(min_retry_delay_ms=4, max_retry_delay_ms=16)

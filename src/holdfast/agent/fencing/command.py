@@ -9,17 +9,17 @@ from dataclasses import dataclass
 
 import structlog
 
-from holdfast.config.settings import FencingSettings
-from holdfast.config.timeouts import MAX_FENCING_RETRY_DELAY_MS
+from holdfast.core.config.settings import FencingSettings
+from holdfast.core.config.timeouts import MAX_FENCING_RETRY_DELAY_MS
+from holdfast.core.model.cluster_state import ClusterState, DeposedLeader
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.core.model.isolation import FencingRecord
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs
 from holdfast.ha.isolation import FencingAction, decide_fencing, has_stepped_down
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import ClusterState, DeposedLeader
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, StoredStateError
-from holdfast.model.isolation import FencingRecord
-from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import CommandResult, run_command
 

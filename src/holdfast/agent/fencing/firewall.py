@@ -7,8 +7,8 @@ import shutil
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from pathlib import Path
 
-from holdfast.config.settings import NodeSettings
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.system.commands import run_command
 
 _CAP_NET_ADMIN = 1 << 12

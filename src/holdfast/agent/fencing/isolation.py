@@ -14,7 +14,10 @@ import structlog
 from holdfast.agent.dependencies import AccessControl
 from holdfast.agent.fencing.firewall import Firewall
 from holdfast.agent.fencing.network_fencing import NetworkFencing
-from holdfast.config.settings import IsolationSettings, NodeSettings
+from holdfast.core.config.settings import IsolationSettings, NodeSettings
+from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError, StoredStateError
+from holdfast.core.model.isolation import IsolationRecord
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.isolation import (
@@ -25,9 +28,6 @@ from holdfast.ha.isolation import (
     update_leadership_history,
 )
 from holdfast.ha.observation import Observation
-from holdfast.model.cluster_state import EpochPhase
-from holdfast.model.errors import HostEnvironmentError, PostgresError, StoredStateError
-from holdfast.model.isolation import IsolationRecord
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import remove_durably, write_durably

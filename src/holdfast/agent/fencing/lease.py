@@ -11,14 +11,14 @@ import structlog
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.dependencies import ServerLifecycle
 from holdfast.agent.peers import PeerMonitor
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, PostgresError
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.lsn import Lsn
 from holdfast.dcs.interface import Dcs, DcsEntry
 from holdfast.ha.durability import lease_duration_ms, may_acquire_lease, may_have_granted_lease
-from holdfast.model.cluster_state import Member
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, PostgresError
-from holdfast.model.lease import LeaseRecord
-from holdfast.model.lsn import Lsn
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)

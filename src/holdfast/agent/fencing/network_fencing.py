@@ -6,15 +6,15 @@ import asyncio
 
 import structlog
 
-from holdfast.config.settings import NodeSettings
+from holdfast.core.config.settings import NodeSettings
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.core.model.isolation import NetworkFenceRecord
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.isolation import NetworkFenceRequest, next_fence_request
 from holdfast.ha.observation import Observation
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, StoredStateError
-from holdfast.model.isolation import NetworkFenceRecord
-from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import run_command
 from holdfast.system.tasks import cancel_and_wait

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.config.settings import FencingSettings
-from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.config.settings import FencingSettings
+from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.cpu_wait import CpuWaitMeter, cpu_wait_listener
 from holdfast.system.disk import BOOT_ID

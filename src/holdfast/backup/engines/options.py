@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from holdfast.config.settings import RepositorySettings
-from holdfast.model.errors import ConfigurationError
-from holdfast.storage.s3 import S3Credentials
+from holdfast.core.config.settings import RepositorySettings
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.commands import get_operator_environment
+from holdfast.system.storage.s3 import S3Credentials
 
 _AUTHORITY_OPTIONS: Final = {"s3": "s3-bucket", "gcs": "gcs-bucket", "azure": "azure-container", "sftp": "sftp-host"}
 _PASSED_OPTION: Final = re.compile(

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from holdfast.backup.rescue.types import Cascade, RescueRequest, TableEvent
-from holdfast.model.quoting import format_name, quote_identifier
+from holdfast.core.model.quoting import format_name, quote_identifier
 
 TableName = tuple[str, str]
 

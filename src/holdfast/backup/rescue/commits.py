@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 
 from holdfast.backup.archived_wal import ArchivedWal, StageCallback, WalRecord
 from holdfast.backup.rescue.types import FIRST_USER_OID
-from holdfast.model.errors import BackupError
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.errors import BackupError
+from holdfast.core.model.lsn import Lsn
 
 CACHED_BYTES = 512 * 1024**2
 """Amount of WAL that a rescue keeps on disk. More is fetched once for each pass."""

@@ -27,16 +27,16 @@ from holdfast.backup.rescue.standby import (
     require_space,
 )
 from holdfast.backup.types import BackupRecord
-from holdfast.config.timeouts import (
+from holdfast.core.config.timeouts import (
     DELAYED_STANDBY_INTERVAL_S,
     DELAYED_STANDBY_MAX_RETRY_DELAY_S,
     ISOLATED_QUERY_TIMEOUT_S,
     REPLAY_STALL_TIMEOUT_S,
 )
-from holdfast.model.archive import ArchiveState, DelayedStandbyReport
-from holdfast.model.errors import BackupError, HoldfastError, PostgresError
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.model.lsn import WalPosition, is_on_history
+from holdfast.core.model.archive import ArchiveState, DelayedStandbyReport
+from holdfast.core.model.errors import BackupError, HoldfastError, PostgresError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.lsn import WalPosition, is_on_history
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.wal.control_file import ControlFile, read_control
 from holdfast.system.files import make_directory, write_durably

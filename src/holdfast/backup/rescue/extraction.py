@@ -50,11 +50,11 @@ from holdfast.backup.rescue.types import (
     TableEvent,
 )
 from holdfast.backup.types import BackupKind, BackupRecord
-from holdfast.forensics.lost.salvage.directory_copy import copy_tree
-from holdfast.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
-from holdfast.model.lsn import Lsn
-from holdfast.model.quoting import format_name, quote_identifier
-from holdfast.model.session_options import build_options
+from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quoting import format_name, quote_identifier
+from holdfast.core.model.session_options import build_options
+from holdfast.incident.forensics.lost.salvage.directory_copy import copy_tree
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.volumes import read_tablespace_links

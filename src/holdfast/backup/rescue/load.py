@@ -12,10 +12,10 @@ from typing import Any
 
 from holdfast.backup.rescue.source import build_copy_clause
 from holdfast.backup.rescue.types import END_OF_DATA, EventKind, LoadRequest, RescuedTable, RescueSubject, SourceColumn
-from holdfast.model.errors import BackupError, ConfigurationError
-from holdfast.model.inventory import DatabaseInventory, EventTrigger, format_names
-from holdfast.model.lsn import Lsn
-from holdfast.model.quoting import format_name, quote_identifier, quote_regclass
+from holdfast.core.model.errors import BackupError, ConfigurationError
+from holdfast.core.model.inventory import DatabaseInventory, EventTrigger, format_names
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quoting import format_name, quote_identifier, quote_regclass
 from holdfast.postgres.as_owner import Connection
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory
 

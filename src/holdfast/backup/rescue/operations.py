@@ -6,7 +6,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.backup.operations import run_job
 from holdfast.backup.rescue.types import RESCUE_JOB, RescueRequest, RescueResult
 from holdfast.backup.types import JobProgress
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError
 
 
 async def rescue_table(

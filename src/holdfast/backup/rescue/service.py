@@ -36,17 +36,17 @@ from holdfast.backup.rescue.types import (
     RescueSubject,
 )
 from holdfast.backup.types import JobAccess, JobProgress
-from holdfast.config.timeouts import REPLAY_STALL_TIMEOUT_S
-from holdfast.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
-from holdfast.model.findings import HealthFinding
-from holdfast.model.json_record import JsonRecord
-from holdfast.model.node_report import NodeReport
-from holdfast.model.quoting import format_name
+from holdfast.core.config.timeouts import REPLAY_STALL_TIMEOUT_S
+from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.quoting import format_name
 from holdfast.postgres.as_owner import Connection
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, connect
-from holdfast.security.http_client import create_session
-from holdfast.security.tokens import Tokens
+from holdfast.system.security.http_client import create_session
+from holdfast.system.security.tokens import Tokens
 
 RecordT = TypeVar("RecordT", bound=JsonRecord)
 _LENGTH_BYTES = 4

@@ -18,9 +18,9 @@ from holdfast.backup.archived_wal import ArchivedWal, StageCallback
 from holdfast.backup.recovery import remove_leftovers
 from holdfast.backup.rescue import source
 from holdfast.backup.rescue.commits import CACHED_BYTES
-from holdfast.config.timeouts import ISOLATED_QUERY_TIMEOUT_S, REPLAY_STALL_TIMEOUT_S
-from holdfast.model.errors import HostEnvironmentError, PostgresError
-from holdfast.model.lsn import Lsn
+from holdfast.core.config.timeouts import ISOLATED_QUERY_TIMEOUT_S, REPLAY_STALL_TIMEOUT_S
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import get_free_bytes

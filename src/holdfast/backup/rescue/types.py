@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from holdfast.model.json_record import JsonRecord
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.lsn import Lsn
 
 RESCUE_JOB: Final = "rescue"
 PREPARE_PATH: Final = "/rescue/prepare"

@@ -13,7 +13,7 @@ from collections.abc import Collection
 
 import structlog
 
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.layout import InstanceLayout, get_free_bytes
 from holdfast.postgres.operator_files import copy_entry, move_entry
 from holdfast.postgres.wal.control_file import ControlFile

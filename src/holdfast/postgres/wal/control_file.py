@@ -8,8 +8,8 @@ from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown

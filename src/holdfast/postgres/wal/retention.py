@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.config import SLOT_PREFIX
 
 REWIND_SLOT = f"{SLOT_PREFIX}_rewind"

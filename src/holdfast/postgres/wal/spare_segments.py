@@ -12,8 +12,8 @@ import struct
 import threading
 from pathlib import Path
 
-from holdfast.config.timeouts import Timeouts
-from holdfast.model.lsn import Lsn
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.lsn import Lsn
 
 RECYCLED_SEGMENTS = 10
 """Segments after the current one that PostgreSQL recycles for the new timeline.

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from holdfast.model.errors import PostgresError
-from holdfast.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn, TimelineHistory, TimelineSwitch, WalPosition
 from holdfast.system.account import OsUser
 from holdfast.system.files import sync_directory, write_atomically, write_durably
 

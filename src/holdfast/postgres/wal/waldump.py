@@ -10,10 +10,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
-from holdfast.model.client_identity import ClientIdentity
-from holdfast.model.commit_token import MESSAGE_PREFIX, TokenMessage, is_app_token
-from holdfast.model.lost_transactions import LostTransaction, TupleCounts, share_client, share_relations
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.model.commit_token import MESSAGE_PREFIX, TokenMessage, is_app_token
+from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts, share_client, share_relations
+from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.heap_records import RowWrite, parse_tuple_locations
 
 RECORD_HEADER_PATTERN = (

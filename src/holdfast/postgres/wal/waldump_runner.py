@@ -14,7 +14,7 @@ import string
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from holdfast.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.programs import build_user_arguments, require_progress

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from holdfast.admission.limiter import DatabaseStats
+from holdfast.proxy.admission.limiter import DatabaseStats
 from holdfast.proxy.pool.databases import DatabaseRegistry
 
 PERIOD_S: Final = 60.0

@@ -6,9 +6,9 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.sql.lexer import Statement, TransactionControl, classify_control, split_standard
-from holdfast.sql.script import strip_comments
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.lexer import Statement, TransactionControl, classify_control, split_standard
+from holdfast.core.sql.script import strip_comments
 
 HELP: Final = """
 	SHOW HELP|CONFIG|DATABASES|POOLS|CLIENTS|SERVERS|USERS|VERSION

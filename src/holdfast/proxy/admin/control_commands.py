@@ -9,8 +9,8 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.pgwire import messages as m
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admin.commands import ConsoleError
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE

@@ -8,9 +8,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
-from holdfast.config.settings import ProxySettings
-from holdfast.model.findings import HealthFinding
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.streams import SocketListener
 from holdfast.proxy.pool.databases import DatabaseRegistry

@@ -13,10 +13,10 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from holdfast.model.errors import ConfigurationError, ProtocolViolationError
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.model.errors import ConfigurationError, ProtocolViolationError
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.admin.averages import StatsAverager
 from holdfast.proxy.admin.commands import HELP, ConsoleCommand, ConsoleError, parse_commands
 from holdfast.proxy.admin.control_commands import AdminCommands

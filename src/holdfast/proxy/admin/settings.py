@@ -7,9 +7,9 @@ from typing import Final
 
 from pydantic import ValidationError
 
-from holdfast.config.reload import describe_deferred_settings, describe_failed_reload
-from holdfast.config.settings import ProxySettings
-from holdfast.model.errors import ConfigurationError
+from holdfast.core.config.reload import describe_deferred_settings, describe_failed_reload
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.proxy.admin.commands import ConsoleError
 from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS
 from holdfast.proxy.admin.proxy_view import ProxyView

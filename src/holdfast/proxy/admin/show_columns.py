@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 
 ConsoleRow = Sequence[object]
 

@@ -15,12 +15,12 @@ from typing import Final, Protocol
 
 import structlog
 
-from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import ABANDONED_AUTH_QUERY_TIMEOUT_S, ProxyTimeouts
-from holdfast.config.traffic_classes import DEFAULT_CLASS
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.session_options import build_parameters
-from holdfast.pgwire.messages import ErrorReport
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.config.timeouts import ABANDONED_AUTH_QUERY_TIMEOUT_S, ProxyTimeouts
+from holdfast.core.config.traffic_classes import DEFAULT_CLASS
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.session_options import build_parameters
+from holdfast.core.pgwire.messages import ErrorReport
 from holdfast.proxy.endpoint.holds import HoldFailedError, ServerRequester
 from holdfast.proxy.endpoint.login_throttle import LoginSteps
 from holdfast.proxy.endpoint.role_lookup import RoleLookupClient, RoleLookupError

@@ -13,15 +13,15 @@ from typing import Final, cast
 import structlog
 from asn1crypto import pem
 
-from holdfast.config.settings import ProxySettings
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.findings import HealthFinding
-from holdfast.model.role_lookup import TRUST_PATH, ClientTrust
-from holdfast.pgwire.certificates import parse_expiry_s
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.role_lookup import TRUST_PATH, ClientTrust
+from holdfast.core.pgwire.certificates import parse_expiry_s
 from holdfast.proxy.endpoint.role_lookup import AgentRequest, RoleLookupClient, RoleLookupError
 from holdfast.proxy.net.tls import FrontendTlsContext, create_frontend_context
-from holdfast.security.tls import ReloadingContext, check_expiry
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.security.tls import ReloadingContext, check_expiry
 
 log = structlog.get_logger(__name__)
 

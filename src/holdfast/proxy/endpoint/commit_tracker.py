@@ -13,21 +13,21 @@ import itertools
 import aiohttp
 import structlog
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.api_version import build_api_url
-from holdfast.model.commit_token import (
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.commit_token import (
     MAX_TOKEN_QUERIES,
     TokenQuery,
     TokenResult,
     parse_token_results,
     serialize_token_queries,
 )
-from holdfast.model.errors import StoredStateError
-from holdfast.model.outcome import TransactionOutcome
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.token_source import TokenSource
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.security.http_client import create_session
+from holdfast.system.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)

@@ -18,14 +18,14 @@ import aiohttp
 import structlog
 from pydantic import ValidationError
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.api_version import build_api_url
-from holdfast.model.replication_progress import ReplicationProgress
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.replication_progress import ReplicationProgress
+from holdfast.core.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.security.http_client import create_session
-from holdfast.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
 from holdfast.system.progress import timeout_unless
+from holdfast.system.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)

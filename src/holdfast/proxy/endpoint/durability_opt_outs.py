@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.pgwire.startup import StartupMessage
 
 
 class DurabilityOptOuts:

@@ -13,15 +13,15 @@ from functools import partial
 
 import structlog
 
-from holdfast.admission.limiter import Permit
-from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS, ProxyTimeouts
-from holdfast.model.client_identity import ClientIdentity
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.node_report import ProxyContactResult
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.replication import get_replication_mode
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS, ProxyTimeouts
+from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.replication import get_replication_mode
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.auth_query import AuthQueryRunner, abort_on_reroute
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.commit_verifier import CommitVerifier

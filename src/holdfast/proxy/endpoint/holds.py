@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final, Protocol
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.errors import build_hold_limit_error
 from holdfast.proxy.pool.pool import Pool, PoolWaiter, QueuedSession
 
 if TYPE_CHECKING:
-    from holdfast.config.settings import ProxySettings
+    from holdfast.core.config.settings import ProxySettings
     from holdfast.proxy.pool.counters import EndpointCounters
     from holdfast.proxy.pool.server_connection import ServerConnection
     from holdfast.proxy.protocol.session_state import ReplayStep

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 
 from pydantic import JsonValue
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.traffic_series import TrafficSample, TrafficSeries, build_traffic_series
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.traffic_series import TrafficSample, TrafficSeries, build_traffic_series
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.token_source import TokenSource
 

@@ -12,10 +12,10 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Protocol
 
-from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS, ProxyTimeouts
-from holdfast.config.traffic_classes import DEFAULT_CLASS
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.role_lookup import (
+from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS, ProxyTimeouts
+from holdfast.core.config.traffic_classes import DEFAULT_CLASS
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.role_lookup import (
     CHECK_PATH,
     ROLE_PATH,
     CertificateCheck,
@@ -27,9 +27,9 @@ from holdfast.model.role_lookup import (
     RoleLookup,
     is_checked_by_directory,
 )
-from holdfast.model.session_options import build_parameters
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.certificates import parse_client_name
+from holdfast.core.model.session_options import build_parameters
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.certificates import parse_client_name
 from holdfast.proxy.endpoint.auth_query import ConnectionProvider
 from holdfast.proxy.endpoint.client_trust import ClientTrustCache
 from holdfast.proxy.endpoint.holds import HoldFailedError

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 
 from pydantic import JsonValue
 
-from holdfast.model.client_identity import ClientIdentity, InterruptedOutcome
+from holdfast.core.model.client_identity import ClientIdentity, InterruptedOutcome
 from holdfast.proxy.routing.router import ServerTarget
 
 LISTED_CLIENTS_MAX = 200

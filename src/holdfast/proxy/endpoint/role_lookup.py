@@ -10,13 +10,13 @@ from typing import Final, TypeVar
 import aiohttp
 from pydantic import BaseModel, ValidationError
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.api_version import build_api_url
-from holdfast.model.retry_timeout import RetryTimeout
-from holdfast.model.role_lookup import NAME_BYTES_MAX, ROLE_PATH, RoleLookup
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.retry_timeout import RetryTimeout
+from holdfast.core.model.role_lookup import NAME_BYTES_MAX, ROLE_PATH, RoleLookup
 from holdfast.proxy.routing.router import Routing
-from holdfast.security.http_client import create_session
 from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.security.http_client import create_session
 
 _SLOW_AGENT_DELAY_S: Final = 5.0
 """Time for which an agent that did not answer in time is asked last, so that it does not delay every login."""

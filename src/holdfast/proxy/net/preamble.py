@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final
 
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire.proxy_protocol import HEADER_BYTES_MAX, ProxyHeader, parse_proxy_header
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire.proxy_protocol import HEADER_BYTES_MAX, ProxyHeader, parse_proxy_header
 from holdfast.proxy.net.reactor import IN, Reactor
 from holdfast.proxy.net.streams import SocketTransport
 

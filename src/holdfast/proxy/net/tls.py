@@ -11,16 +11,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from holdfast.config.settings import ListenerSettings
-from holdfast.config.settings import ServerTlsMode as Mode
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.findings import HealthFinding
-from holdfast.pgwire.certificates import compute_end_point_hash, parse_expiry_s
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.core.config.settings import ListenerSettings
+from holdfast.core.config.settings import ServerTlsMode as Mode
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.pgwire.certificates import compute_end_point_hash, parse_expiry_s
+from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.reactor import IN, OUT, Reactor
 from holdfast.proxy.net.syscalls import READ_BYTES
-from holdfast.security.file_cache import FileCache
-from holdfast.security.tls import ReloadingContext, check_expiry
+from holdfast.system.security.file_cache import FileCache
+from holdfast.system.security.tls import ReloadingContext, check_expiry
 
 ALPN_PROTOCOL = "postgresql"
 """Required in direct TLS connections (PostgreSQL manual, "SSL Session Encryption")."""

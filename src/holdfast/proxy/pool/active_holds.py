@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast.model.hold import HoldRequest
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.model.hold import HoldRequest
+from holdfast.core.pgwire.startup import StartupMessage
 
 
 class ActiveHolds:

@@ -16,8 +16,9 @@ from weakref import WeakSet
 
 import structlog
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.pgwire import messages as m
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.commit_settings import HIDES_WARNINGS
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol import inspection
 from holdfast.proxy.protocol.activity import CHECKS_PER_S, CatalogCheckSchedule
@@ -28,7 +29,6 @@ from holdfast.proxy.protocol.catalog_queries import (
     build_versions_query,
 )
 from holdfast.proxy.protocol.stateful_objects import Definition, Hazards, HazardsBuilder
-from holdfast.sql.commit_settings import HIDES_WARNINGS
 
 log = structlog.get_logger(__name__)
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from holdfast.admission.circuit_breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
-from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.proxy.admission.circuit_breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
 from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.routing.router import ServerTarget
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
 
-from holdfast.model.client_identity import InterruptedOutcome
+from holdfast.core.model.client_identity import InterruptedOutcome
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 
 

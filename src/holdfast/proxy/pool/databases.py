@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 from weakref import WeakSet
 
-from holdfast.admission.limiter import DatabaseStats
-from holdfast.pgwire.replication import get_replication_mode
+from holdfast.core.pgwire.replication import get_replication_mode
+from holdfast.proxy.admission.limiter import DatabaseStats
 from holdfast.proxy.pool.active_holds import ActiveHolds
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError

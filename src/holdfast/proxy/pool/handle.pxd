@@ -2,7 +2,7 @@
 
 cimport cython
 
-from holdfast.admission.linked_list cimport LinkedList
+from holdfast.proxy.admission.linked_list cimport LinkedList
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
 from holdfast.proxy.pool.pool cimport Pool
 from holdfast.proxy.protocol.state_base cimport BackendState, SessionStateBase

@@ -6,9 +6,9 @@ import time
 from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager
 
-from holdfast.config.timeouts import MAX_TIMEOUT_PERIODS
-from holdfast.model.node_report import ProxyContactResult
-from holdfast.model.retry_timeout import RetryTimeout
+from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.proxy.net.limits import PARAMETER_CACHE_MAX
 from holdfast.proxy.pool.server_connection import ServerUnavailableError
 from holdfast.proxy.routing.router import ServerTarget

@@ -2,7 +2,7 @@
 
 cimport cython
 
-from holdfast.admission.linked_list cimport ListNode, LinkedList
+from holdfast.proxy.admission.linked_list cimport ListNode, LinkedList
 from holdfast.proxy.net cimport syscalls
 from holdfast.proxy.routing.route_cache cimport RouteCache
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase

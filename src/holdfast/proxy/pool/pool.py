@@ -11,16 +11,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast.admission.linked_list import LinkedList, ListNode
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.proxy.admission.linked_list import LinkedList, ListNode
 from holdfast.proxy.net import syscalls
 from holdfast.proxy.net.reactor import DataHandler, Socket
 from holdfast.proxy.routing.route_cache import RouteCache
 
 if TYPE_CHECKING:
-    from holdfast.config.settings import ProxySettings
+    from holdfast.core.config.settings import ProxySettings
     from holdfast.proxy.pool.server_connection import ServerConnection
 
 MIN_QUEUE_CHECK_INTERVAL_S = 0.05

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.proxy_peers import ConnectionShortage
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.proxy_peers import ConnectionShortage
 from holdfast.proxy.pool.pool import Pool
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerFullError
 from holdfast.system.cpu_wait import CpuAwareTimeout

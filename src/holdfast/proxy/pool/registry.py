@@ -14,8 +14,8 @@ from weakref import WeakValueDictionary
 
 from pydantic import JsonValue
 
-from holdfast.admission.sustained_conditions import PoolUtilization
-from holdfast.config.traffic_classes import DEFAULT_CLASS
+from holdfast.core.config.traffic_classes import DEFAULT_CLASS
+from holdfast.proxy.admission.sustained_conditions import PoolUtilization
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
 from holdfast.proxy.routing.route_cache import RouteCache

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.proxy.pool.pool import Pool
 from holdfast.proxy.pool.server_connection import ServerConnection
 

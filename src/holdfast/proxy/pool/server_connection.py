@@ -16,17 +16,18 @@ from dataclasses import replace
 from ipaddress import ip_address
 from typing import Final, Protocol, cast
 
-from holdfast.config.timeouts import SERVER_KEEPALIVE_COUNT, SERVER_KEEPALIVE_IDLE_S, ProxyTimeouts
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.lsn import Lsn
-from holdfast.model.node_report import ProxyContactResult
-from holdfast.model.proxy_peers import ConnectionShortage
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
-from holdfast.pgwire.md5 import compute_md5_response
-from holdfast.pgwire.replication import get_replication_mode
-from holdfast.pgwire.scram import AuthenticationError, ScramClient
-from holdfast.pgwire.startup import TLS_REQUEST
+from holdfast.core.config.timeouts import SERVER_KEEPALIVE_COUNT, SERVER_KEEPALIVE_IDLE_S, ProxyTimeouts
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.model.proxy_peers import ConnectionShortage
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.core.pgwire.md5 import compute_md5_response
+from holdfast.core.pgwire.replication import get_replication_mode
+from holdfast.core.pgwire.scram import AuthenticationError, ScramClient
+from holdfast.core.pgwire.startup import TLS_REQUEST
+from holdfast.core.sql.commit_settings import scan_settings
 from holdfast.proxy.errors import build_directory_mismatch_error
 from holdfast.proxy.net.dead_peer import DEAD_PEER_CHECKS, TCP_INFO_BYTES, DeadPeerDetector
 from holdfast.proxy.net.limits import WRITE_BUFFER_BYTES
@@ -41,7 +42,6 @@ from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
 from holdfast.proxy.routing.router import ServerTarget
-from holdfast.sql.commit_settings import scan_settings
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.progress import WaitCondition, timeout_unless
 

@@ -2,10 +2,10 @@
 
 cimport cython
 
-from holdfast.admission.linked_list cimport ListNode
+from holdfast.proxy.admission.linked_list cimport ListNode
 from holdfast.proxy.net.reactor cimport DataHandler, Socket
 from holdfast.proxy.protocol.state_base cimport BackendState
-from holdfast.pgwire.parameters cimport ServerParameters
+from holdfast.core.pgwire.parameters cimport ServerParameters
 
 
 cdef class ServerConnectionBase(ListNode):

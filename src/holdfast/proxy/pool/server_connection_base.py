@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, Protocol
 
-from holdfast.admission.linked_list import ListNode
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.parameters import ServerParameters
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.parameters import ServerParameters
+from holdfast.proxy.admission.linked_list import ListNode
 from holdfast.proxy.net.reactor import DataHandler, Socket
 from holdfast.proxy.net.streams import ByteSink
 from holdfast.proxy.protocol.state_base import BackendState

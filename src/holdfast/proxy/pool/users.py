@@ -15,13 +15,13 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from holdfast.config.settings import ListenerSettings
-from holdfast.config.timeouts import MAX_CREDENTIALS_PAUSE_S, MIN_CREDENTIALS_PAUSE_S
-from holdfast.model.errors import ConfigurationError
-from holdfast.model.role_lookup import HbaRule, RoleAccess
-from holdfast.pgwire.md5 import is_md5_secret
-from holdfast.pgwire.replication import ReplicationMode, get_replication_mode
-from holdfast.pgwire.scram import ITERATIONS, ScramKeys, ScramSecret, derive_keys
+from holdfast.core.config.settings import ListenerSettings
+from holdfast.core.config.timeouts import MAX_CREDENTIALS_PAUSE_S, MIN_CREDENTIALS_PAUSE_S
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.role_lookup import HbaRule, RoleAccess
+from holdfast.core.pgwire.md5 import is_md5_secret
+from holdfast.core.pgwire.replication import ReplicationMode, get_replication_mode
+from holdfast.core.pgwire.scram import ITERATIONS, ScramKeys, ScramSecret, derive_keys
 from holdfast.proxy.net.limits import CACHED_USERS_MAX, KEYS_PER_CACHED_USER_MAX
 
 log = structlog.get_logger(__name__)

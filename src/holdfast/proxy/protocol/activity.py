@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from holdfast.pgwire import headers
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import headers
+from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.prerequisites import begins_transaction
 from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, ObjectUsage
 

@@ -14,12 +14,12 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import Final
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.lexer import Statement, TokenKind
+from holdfast.core.sql.readonly import may_call_writing_function
+from holdfast.core.sql.script import analyze, split_statements
+from holdfast.core.sql.sqlcommenter import strip_tags
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
-from holdfast.sql.lexer import Statement, TokenKind
-from holdfast.sql.readonly import may_call_writing_function
-from holdfast.sql.script import analyze, split_statements
-from holdfast.sql.sqlcommenter import strip_tags
 
 _SLASH: Final = ord("/")
 """Text without this byte has no tags, which spares the compiled module a call of Python code."""

@@ -11,11 +11,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.lexer import CONTROLS_BY_TAG, TransactionControl, is_chained
+from holdfast.core.sql.script import analyze, classify_controls
 from holdfast.proxy.protocol.commit_tracking import StatementKind, classify_statement, find_commit_token
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseQueue, ResponseState
-from holdfast.sql.lexer import CONTROLS_BY_TAG, TransactionControl, is_chained
-from holdfast.sql.script import analyze, classify_controls
 
 OUTCOME_UNKNOWN = "08007"
 """transaction_resolution_unknown"""

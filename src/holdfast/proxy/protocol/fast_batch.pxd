@@ -2,7 +2,7 @@
 
 cimport cython
 
-from holdfast.pgwire cimport headers
+from holdfast.core.pgwire cimport headers
 
 
 cdef bytes _TRANSITION_TABLE

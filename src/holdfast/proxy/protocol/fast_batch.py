@@ -12,9 +12,10 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final
 
-from holdfast.pgwire import headers
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
+from holdfast.core.pgwire import headers
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import BUFFERED_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES
+from holdfast.core.sql.session_effects import PLAIN_TAGS, mentions_execute, mentions_temp
 from holdfast.proxy.protocol.commit_tracking import (
     OutgoingMessages,
     StatementKind,
@@ -25,7 +26,6 @@ from holdfast.proxy.protocol.commit_tracking import (
     encode_value,
 )
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX_BYTES
-from holdfast.sql.session_effects import PLAIN_TAGS, mentions_execute, mentions_temp
 
 BATCH_BYTES_MAX: Final = 16 * 1024
 """For larger batches, the overhead of the general path is negligible."""

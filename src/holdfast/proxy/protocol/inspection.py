@@ -10,8 +10,8 @@ import re
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.proxy.protocol.commit_tracking import encode_value
 
 SET_CONFIG_OID: Final = 2078

@@ -6,13 +6,13 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from holdfast.model.lsn import Lsn
-from holdfast.pgwire import headers
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.pgwire import headers
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.lexer import LONG_SQL_BYTES, TokenKind, TransactionControl
+from holdfast.core.sql.script import analyze, classify_controls, split_statements
 from holdfast.proxy.protocol.proxy_commands import WAIT_FOR, parse_lsn_token
-from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind, TransactionControl
-from holdfast.sql.script import analyze, classify_controls, split_statements
 
 BEGIN_FOR_IMPORT: Final = b"BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY"
 """The only kind of transaction in which a standby imports a snapshot."""

@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-from holdfast.model.lsn import Lsn
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES, Frame
-from holdfast.sql.lexer import Statement, TokenKind
-from holdfast.sql.script import split_statements
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES, Frame
+from holdfast.core.sql.lexer import Statement, TokenKind
+from holdfast.core.sql.script import split_statements
 
 SETTING_PREFIX: Final = "holdfast."
 ROUTE: Final = "holdfast.route"

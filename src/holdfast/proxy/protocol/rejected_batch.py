@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.lexer import TransactionControl, is_chained
+from holdfast.core.sql.script import analyze
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.requests import Portals, RequestTracker
-from holdfast.sql.lexer import TransactionControl, is_chained
-from holdfast.sql.script import analyze
 
 
 class RejectedBatch:

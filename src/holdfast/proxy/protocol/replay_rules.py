@@ -9,13 +9,13 @@ from enum import StrEnum
 from itertools import chain
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.lexer import CONTROLS_BY_TAG, TransactionControl
+from holdfast.core.sql.script import analyze, classify_controls
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, EXTENDED_MESSAGES
-from holdfast.sql.lexer import CONTROLS_BY_TAG, TransactionControl
-from holdfast.sql.script import analyze, classify_controls
 
 
 class IneligibleReason(StrEnum):

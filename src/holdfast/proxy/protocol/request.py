@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import EXTENDED_MESSAGES
 

@@ -2,7 +2,7 @@
 
 cimport cython
 
-from holdfast.pgwire cimport headers
+from holdfast.core.pgwire cimport headers
 
 
 cdef double[14] _BOUNDS_S

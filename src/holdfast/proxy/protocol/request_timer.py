@@ -10,9 +10,9 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
-from holdfast.model.latency import LATENCY_BOUNDS_S
-from holdfast.pgwire import headers
-from holdfast.pgwire import messages as m
+from holdfast.core.model.latency import LATENCY_BOUNDS_S
+from holdfast.core.pgwire import headers
+from holdfast.core.pgwire import messages as m
 
 EXECUTING: Final = 0
 QUEUED: Final = 1

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.commit_settings import scan_settings
+from holdfast.core.sql.script import analyze
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.protocol.session_state import DroppedStatements, SessionState
-from holdfast.sql.commit_settings import scan_settings
-from holdfast.sql.script import analyze
 
 _STATEMENT: Final = ord("S")
 _PARSE: Final = bytes((m.PARSE,))

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.lsn import Lsn
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import format_message_type
-from holdfast.sql.lexer import CONTROLS_BY_TAG, TransactionControl
-from holdfast.sql.script import classify_controls
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import format_message_type
+from holdfast.core.sql.lexer import CONTROLS_BY_TAG, TransactionControl
+from holdfast.core.sql.script import classify_controls
 
 
 @dataclass(frozen=True, slots=True)

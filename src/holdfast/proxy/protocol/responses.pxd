@@ -4,7 +4,7 @@ cimport cython
 
 from holdfast.proxy.protocol.state_base cimport BackendState, SessionStateBase
 from holdfast.proxy.protocol.response_queue cimport ResponseQueue
-from holdfast.pgwire.parameters cimport ServerParameters
+from holdfast.core.pgwire.parameters cimport ServerParameters
 from holdfast.proxy.protocol.requests cimport RequestTracker
 from holdfast.proxy.protocol.shared_statements cimport PreparedStatementMap
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import CONTINUED, HEADER_BYTES, FrameDecoder
-from holdfast.pgwire.parameters import ServerParameters, intern_parameters
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, FrameDecoder
+from holdfast.core.pgwire.parameters import ServerParameters, intern_parameters
+from holdfast.core.sql.syntax import SYNTAX_PARAMETERS
 from holdfast.proxy.net.limits import PROCESS_ID_BASE
 from holdfast.proxy.protocol.commit_tracking import Writes, classify_writes
 from holdfast.proxy.protocol.requests import RequestTracker
@@ -22,7 +23,6 @@ from holdfast.proxy.protocol.statement_descriptions import (
     compute_shape,
     is_result_type_changed,
 )
-from holdfast.sql.syntax import SYNTAX_PARAMETERS
 
 STREAMABLE: Final = frozenset((m.DATA_ROW, m.COPY_DATA, m.FUNCTION_RESULT))
 _INSPECTED: Final = frozenset((m.ERROR, m.NOTICE, m.PARAMETER_STATUS))

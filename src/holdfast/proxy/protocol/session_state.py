@@ -8,13 +8,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
-from holdfast.pgwire.startup import StartupMessage
-from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
-from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
-from holdfast.proxy.protocol.statement_descriptions import build_definition, make_unmatchable
-from holdfast.sql.lexer import (
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.core.sql.lexer import (
     LONG_SQL_BYTES,
     Statement,
     TokenKind,
@@ -22,8 +19,8 @@ from holdfast.sql.lexer import (
     classify_control,
     get_savepoint_name,
 )
-from holdfast.sql.script import StatementFacts, analyze, extract_code, split_statements
-from holdfast.sql.session_effects import (
+from holdfast.core.sql.script import StatementFacts, analyze, extract_code, split_statements
+from holdfast.core.sql.session_effects import (
     EffectKind,
     PinReason,
     SessionEffect,
@@ -33,7 +30,10 @@ from holdfast.sql.session_effects import (
     mentions_execute,
     mentions_temp,
 )
-from holdfast.sql.syntax import depends_on_setting
+from holdfast.core.sql.syntax import depends_on_setting
+from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
+from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
+from holdfast.proxy.protocol.statement_descriptions import build_definition, make_unmatchable
 
 LOST_SAVEPOINT = "holdfast_server_connection_lost"
 """Nonexistent savepoint. Rolling back to it aborts a new transaction; the name appears in the server log."""

@@ -2,7 +2,7 @@
 
 cimport cython
 
-from holdfast.pgwire cimport headers
+from holdfast.core.pgwire cimport headers
 from holdfast.proxy.protocol.fast_batch cimport FastBatch
 from holdfast.proxy.protocol.state_base cimport BackendState
 

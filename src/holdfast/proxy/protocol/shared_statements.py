@@ -14,16 +14,16 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
-from holdfast.pgwire import headers
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import headers
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.lexer import LONG_SQL_BYTES
+from holdfast.core.sql.script import analyze, split_statements
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState
 from holdfast.proxy.protocol.session_state import DroppedStatements
 from holdfast.proxy.protocol.state_base import BackendState
 from holdfast.proxy.protocol.statement_descriptions import is_result_type_changed
-from holdfast.sql.lexer import LONG_SQL_BYTES
-from holdfast.sql.script import analyze, split_statements
 
 PREPARED_MAX: Final = 500
 """Maximum number of prepared statements per pooled connection. The least recently used are closed."""

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.sqlcommenter import strip_tags
 from holdfast.proxy.protocol.fast_batch import FastBatch
-from holdfast.sql.sqlcommenter import strip_tags
 
 _STALE_COMMENT: Final = rb"/\*\s*holdfast:\s*stale\s*=\s*(\d{1,9})\s*\*/"
 _STALE_HINT: Final = re.compile(rb"\A\s*" + _STALE_COMMENT + rb"|" + _STALE_COMMENT + rb"\s*;?\s*\Z", re.IGNORECASE)

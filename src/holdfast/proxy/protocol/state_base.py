@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from holdfast.sql.session_effects import PinReason, SessionEffect
+    from holdfast.core.sql.session_effects import PinReason, SessionEffect
 
 EMPTY_SET: Final[frozenset[Any]] = frozenset()
 """Shared by all sessions, because an empty set takes 200 bytes."""

@@ -16,10 +16,10 @@ from enum import Enum, IntEnum, auto
 from functools import lru_cache
 from typing import Final, TypeVar
 
-from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
-from holdfast.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind
-from holdfast.sql.read_only_transactions import rate_code
-from holdfast.sql.script import analyze, extract_code, has_body, strip_comments
+from holdfast.core.sql.commit_settings import HIDES_WARNINGS, scan_settings
+from holdfast.core.sql.lexer import LONG_SQL_BYTES, Statement, TokenKind
+from holdfast.core.sql.read_only_transactions import rate_code
+from holdfast.core.sql.script import analyze, extract_code, has_body, strip_comments
 
 
 class StateChangeRisk(IntEnum):

@@ -15,9 +15,9 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
-from holdfast.sql.script import analyze
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.script import analyze
 
 _DIGEST_BYTES: Final = 16
 _TEXT_DIGEST_BYTES: Final = 8

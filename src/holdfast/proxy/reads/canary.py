@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import structlog
 
-from holdfast.model.canary import FAILED_BUCKET, CanaryRoute, find_bucket
+from holdfast.core.model.canary import FAILED_BUCKET, CanaryRoute, find_bucket
+from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.sql.fingerprint import fingerprint
 
 log = structlog.get_logger(__name__)
 

@@ -7,9 +7,9 @@ import time
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
+from holdfast.core.sql.script import analyze
+from holdfast.core.sql.sqlcommenter import strip_tags
 from holdfast.proxy.pool.pool import PoolKey
-from holdfast.sql.script import analyze
-from holdfast.sql.sqlcommenter import strip_tags
 
 _FAILED_MAX: Final = 512
 _FAILURE_TTL_S: Final = 10.0

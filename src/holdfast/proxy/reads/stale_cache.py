@@ -7,13 +7,13 @@ import time
 from collections.abc import Hashable
 from typing import Any, Final
 
-from holdfast.admission.result_lru import ResultCache
-from holdfast.config.policy import Policy
+from holdfast.core.config.policy import Policy
+from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.core.sql.readonly import is_read_only
+from holdfast.core.sql.sqlcommenter import strip_tags
+from holdfast.proxy.admission.result_lru import ResultCache
 from holdfast.proxy.protocol.stale_result_options import build_stale_notice, parse_max_staleness
 from holdfast.proxy.routing.route_cache import OptionalFeature
-from holdfast.sql.fingerprint import fingerprint
-from holdfast.sql.readonly import is_read_only
-from holdfast.sql.sqlcommenter import strip_tags
 
 _MIB: Final = 1024 * 1024
 _SINGLE_RESULT: Final = re.compile(rb"1?2?T?D*CZ")

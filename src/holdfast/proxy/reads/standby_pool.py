@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 
 import structlog
 
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 
 SAMPLES_MAX: Final = 1024
 """Samples kept. The oldest covers all earlier writes."""

@@ -18,11 +18,11 @@ from weakref import WeakSet
 
 import structlog
 
-from holdfast.config.policy import Policy
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.lsn import Lsn
-from holdfast.model.node_report import ProxyContactResult
-from holdfast.model.session_options import build_parameters
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.model.session_options import build_parameters
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.model.replication_progress import QuorumProgress
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import CONTINUED, HEADER_BYTES, Frame, FrameDecoder
-from holdfast.pgwire.replication import COPY_BOTH, KEEPALIVE
+from holdfast.core.model.replication_progress import QuorumProgress
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, Frame, FrameDecoder
+from holdfast.core.pgwire.replication import COPY_BOTH, KEEPALIVE
 
 _WITHOUT_NEW_WAL: Final = frozenset((CONTINUED, COPY_BOTH, m.ERROR, m.READY_FOR_QUERY))
 """Frames that wait only for those before them."""

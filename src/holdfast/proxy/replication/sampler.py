@@ -10,12 +10,12 @@ from typing import Final
 import aiohttp
 from pydantic import ValidationError
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.api_version import build_api_url
-from holdfast.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH, QuorumProgress
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH, QuorumProgress
 from holdfast.proxy.routing.router import Routing
-from holdfast.security.http_client import create_session
 from holdfast.system.progress import timeout_unless
+from holdfast.system.security.http_client import create_session
 
 _TIMEOUTS: Final = ProxyTimeouts()
 _MIN_PAUSE_S: Final = 0.0005

@@ -11,16 +11,21 @@ from typing import Final
 
 import structlog
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.config.traffic_classes import DEFAULT_CLASS
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.lsn import Lsn
-from holdfast.model.region import REGION_APPLICATION_NAME
-from holdfast.model.replication_progress import QuorumProgress
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
-from holdfast.pgwire.replication import ReplicationMode, build_keepalive, get_replication_mode, read_logical_start_lsn
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.config.traffic_classes import DEFAULT_CLASS
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.region import REGION_APPLICATION_NAME
+from holdfast.core.model.replication_progress import QuorumProgress
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.core.pgwire.replication import (
+    ReplicationMode,
+    build_keepalive,
+    get_replication_mode,
+    read_logical_start_lsn,
+)
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.limits import REPLICATION_HELD_BYTES_MAX
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.model.findings import HealthFinding, Severity
-from holdfast.security.tokens import Tokens
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 

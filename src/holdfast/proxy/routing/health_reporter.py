@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.node_report import ProxyContactResult, ProxyHealthReport
 from holdfast.dcs.leased_record import LeasedRecord
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.node_report import ProxyContactResult, ProxyHealthReport
 from holdfast.proxy.routing.router import ServerTarget
 
 

@@ -20,17 +20,17 @@ from dataclasses import dataclass
 import aiohttp
 import structlog
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.interface import Dcs, DcsLease, KeyPut
-from holdfast.model.api_version import build_api_url, describe_version_mismatch
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError
-from holdfast.model.retry_timeout import RetryTimeout
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing
-from holdfast.security.http_client import create_session
 from holdfast.system.cpu_wait import limit_attempt
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
 

@@ -11,8 +11,12 @@ from typing import TypeVar
 
 import structlog
 
-from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.config.settings import TlsSettings
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.settings import TlsSettings
+from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, EpochPhase, Member, NodeRecord, NodeState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.region import RemoteRegion
 from holdfast.dcs.interface import (
     DcsEntry,
     KeyDeleted,
@@ -22,14 +26,10 @@ from holdfast.dcs.interface import (
     WatchEvent,
     WatchResync,
 )
-from holdfast.model.cluster_state import REGION_COUNT, ClusterState, EpochPhase, Member, NodeRecord, NodeState
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import StoredStateError
-from holdfast.model.region import RemoteRegion
 from holdfast.proxy.net.tls import ServerTls
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.proxy.routing.route_cache import Versioned
-from holdfast.security.tokens import Tokens
+from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from functools import partial
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.session_effects import PinReason
+from holdfast.core.sql.traffic_class_hint import parse_traffic_class
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.response_queue import ResponseState
@@ -15,8 +17,6 @@ from holdfast.proxy.session.throttling import SessionThrottling
 from holdfast.proxy.session.view import SessionView
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
-from holdfast.sql.session_effects import PinReason
-from holdfast.sql.traffic_class_hint import parse_traffic_class
 
 _DEADLOCK_FIELD = b"\0C40P01\0"
 

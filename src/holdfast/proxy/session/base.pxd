@@ -1,6 +1,6 @@
 # Cython declarations for base.py (see tools/compile.py).
 
-from holdfast.admission.limiter cimport Permit, DatabaseStats
+from holdfast.proxy.admission.limiter cimport Permit, DatabaseStats
 from holdfast.proxy.pool.handle cimport PoolHandle
 from holdfast.proxy.pool.pool cimport QueuedSession
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase

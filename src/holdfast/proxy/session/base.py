@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from holdfast.admission.limiter import Permit
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import QueuedSession

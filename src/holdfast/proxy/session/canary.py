@@ -9,11 +9,11 @@ from functools import partial
 
 import structlog
 
-from holdfast.config.timeouts import CanaryTimeouts
+from holdfast.core.config.timeouts import CanaryTimeouts
+from holdfast.core.model.canary import CanaryRoute
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
 from holdfast.dcs.interface import KeyDeleted, KeyPut, WatchEvent, WatchResync
-from holdfast.model.canary import CanaryRoute
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import StoredStateError
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.request_timer import EXECUTING
 from holdfast.proxy.reads.canary import CanaryTraffic

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from holdfast.model.client_identity import ClientIdentity
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.net.streams import ByteSink
 
 

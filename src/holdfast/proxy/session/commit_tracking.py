@@ -9,8 +9,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.model.lsn import Lsn
-from holdfast.pgwire import messages as m
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.lexer import TransactionControl
+from holdfast.core.sql.script import classify_controls
 from holdfast.proxy.endpoint.token_source import IssuedToken
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import (
@@ -27,8 +29,6 @@ from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse,
 from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.lexer import TransactionControl
-from holdfast.sql.script import classify_controls
 
 
 @dataclass(slots=True)

@@ -12,15 +12,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.commit_settings import HIDES_WARNINGS
+from holdfast.core.sql.readonly import TEXT_BYTES_MAX, is_read_only
 from holdfast.proxy.endpoint.commit_verifier import CommitRequirement
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.commit_settings import HIDES_WARNINGS
-from holdfast.sql.readonly import TEXT_BYTES_MAX, is_read_only
 
 VerificationCallback = Callable[[ServerConnection, int, bool], None]
 """Receiver of the connection, the number of withheld bytes that were verified, and whether the commit is durable."""

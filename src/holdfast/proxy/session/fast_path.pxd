@@ -2,7 +2,7 @@
 
 cimport cython
 
-from holdfast.admission.limiter cimport Permit
+from holdfast.proxy.admission.limiter cimport Permit
 from holdfast.proxy.endpoint.token_source cimport TokenSource
 from holdfast.proxy.net cimport syscalls
 from holdfast.proxy.throttle.admission_base cimport AdmissionBase, SessionUsage, StatementCounter
@@ -11,7 +11,7 @@ from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
 from holdfast.proxy.pool.pool cimport Pool, PoolWaiter
 from holdfast.proxy.net.reactor cimport Socket
 from holdfast.proxy.pool.handle cimport PoolHandle
-from holdfast.pgwire cimport headers
+from holdfast.core.pgwire cimport headers
 from holdfast.proxy.protocol.activity cimport UnverifiedStatements, CatalogCheckSchedule
 from holdfast.proxy.protocol.fast_batch cimport FastBatch
 from holdfast.proxy.protocol.state_base cimport SessionStateBase

@@ -12,10 +12,11 @@ import asyncio
 from itertools import filterfalse
 from typing import Protocol
 
-from holdfast.model.commit_token import TokenMessage
-from holdfast.pgwire import headers
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.model.commit_token import TokenMessage
+from holdfast.core.pgwire import headers
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.core.sql.commit_settings import HIDES_WARNINGS
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import hold_in_pool_queue, release_hold
@@ -37,7 +38,6 @@ from holdfast.proxy.session.base import SessionBase
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.admission_base import AdmissionBase, SessionUsage, StatementCounter
-from holdfast.sql.commit_settings import HIDES_WARNINGS
 
 _IDLE = m.IDLE  # module-level copies become C variables when compiled
 _HIDES_WARNINGS = HIDES_WARNINGS

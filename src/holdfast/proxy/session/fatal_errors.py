@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.pgwire import messages as m
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.errors import build_loss_error, build_pinned_session_error, make_fatal
 from holdfast.proxy.protocol.connection_loss import (
     ADMIN_SHUTDOWN,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages, build_hidden_command, build_hidden_sync
 from holdfast.proxy.protocol.proxy_commands import build_error_statement
 from holdfast.proxy.protocol.response_queue import ResponseQueue

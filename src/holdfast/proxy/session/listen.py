@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.session_effects import PinReason
 
 RESTORED_NOTICE: Final = m.ErrorReport(
     "WARNING",

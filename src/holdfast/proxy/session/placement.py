@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from holdfast.config.timeouts import ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.proxy.errors import build_ambiguous_snapshot_error, build_foreign_token_error, build_replay_timeout_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.prerequisites import Prerequisites, read_prerequisites

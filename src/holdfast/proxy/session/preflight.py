@@ -9,8 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.lexer import LONG_SQL_BYTES, TokenKind
+from holdfast.core.sql.script import split_statements
 from holdfast.proxy.protocol.commit_tracking import OutgoingMessages
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
 from holdfast.proxy.protocol.shared_statements import PreparedStatementMap
@@ -24,8 +26,6 @@ from holdfast.proxy.protocol.statement_descriptions import (
 )
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.lexer import LONG_SQL_BYTES, TokenKind
-from holdfast.sql.script import split_statements
 
 _PROBE_STATEMENT_NAME: Final = b"holdfast_probe"
 _BIND: Final = bytes((m.BIND,))

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, Protocol
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.lexer import TransactionControl
+from holdfast.core.sql.read_only_transactions import PrimaryNeed, begins_read_only, rate_statements
+from holdfast.core.sql.script import classify_controls
 from holdfast.proxy.protocol.activity import CatalogCheckSchedule
 from holdfast.proxy.protocol.commit_tracking import build_hidden_command, build_hidden_sync
 from holdfast.proxy.protocol.prerequisites import is_preamble, read_first_executed, read_prerequisites
@@ -16,9 +19,6 @@ from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.decisions import Decision, Stall, Wait
 from holdfast.proxy.session.restart import plan_move
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.lexer import TransactionControl
-from holdfast.sql.read_only_transactions import PrimaryNeed, begins_read_only, rate_statements
-from holdfast.sql.script import classify_controls
 
 _ENDS: Final = frozenset((TransactionControl.COMMIT, TransactionControl.ROLLBACK))
 _REFUSAL_SQL: Final = build_error_statement(

@@ -17,11 +17,12 @@ from typing import Final
 
 import structlog
 
-from holdfast.config.policy import ReadRoute
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.config.policy import ReadRoute
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.pool.server_connection import ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
@@ -40,7 +41,6 @@ from holdfast.proxy.session.decisions import Reject, Wait
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction
 from holdfast.proxy.session.throttling import SessionThrottling
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.readonly import is_read_only
 
 log = structlog.get_logger(__name__)
 

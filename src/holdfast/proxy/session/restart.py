@@ -6,9 +6,11 @@ import time
 from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.pgwire import messages as m
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.commit_settings import SKIPS_WAIT
+from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import has_parameters
 from holdfast.proxy.protocol.connection_loss import (
@@ -29,8 +31,6 @@ from holdfast.proxy.session.decisions import Restart
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.commit_settings import SKIPS_WAIT
-from holdfast.sql.readonly import is_read_only
 
 _EMPTY_READ_ONLY_TRANSACTION: Final = (b"BEGIN READ ONLY",)
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.lexer import TransactionControl
+from holdfast.core.sql.script import classify_controls
 from holdfast.proxy.protocol.commit_tracking import build_hidden_command
 from holdfast.proxy.protocol.prerequisites import begins_transaction, runs_no_user_code
 from holdfast.proxy.protocol.request import Request
@@ -19,8 +21,6 @@ from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseStat
 from holdfast.proxy.session.decisions import Reject
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.lexer import TransactionControl
-from holdfast.sql.script import classify_controls
 
 _DISCARD_SQL: Final = b"DISCARD SEQUENCES"
 # nextval() locks its sequence until the end of the transaction, even in a savepoint that is rolled back.

@@ -22,15 +22,20 @@ from typing import Final
 
 import structlog
 
-from holdfast.admission.deadlines import SessionWait
-from holdfast.config.policy import ReadRoute
-from holdfast.config.timeouts import FINAL_ERROR_DELAY_S
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.model.node_report import ProxyContactResult
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_type
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.config.policy import ReadRoute
+from holdfast.core.config.timeouts import FINAL_ERROR_DELAY_S
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_type
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
+from holdfast.core.sql.exclusive_database_access import find_exclusive_database
+from holdfast.core.sql.lexer import TransactionControl
+from holdfast.core.sql.script import classify_controls
+from holdfast.core.sql.session_effects import PinReason
+from holdfast.proxy.admission.deadlines import SessionWait
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
@@ -95,11 +100,6 @@ from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.throttling import DEADLOCK_ERROR, SessionThrottling, ThrottleCancellation
 from holdfast.proxy.session.transaction_replay import TransactionReplay
 from holdfast.proxy.throttle.admission import AdmissionFuture
-from holdfast.sql.commit_settings import SKIPS_WAIT, scan_settings
-from holdfast.sql.exclusive_database_access import find_exclusive_database
-from holdfast.sql.lexer import TransactionControl
-from holdfast.sql.script import classify_controls
-from holdfast.sql.session_effects import PinReason
 
 log = structlog.get_logger(__name__)
 

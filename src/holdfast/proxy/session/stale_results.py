@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final, NamedTuple
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.pool.pool import PoolKey
 from holdfast.proxy.pool.registry import make_pool_key
 from holdfast.proxy.protocol.fast_batch import FastBatch

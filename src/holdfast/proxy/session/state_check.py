@@ -12,8 +12,12 @@ from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Final
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.commit_settings import HIDES_WARNINGS, scan_settings
+from holdfast.core.sql.readonly import is_read_only
+from holdfast.core.sql.script import split_statements
+from holdfast.core.sql.session_effects import PinReason, mentions_execute
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.inspection import (
@@ -31,10 +35,6 @@ from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk, split_words
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.commit_settings import HIDES_WARNINGS, scan_settings
-from holdfast.sql.readonly import is_read_only
-from holdfast.sql.script import split_statements
-from holdfast.sql.session_effects import PinReason, mentions_execute
 
 _STATE_RELEASING_KEYWORDS: Final = frozenset((b"drop", b"unlisten", b"close", b"deallocate", b"discard", b"reset"))
 _READING_KEYWORDS: Final = frozenset((b"as", b"partition"))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from holdfast.core.sql.commit_settings import scan_settings
 from holdfast.proxy.session.session import Session
-from holdfast.sql.commit_settings import scan_settings
 
 
 def copy_session_state(source: Session, target: Session) -> None:

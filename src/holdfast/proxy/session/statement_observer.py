@@ -9,15 +9,15 @@ from typing import Final
 
 import structlog
 
-from holdfast.monitoring.tracing import SpanWriter, TimedStatement
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES
+from holdfast.api.monitoring.tracing import SpanWriter, TimedStatement
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.core.sql.fingerprint import READ_BYTES_MAX, fingerprint
+from holdfast.core.sql.sqlcommenter import TraceParent, parse_traceparent
 from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_upcoming
 from holdfast.proxy.protocol.request_timer import RequestObserver, RequestTimer
 from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.session.view import SessionView
-from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint
-from holdfast.sql.sqlcommenter import TraceParent, parse_traceparent
 from holdfast.system.log_limit import LogRateLimiter
 
 log = structlog.get_logger(__name__)

@@ -11,11 +11,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from holdfast.admission.query_limit import ThrottlePermit, ThrottleRule
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.model.server_activity import ThrottleRule
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
+from holdfast.core.sql.session_effects import PinReason
+from holdfast.core.sql.space_usage import adds_data
+from holdfast.proxy.admission.query_limit import ThrottlePermit
 from holdfast.proxy.errors import build_writes_rejected_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import Writes
@@ -27,8 +30,6 @@ from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
 from holdfast.proxy.session.restart import list_batch_statements, plan_move, plan_requeue
 from holdfast.proxy.session.view import SessionView
 from holdfast.proxy.throttle.throttle import PRIMARY, Prediction, get_server_name
-from holdfast.sql.session_effects import PinReason
-from holdfast.sql.space_usage import adds_data
 
 _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
 _WITHHELD_BYTES_MAX: Final = 32 << 20

@@ -12,8 +12,8 @@ import time
 from collections import deque
 from typing import Protocol
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.pgwire import messages as m
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.replay_tracker import ReplayResult
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from holdfast.admission.limiter import Permit
-from holdfast.pgwire.frames import FrameDecoder
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import ServerRequester
 from holdfast.proxy.pool.catalog import CatalogCache

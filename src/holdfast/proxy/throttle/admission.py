@@ -13,8 +13,15 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from holdfast.admission.limiter import ConcurrencyLimiter, Permit
-from holdfast.admission.ramp import (
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.config.timeouts import WorkerTimeouts
+from holdfast.core.config.traffic_classes import DEFAULT_CLASS, QuotaScope, classify_session
+from holdfast.core.model.node_health import UNKNOWN_LOAD, ServerLoad
+from holdfast.core.model.ramp import RampAction
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.limiter import ConcurrencyLimiter, Permit
+from holdfast.proxy.admission.ramp import (
     MIN_CONCURRENCY,
     Ramp,
     RampStepHealth,
@@ -23,15 +30,8 @@ from holdfast.admission.ramp import (
     evaluate_ramp,
     start_ramp,
 )
-from holdfast.admission.rejection import AdmissionRejection
-from holdfast.admission.sustained_conditions import QueuePressure
-from holdfast.config.policy import DEFAULT_POLICY, Policy
-from holdfast.config.timeouts import WorkerTimeouts
-from holdfast.config.traffic_classes import DEFAULT_CLASS, QuotaScope, classify_session
-from holdfast.model.node_health import UNKNOWN_LOAD, ServerLoad
-from holdfast.model.ramp import RampAction
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.rejection import AdmissionRejection
+from holdfast.proxy.admission.sustained_conditions import QueuePressure
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_setting
 from holdfast.proxy.throttle.admission_base import AdmissionBase

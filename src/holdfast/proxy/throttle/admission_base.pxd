@@ -2,8 +2,8 @@
 
 cimport cython
 
-from holdfast.admission.limiter cimport ConcurrencyLimiter, Permit
-from holdfast.pgwire cimport headers
+from holdfast.proxy.admission.limiter cimport ConcurrencyLimiter, Permit
+from holdfast.core.pgwire cimport headers
 from holdfast.proxy.net cimport syscalls
 
 

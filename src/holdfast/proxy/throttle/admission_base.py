@@ -7,8 +7,8 @@ from array import array
 from collections.abc import Callable
 from typing import Any, Final
 
-from holdfast.admission.limiter import ConcurrencyLimiter, Permit
-from holdfast.pgwire import headers
+from holdfast.core.pgwire import headers
+from holdfast.proxy.admission.limiter import ConcurrencyLimiter, Permit
 from holdfast.proxy.net import syscalls
 
 HASH_BUCKETS: Final = 16384

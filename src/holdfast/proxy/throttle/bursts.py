@@ -14,9 +14,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from holdfast.admission.query_cost import EXPENSIVE_MS, MODERATE_MS
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.pgwire import messages as m
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.pgwire import messages as m
+from holdfast.proxy.admission.query_cost import EXPENSIVE_MS, MODERATE_MS
 from holdfast.proxy.throttle.admission_base import SHARED_BUCKET, UNLIMITED, SessionUsage, StatementCounter
 
 _TIMEOUTS: Final = ProxyTimeouts()

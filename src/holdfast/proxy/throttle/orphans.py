@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from holdfast.admission.limiter import Permit
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire.frames import FrameDecoder
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
 from holdfast.proxy.protocol.responses import STREAMABLE

@@ -17,17 +17,17 @@ from typing import Any, Protocol
 
 from pydantic import JsonValue
 
-from holdfast.admission.limiter import Permit
-from holdfast.admission.probation import Probation
-from holdfast.admission.quarantine import add_crash, is_expired, pass_probation
-from holdfast.config.policy import DEFAULT_POLICY, Policy, QuarantineMode
-from holdfast.model.crash import CrashReport
-from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.pgwire import messages as m
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy, QuarantineMode
+from holdfast.core.model.crash import CrashReport
+from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.pgwire import messages as m
+from holdfast.core.quarantine_rules import add_crash, is_expired, pass_probation
+from holdfast.core.sql.fingerprint import READ_BYTES_MAX, fingerprint, has_data_statement
+from holdfast.proxy.admission.limiter import Permit
+from holdfast.proxy.admission.probation import Probation
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import ServerTarget
 from holdfast.proxy.throttle.admission import Admission, AdmissionFuture
-from holdfast.sql.fingerprint import READ_BYTES_MAX, fingerprint, has_data_statement
 
 EXPIRY_INTERVAL_S = 1.0
 LOST_STATEMENTS_MAX = 20_000

@@ -7,13 +7,13 @@ from collections import deque
 
 import structlog
 
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.crash import CrashReport
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
+from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry, KeyDeleted, KeyPut, WatchResync
 from holdfast.dcs.interface import WatchEvent as StoreChange
-from holdfast.model.crash import CrashReport
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.errors import DcsUnavailableError, StoredStateError
-from holdfast.model.quarantine import QuarantinedQuery
 from holdfast.proxy.throttle.quarantine import Quarantine, QuarantineChange
 
 log = structlog.get_logger(__name__)

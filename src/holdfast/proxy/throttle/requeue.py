@@ -13,8 +13,8 @@ from typing import Final, Protocol
 
 import structlog
 
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.errors import ProtocolViolationError
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.proxy.pool.server_connection import (
     ServerConnection,
     ServerNotReadyError,

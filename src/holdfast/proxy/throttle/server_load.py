@@ -12,15 +12,15 @@ import aiohttp
 import structlog
 
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.model.errors import HoldfastError, IncompatibleVersionError
-from holdfast.model.retry_timeout import RetryTimeout
-from holdfast.model.server_activity import ACTIVITY_PATH, ServerActivity
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.errors import HoldfastError, IncompatibleVersionError
+from holdfast.core.model.retry_timeout import RetryTimeout
+from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.throttle.throttle import PRIMARY, Throttle
-from holdfast.security.http_client import create_session
 from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
 

@@ -17,8 +17,15 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
-from holdfast.admission.limiter import ClassQueue, Permit
-from holdfast.admission.query_cost import (
+from holdfast.core.config.policy import Policy, ThrottlingMode
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.config.traffic_classes import DEFAULT_CLASS
+from holdfast.core.model.first_response import IncidentKind, WriteRestriction
+from holdfast.core.model.server_activity import ServerActivity, ThrottleReport, ThrottleRule
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.fingerprint import Fingerprint, fingerprint, has_data_statement
+from holdfast.proxy.admission.limiter import ClassQueue, Permit
+from holdfast.proxy.admission.query_cost import (
     EXPENSIVE_MS,
     INFREQUENT,
     MODERATE_MS,
@@ -28,22 +35,21 @@ from holdfast.admission.query_cost import (
     QueryKey,
     find_expensive,
 )
-from holdfast.admission.query_limit import UNNEEDED_MS, QueryLimit, ThrottlePermit, ThrottleRule
-from holdfast.admission.rejection import RETRY_MAX_MS, compute_retry_ms
-from holdfast.admission.service_level import MIN_BUDGET_SHARE, QUIET_SHARE, TARGET_RATIO, ServiceMonitor, adjust_budget
-from holdfast.config.policy import Policy, ThrottlingMode
-from holdfast.config.timeouts import ProxyTimeouts
-from holdfast.config.traffic_classes import DEFAULT_CLASS
-from holdfast.model.first_response import IncidentKind, WriteRestriction
-from holdfast.model.server_activity import ServerActivity, ThrottleReport
-from holdfast.pgwire import messages as m
+from holdfast.proxy.admission.query_limit import UNNEEDED_MS, QueryLimit, ThrottlePermit
+from holdfast.proxy.admission.rejection import RETRY_MAX_MS, compute_retry_ms
+from holdfast.proxy.admission.service_level import (
+    MIN_BUDGET_SHARE,
+    QUIET_SHARE,
+    TARGET_RATIO,
+    ServiceMonitor,
+    adjust_budget,
+)
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.throttle.admission import SQLSTATE_QUEUE_FULL, SQLSTATE_QUEUE_TIMEOUT, Admission
 from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, SHARED_BUCKET, SessionUsage
 from holdfast.proxy.throttle.bursts import BurstLimiter, Waiter
 from holdfast.proxy.throttle.orphans import OrphanedStatements
 from holdfast.proxy.throttle.requeue import LogIn, RunningExecution, cancel_excess
-from holdfast.sql.fingerprint import Fingerprint, fingerprint, has_data_statement
 from holdfast.system.tasks import cancel_and_wait
 
 LIMITS_MAX: Final = 64

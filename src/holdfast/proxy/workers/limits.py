@@ -12,9 +12,9 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, NamedTuple, cast
 
-from holdfast.admission.limiter import Permit
-from holdfast.admission.quota import Tenant
-from holdfast.config.timeouts import WorkerTimeouts
+from holdfast.core.config.timeouts import WorkerTimeouts
+from holdfast.proxy.admission.limiter import Permit
+from holdfast.proxy.admission.quota import Tenant
 from holdfast.proxy.net.channel import Channel
 from holdfast.proxy.pool.registry import set_pool_share
 from holdfast.proxy.run import Proxy

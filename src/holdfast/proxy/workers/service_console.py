@@ -9,9 +9,9 @@ from contextlib import suppress
 
 import structlog
 
-from holdfast.config.timeouts import WorkerTimeouts
-from holdfast.model.errors import ConfigurationError
-from holdfast.pgwire import messages as m
+from holdfast.core.config.timeouts import WorkerTimeouts
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admin.commands import ConsoleCommand
 from holdfast.proxy.admin.control_commands import describe_unknown_database
 from holdfast.proxy.pool.users import UserRegistry

@@ -10,10 +10,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from holdfast.config.policy import Policy
-from holdfast.config.settings import TlsSettings
-from holdfast.config.timeouts import WorkerTimeouts
-from holdfast.model.findings import HealthFinding, Severity
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import TlsSettings
+from holdfast.core.config.timeouts import WorkerTimeouts
+from holdfast.core.model.findings import HealthFinding, Severity
 from holdfast.proxy.group import SharedGauges, WorkerGauge
 from holdfast.proxy.status import render_proxy_metrics
 from holdfast.proxy.workers.status_merge import extract_counters, merge_status

@@ -115,7 +115,7 @@ class ShareLedger:
 
 
 class RateLedger:
-    """The token buckets of the rate quotas, as in `holdfast.admission.quota`. Requests are served in order."""
+    """The token buckets of the rate quotas, as in `holdfast.proxy.admission.quota`. Requests are served in order."""
 
     def __init__(self) -> None:
         self._full_at_s: dict[Hashable, float] = {}

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import structlog
 
-from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import WorkerTimeouts
-from holdfast.model.errors import HoldfastError, HostEnvironmentError
-from holdfast.model.proxy_peers import PeerReply, PeerRequest
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.config.timeouts import WorkerTimeouts
+from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.proxy.file_limit import count_connections, raise_file_limit
 from holdfast.proxy.group import SharedGauges, WorkerGauge
 from holdfast.proxy.net.channel import CallHandler, Channel
@@ -32,9 +32,9 @@ from holdfast.proxy.workers.service_status import ServiceStatus
 from holdfast.proxy.workers.shares import LimitUsage, RateLedger, ShareLedger
 from holdfast.proxy.workers.worker import ControlState, WorkerResources, run_worker
 from holdfast.proxy.workers.worker_set import WorkerSlot, call_workers, wait_for_answers
-from holdfast.security.tls import get_server_context
 from holdfast.system import daemon, systemd
 from holdfast.system.fork import fork_child
+from holdfast.system.security.tls import get_server_context
 
 log = structlog.get_logger(__name__)
 

@@ -12,11 +12,11 @@ from functools import partial
 
 import structlog
 
-from holdfast.config.settings import ProxySettings
-from holdfast.config.timeouts import WorkerTimeouts
-from holdfast.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.model.findings import HealthFinding
-from holdfast.pgwire import messages as m
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.config.timeouts import WorkerTimeouts
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admin.commands import ConsoleCommand, ConsoleError
 from holdfast.proxy.admin.show_columns import ConsoleRow
 from holdfast.proxy.cluster_move import connect_dcs

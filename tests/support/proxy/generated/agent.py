@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Self
 
-from holdfast.model.commit_token import TokenQuery, TokenResult, parse_token_queries, serialize_token_results
-from holdfast.model.first_response import WriteRestriction
-from holdfast.model.outcome import TransactionOutcome
-from holdfast.model.replication_progress import ReplicationProgress
-from holdfast.model.server_activity import ServerActivity, ThrottleReport
+from holdfast.core.model.commit_token import TokenQuery, TokenResult, parse_token_queries, serialize_token_results
+from holdfast.core.model.first_response import WriteRestriction
+from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.model.replication_progress import ReplicationProgress
+from holdfast.core.model.server_activity import ServerActivity, ThrottleReport
 from tests.support.proxy.generated.backend import Wait
 from tests.support.proxy.generated.ledger import to_lsn
 from tests.support.proxy.generated.servers import Servers

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from tests.support.proxy.generated import statements as s
 from tests.support.proxy.generated.ledger import Commit, Ledger, to_lsn
 from tests.support.proxy.generated.statements import Action, Template, Violation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from tests.support.proxy.generated import statements as s
 from tests.support.proxy.generated.ledger import Ledger, Transaction
 from tests.support.proxy.generated.statements import Action, Violation

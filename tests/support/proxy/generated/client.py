@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.support.proxy.generated import statements as s
 from tests.support.proxy.generated.backend import split_messages

@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import TYPE_CHECKING
 
-from holdfast.model.cluster_state import (
+from holdfast.core.model.cluster_state import (
     ClusterState,
     EpochPhase,
     LeaderConfiguration,
@@ -16,9 +16,9 @@ from holdfast.model.cluster_state import (
     NodeState,
     Quorum,
 )
-from holdfast.model.dcs_keys import DcsKeys
-from holdfast.model.first_response import WriteRestriction
-from holdfast.model.hold import HoldRequest
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.first_response import WriteRestriction
+from holdfast.core.model.hold import HoldRequest
 from tests.support.proxy.generated.ledger import Commit
 from tests.support.proxy.generated.servers import Node, Process
 

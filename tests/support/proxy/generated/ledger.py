@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from holdfast.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn
 from tests.support.proxy.generated.statements import Violation
 
 

@@ -10,10 +10,10 @@ from functools import partial
 from random import Random
 from typing import Any, Protocol
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.lab.sim.loop import SimulatedLoop, resolve_future
 from holdfast.proxy.net.reactor import IN, OUT, Socket
 from holdfast.proxy.net.syscalls import READ_BYTES
-from holdfast.sim.loop import SimulatedLoop, resolve_future
 
 
 class Peer(Protocol):

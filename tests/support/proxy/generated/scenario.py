@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
-from holdfast.config.policy import Policy
-from holdfast.config.settings import DcsSettings, ListenerSettings, ProxySettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.dcs.memory import MemoryDcs
-from holdfast.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.pgwire import messages as m
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import DcsSettings, ListenerSettings, ProxySettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
-from holdfast.sql.fingerprint import fingerprint
 from tests.support.proxy.generated import statements as s
 from tests.support.proxy.generated.agent import Agent
 from tests.support.proxy.generated.client import Client

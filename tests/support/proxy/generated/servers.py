@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from tests.support.proxy.generated.backend import Backend, Row, SqlError, Steps, Wait, build_report, split_messages
 from tests.support.proxy.generated.ledger import Ledger, to_lsn
 from tests.support.proxy.generated.network import Link, Network

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from tests.support.proxy.generated import statements as s
 from tests.support.proxy.generated.backend import encode_row
 from tests.support.proxy.generated.ledger import Ledger, Transaction

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.lsn import Lsn
-from holdfast.pgwire import messages as m
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.commit_tracking import (
     TEXT_BYTES_MAX,
     StatementKind,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.connection_loss import BatchResponse, classify_connection_loss
 from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseQueue, ResponseState, ResponseStep
 

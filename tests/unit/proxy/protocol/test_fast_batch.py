@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.headers import KEYWORDS
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.headers import KEYWORDS
 from holdfast.proxy.protocol.fast_batch import FastBatch, is_plain
 
 PARSE = m.message(m.PARSE, b"\0select 1\0\0\0")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.parameters import ServerParameters
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.parameters import ServerParameters
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.protocol.session_state import SessionState

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.model.lsn import Lsn
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.frames import FrameDecoder
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.proxy.protocol.proxy_commands import (
     LSN_SQL,
     ROUTE,

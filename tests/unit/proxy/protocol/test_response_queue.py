@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.model.errors import ProtocolViolationError
-from holdfast.pgwire import messages as m
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.response_queue import (
     ASYNC_MESSAGES,
     TRANSITIONS,

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
+from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.protocol.session_state import SessionState
-from holdfast.sql.session_effects import PinReason
 
 
 def run(state: SessionState, *statements: str, status: int = m.IDLE, failed: bool = False) -> None:

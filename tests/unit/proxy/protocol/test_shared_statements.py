@@ -9,8 +9,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from holdfast.pgwire import messages as m
-from holdfast.pgwire.parameters import ServerParameters
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.parameters import ServerParameters
 from holdfast.proxy.protocol import shared_statements
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.responses import ResponseTracker

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.pgwire import messages as m
+from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.stale_result_options import build_cache_key, parse_max_staleness
 

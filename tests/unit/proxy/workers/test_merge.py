@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from holdfast.monitoring.proxy_metrics import PROXY_METRICS
+from holdfast.api.monitoring.proxy_metrics import PROXY_METRICS
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.workers.show_merge import merge_rows

@@ -8,9 +8,9 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import ValidationError
 
-from holdfast.config.settings import ListenerSettings
-from holdfast.config.timeouts import Timeouts
-from holdfast.config.validation import format_validation_error
+from holdfast.core.config.settings import ListenerSettings
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.validation import format_validation_error
 from holdfast.proxy.admin.pgbouncer.ini import PgBouncerIni
 from holdfast.proxy.admin.pgbouncer.setting_map import SETTING_MAPPINGS, SettingMapping, split_names
 from holdfast.proxy.admin.pgbouncer.unsupported_settings import MIGRATION_ADVICE, get_ignored_reason

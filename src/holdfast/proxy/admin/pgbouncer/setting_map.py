@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from holdfast.config.settings import ListenerSettings
-from holdfast.config.timeouts import Timeouts
+from holdfast.core.config.settings import ListenerSettings
+from holdfast.core.config.timeouts import Timeouts
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,114 @@
+"""A proxy's part of the error budget ledger in the DCS (docs/internals/decisions/2026-12-26-error-budget-ledger.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from typing import Any, Final
+
+import structlog
+
+from holdfast.api.monitoring.error_budget import (
+    DAY_MS,
+    HOUR_MS,
+    BudgetRecord,
+    RequestCounts,
+    RequestDifferences,
+    sum_counts,
+)
+from holdfast.core.config.policy import MAX_OBJECTIVE_WINDOW_DAYS, Policy
+from holdfast.core.config.timeouts import BUDGET_IDLE_SAVE_INTERVAL_S, BUDGET_SAVE_INTERVAL_S
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.dcs.interface import Dcs
+
+log = structlog.get_logger(__name__)
+
+MAX_PRUNED_RECORDS: Final = 3
+"""Deletions per new record. The ledger still shrinks, but a proxy whose clock is far ahead cannot erase it."""
+
+
+class BudgetLedger:
+    """The records of one process. Each has a key of its own and holds totals, so a repeated write changes nothing."""
+
+    def __init__(
+        self, dcs: Dcs, keys: DcsKeys, read_latency: Callable[[], Mapping[str, Any]], get_policy: Callable[[], Policy]
+    ) -> None:
+        """``read_latency`` returns the ``latency`` part of the proxy's status."""
+        self._dcs, self._prefix = dcs, keys.error_budget
+        self._read_latency, self._get_policy = read_latency, get_policy
+        self._differences = RequestDifferences()
+        self._records = [_create_record(self._now_ms)]
+        """The current record, preceded by those whose final state has not been saved."""
+        self._requests = self._saved_requests = 0
+        self._bad_requests = Counter[str]()
+        self._saved_ms = self._now_ms
+        self._pruned_id: str | None = None
+
+    @property
+    def _now_ms(self) -> int:
+        return round(self._dcs.clock.wall_ms)
+
+    def status(self) -> dict[str, Any]:
+        """Return the totals since the process started, and the records of which the DCS lacks the latest state."""
+        self._count()
+        records = [asdict(record) for record in self._records]
+        return {"requests": self._requests, "bad_requests": dict(self._bad_requests), "records": records}
+
+    def _count(self) -> None:
+        policy, now_ms, record = self._get_policy(), self._now_ms, self._records[-1]
+        if abs(now_ms - record.until_ms) > 3000 * BUDGET_SAVE_INTERVAL_S:  # suspended, or the clock was set
+            self._records.append(record := _create_record(now_ms))
+        elif now_ms - record.from_ms > DAY_MS:
+            self._records.append(record := _create_record(record.until_ms))
+        added = self._differences.take(self._read_latency(), policy.objective_excluded_classes)
+        record.until_ms, hour = max(record.until_ms, now_ms), now_ms // HOUR_MS
+        if added.requests:
+            record.hours[hour] = sum_counts((record.hours.get(hour, RequestCounts()), added))
+        self._requests += added.requests
+        self._bad_requests.update(added.count_bad(policy))
+
+    async def run(self) -> None:
+        """Save the records until cancelled. An idle proxy does so rarely, only to show that it was running."""
+        while True:
+            await asyncio.sleep(BUDGET_SAVE_INTERVAL_S)
+            await self.save(is_forced=abs(self._now_ms - self._saved_ms) >= 1000 * BUDGET_IDLE_SAVE_INTERVAL_S)
+
+    async def close(self) -> None:
+        """Save the final state, unless the process ends without having saved or counted anything."""
+        await self.save(is_forced=self._pruned_id is not None)
+
+    async def save(self, *, is_forced: bool = False) -> None:
+        """Write the records if there are new requests. While the DCS is unavailable, they stay in memory."""
+        self._count()
+        requests, records = self._requests, list(self._records)
+        if requests == self._saved_requests and not is_forced:
+            return
+        try:
+            for record in records:
+                await self._dcs.put(self._prefix + record.id, record.to_json())
+            del self._records[: len(records) - 1]
+            self._saved_requests, self._saved_ms = requests, self._now_ms
+            if self._pruned_id != records[-1].id:
+                await self._prune(records[-1].from_ms)
+                self._pruned_id = records[-1].id
+        except DcsUnavailableError as error:
+            log.warning("error_budget.save_failed", error=str(error))
+
+    async def _prune(self, now_ms: int) -> None:
+        """Delete some records of any proxy, including removed ones, that are older than the longest window."""
+        oldest_key = self._prefix + _format_time(now_ms - (MAX_OBJECTIVE_WINDOW_DAYS + 2) * DAY_MS)
+        keys = sorted(entry.key for entry in (await self._dcs.list(self._prefix)).entries if entry.key < oldest_key)
+        for key in keys[:MAX_PRUNED_RECORDS]:
+            await self._dcs.delete(key)
+
+
+def _create_record(from_ms: int) -> BudgetRecord:
+    return BudgetRecord(f"{_format_time(from_ms)}-{secrets.token_hex(4)}", from_ms, from_ms)
+
+
+def _format_time(at_ms: int) -> str:
+    return f"{at_ms:013d}"

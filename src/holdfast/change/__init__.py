@@ -1,0 +1,1 @@
+"""Planned changes: migrations, major upgrades, canary tests and moves between regions."""

@@ -1,0 +1,157 @@
+"""The observed effects of statements on a copy of the schema."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from typing import Any, Final
+
+import psycopg
+from postgast import pg_query_pb2 as ast
+
+from holdfast.change.migrate.forms import Catalog, Column, Constraint, Effect, Index, Table
+from holdfast.change.migrate.session import MigrationSession
+from holdfast.change.migrate.statements import QUERY_KINDS, Statement, find_nodes
+from holdfast.core.model.quoting import quote_regclass
+
+_WRITTEN_TABLE: Final = re.compile(r'\b(?:update|delete\s+from|merge\s+into)\s+(?:only\s+)?(?:\S+\.)?(\w+|"[^"]+")')
+_RELATIONS: Final = """
+SELECT c.oid, coalesce(indrelid, c.oid), relfilenode, pg_stat_get_xact_numscans(c.oid), nspname, relname,
+       CASE WHEN indisunique THEN indnkeyatts END
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace LEFT JOIN pg_index ON indexrelid = c.oid
+WHERE coalesce(indrelid, c.oid) = ANY (%s::oid[])
+"""
+_LOCKS: Final = """
+SELECT relation, upper(trim(regexp_replace(left(mode, -4), '([A-Z])', ' \\1', 'g')))
+FROM pg_locks LEFT JOIN pg_class c ON c.oid = relation
+WHERE pid = pg_backend_pid() AND locktype = 'relation' AND (mode = 'AccessExclusiveLock'
+      OR relkind <> 'm' AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock')) ORDER BY 1, 2
+"""
+_TABLES: Final = """
+SELECT c.oid, nspname, relname, relkind FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE nspname !~ '^(pg_|information_schema$)'
+"""
+_COLUMNS: Final = """
+SELECT attname, attnum, atttypid::regtype::text, attnotnull FROM pg_attribute
+WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped
+"""
+_CONSTRAINTS: Final = """
+SELECT oid, conname, contype, conrelid, coalesce(conkey, '{}'), confrelid, coalesce(confkey, '{}'), confmatchtype,
+       convalidated, ARRAY(SELECT attname::text FROM unnest(confkey) WITH ORDINALITY k (n, i)
+                           JOIN pg_attribute ON (attrelid, attnum) = (confrelid, n) ORDER BY i),
+       (SELECT bool_and(f.attcollation = p.attcollation AND (f.atttypid = p.atttypid AND p.atttypid < 16384
+                        OR ARRAY[f.atttypid, p.atttypid]::regtype[] <@ '{int2,int4,int8}'
+                        OR ARRAY[f.atttypid, p.atttypid]::regtype[] <@ '{text,varchar}'))
+        FROM unnest(conkey, confkey) k (own, other) JOIN pg_attribute f ON (f.attrelid, f.attnum) = (conrelid, own)
+             JOIN pg_attribute p ON (p.attrelid, p.attnum) = (confrelid, other)) IS TRUE
+FROM pg_constraint WHERE %s::oid IN (conrelid, confrelid) ORDER BY oid
+"""
+_INDEXES: Final = """
+SELECT oid, relname, indrelid FROM pg_index JOIN pg_class ON oid = indexrelid
+WHERE relkind = 'i' AND (indrelid = %s OR indrelid IN (SELECT relid FROM pg_partition_tree(%s::oid))) ORDER BY oid
+"""
+
+
+async def read_tables(session: MigrationSession) -> dict[int, Table]:
+    """Return the relations outside the system's schemas by OID."""
+    return {oid: Table(*rest) for oid, *rest in await session.read_catalog(_TABLES)}
+
+
+async def observe(
+    session: MigrationSession, statement: Statement, large: Collection[int], run: Callable[[], Awaitable[object]]
+) -> Effect:
+    """Call ``run``, which executes ``statement``, and return its effect on the ``large`` tables."""
+    if not large:
+        await run()
+        return Effect(statement)
+    target = await _find_target(session, statement)
+    watched = [[*large, target]]
+    is_query = statement.kind in QUERY_KINDS
+    catalog = await _read_catalog(session, target)
+    before = {row[0]: row for row in await session.read_catalog(_RELATIONS, watched)}
+    scanned = await _explain(session, statement, before) if is_query else set()
+    if statement.kind == "DoStmt":  # without rows, its loops and joins end early
+        written = {name.strip('"') for name in _WRITTEN_TABLE.findall(statement.text.lower())}
+        scanned = {table for _, table, _, _, _, name, _ in before.values() if name.lower() in written}
+    await run()
+    rewritten = set()
+    for oid, table, filenode, scans, *_ in await session.read_catalog(_RELATIONS, watched):
+        if oid not in before or statement.kind == "TruncateStmt":
+            continue
+        if filenode != before[oid][2]:
+            rewritten.add(oid)
+            scanned.add(table)
+        elif scans > before[oid][3] and (oid == table or not is_query):
+            scanned.add(table)
+    after = await _read_catalog(session, target)
+    locks = await read_locks(session)
+    return Effect(
+        statement, frozenset(scanned.intersection(large)), frozenset(rewritten), locks, target, catalog, after
+    )
+
+
+async def read_locks(session: MigrationSession) -> tuple[tuple[int, str], ...]:
+    """Return the OID and the mode of each of the session's locks that blocks clients."""
+    return tuple(await session.read_catalog(_LOCKS))
+
+
+async def find_filled_table(session: MigrationSession, statement: Statement) -> int:
+    """Return the OID of the table into which the statement has inserted rows, or else 0."""
+    relations = [node.relation for node in find_nodes(statement.node, "InsertStmt")]
+    relations += [node.rel for node in find_nodes(statement.node, "IntoClause") if not node.skip_data]
+    return await _find_relation(session, [relations[0].schemaname, relations[0].relname]) if relations else 0
+
+
+async def _find_relation(session: MigrationSession, names: list[str]) -> int:
+    ((oid,),) = await session.fetch(f"SELECT pg_catalog.to_regclass({quote_regclass(*filter(None, names))})::oid")
+    return int(oid or 0)
+
+
+async def _find_target(session: MigrationSession, statement: Statement) -> int:
+    """Return the OID of the table that the statement alters, or whose index it creates or drops, or else 0."""
+    node = statement.node
+    if statement.kind in ("AlterTableStmt", "IndexStmt"):
+        names = [node.relation.schemaname, node.relation.relname]
+    elif statement.kind == "DropStmt" and node.remove_type == ast.OBJECT_INDEX and len(node.objects) == 1:
+        names = [item.string.sval for item in node.objects[0].list.items]
+    else:
+        return 0
+    oid = await _find_relation(session, names)
+    if oid and statement.kind == "DropStmt":
+        ((oid,),) = await session.read_catalog("SELECT max(indrelid) FROM pg_index WHERE indexrelid = %s", [oid])
+    return int(oid or 0)
+
+
+async def _read_catalog(session: MigrationSession, table: int) -> Catalog:
+    if not table:
+        return Catalog()
+    return Catalog(
+        {name: Column(*rest) for name, *rest in await session.fetch(_COLUMNS, [table])},
+        tuple(Constraint(*row) for row in await session.fetch(_CONSTRAINTS, [table])),
+        tuple(Index(*row) for row in await session.fetch(_INDEXES, [table, table])),
+    )
+
+
+async def _explain(session: MigrationSession, statement: Statement, relations: Mapping[int, Any]) -> set[int]:
+    """Return the tables that a query reads other than by a unique key. On empty tables, it skips most of its scans."""
+    try:
+        async with session.connection.transaction():
+            ((plans,),) = await session.fetch(f"EXPLAIN (FORMAT JSON, VERBOSE) {statement.text}")
+    except psycopg.Error:  # the statement itself reports it
+        return set()
+    by_name = {(schema, name): (table, key_count) for _, table, _, _, schema, name, key_count in relations.values()}
+    scanned = set()
+    for node in _walk([plan["Plan"] for plan in plans if isinstance(plan, dict)]):
+        table, _ = by_name.get((node.get("Schema"), node.get("Relation Name")), (0, None))
+        lookup = node["Plans"][-1] if node["Node Type"] == "Bitmap Heap Scan" else node
+        _, key_count = by_name.get((node.get("Schema"), lookup.get("Index Name")), (0, None))
+        is_by_key = lookup.get("Index Cond", "").count(" = ") == key_count
+        if node["Node Type"] != "ModifyTable" and not is_by_key:
+            scanned.add(table)
+    return scanned
+
+
+def _walk(nodes: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    for node in nodes:
+        yield node
+        yield from _walk(node.get("Plans", []))

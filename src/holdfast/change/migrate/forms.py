@@ -1,0 +1,139 @@
+"""The observed effects of a transaction, and the online form that is derived from them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from holdfast.change.migrate.statements import Node, Statement, Transaction
+from holdfast.change.migrate.types import Method
+from holdfast.core.model.quoting import format_name, quote_identifier, quote_regclass
+
+
+class Table(NamedTuple):
+    """A relation under the name that it has when the transaction begins. ``kind`` is its ``relkind``."""
+
+    schema: str
+    name: str
+    kind: str = "r"
+
+    @property
+    def sql(self) -> str:
+        return quote_identifier(self.schema, self.name)
+
+    @property
+    def oid_sql(self) -> str:
+        """An expression for the OID, which is null if the relation does not exist."""
+        return f"pg_catalog.to_regclass({quote_regclass(self.schema, self.name)})"
+
+    def __str__(self) -> str:
+        return format_name(self.schema, self.name)
+
+
+class Column(NamedTuple):
+    """A row of ``pg_attribute``."""
+
+    number: int
+    type: str
+    is_not_null: bool
+
+
+class Index(NamedTuple):
+    """A row of ``pg_index``."""
+
+    oid: int
+    name: str
+    table: int
+
+
+class Constraint(NamedTuple):
+    """A row of ``pg_constraint``."""
+
+    oid: int
+    name: str
+    kind: str
+    table: int
+    key: list[int]
+    referenced_table: int
+    referenced_key: list[int]
+    match: str
+    is_valid: bool
+    referenced_names: list[str]
+    has_plain_equality: bool
+    """True if the built-in ``=`` compares the columns of a foreign key as the key does."""
+
+    @property
+    def columns(self) -> list[tuple[int, int]]:
+        """The table and the number of each column on either side."""
+        return [(self.table, n) for n in self.key] + [(self.referenced_table, n) for n in self.referenced_key]
+
+
+@dataclass(frozen=True, slots=True)
+class Catalog:
+    """The columns of a table, the constraints on it or to it, and the indexes of it and its partitions."""
+
+    columns: dict[str, Column] = field(default_factory=dict)
+    constraints: tuple[Constraint, ...] = ()
+    indexes: tuple[Index, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    """The effect of a statement on the copy of the schema. Relations are given by their OIDs there."""
+
+    statement: Statement
+    scanned: frozenset[int] = frozenset()
+    """The large tables that it may read in full."""
+    rewritten: frozenset[int] = frozenset()
+    locks: tuple[tuple[int, str], ...] = ()
+    """The locks of the transaction so far that block clients."""
+    target: int = 0
+    """The table that ``before`` and ``after`` describe."""
+    before: Catalog = field(default_factory=Catalog)
+    after: Catalog = field(default_factory=Catalog)
+
+
+@dataclass(frozen=True, slots=True)
+class Prebuilt:
+    """An index or a constraint that is built under a temporary name before the transaction."""
+
+    table: Table
+    name: str
+    title: str
+    create: str
+    violations: str = ""
+    """The query for rows that violate a constraint; empty for an index."""
+
+
+@dataclass(slots=True)
+class Shadow:
+    """The changes that are made to a copy of a table, which replaces the table in the transaction."""
+
+    table: Table
+    foreign_keys: set[str]
+    """The names of those on the table or to it, which the rehearsal has seen."""
+    swap_at: Statement
+    statements: list[Node] = field(default_factory=list)
+    values: dict[str, Node | None] = field(default_factory=dict)
+    """The expression of each added or converted column. None stands for an added column without a default."""
+    changed: set[str] = field(default_factory=set)
+    """The columns that are added or dropped, or whose values may change."""
+
+
+@dataclass(slots=True)
+class PlannedTransaction:
+    """A transaction of the file, and the way to run it."""
+
+    transaction: Transaction
+    method: Method = Method.AS_WRITTEN
+    warning: str = ""
+    locks: list[tuple[Table, str]] = field(default_factory=list)
+    """The tables to lock at the start, with their modes."""
+    prebuilt: list[Prebuilt] = field(default_factory=list)
+    shadows: list[Shadow] = field(default_factory=list)
+    replacements: dict[Statement, list[str]] = field(default_factory=dict)
+    validations: tuple[str, ...] = ()
+
+    @property
+    def is_online(self) -> bool:
+        return self.method in (Method.PREBUILT, Method.SHADOW)

@@ -1,0 +1,130 @@
+"""The statements that record a table's changes and transfer its rows to the shadow table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final
+
+from holdfast.change.migrate.forms import Table
+from holdfast.change.migrate.rewrite.types import Definition, unmark
+from holdfast.core.model.quoting import quote_identifier, quote_literal
+
+TRIGGER_COUNT: Final = 3
+
+
+def join_statements(statements: Iterable[str]) -> str:
+    return unmark(";\n".join(filter(None, statements)))
+
+
+def find_differences(expected: Iterable[Definition], actual: Iterable[Definition]) -> list[str]:
+    """Return the names of the definitions that were added, removed or changed."""
+    return sorted({definition.name for definition in set(expected) ^ set(actual)})
+
+
+class Transfer:
+    """The transfer of rows to the table of the same name in ``schema``.
+
+    ``values`` has the expression of each stored column of that table, and ``constants`` names those that are literals.
+    """
+
+    def __init__(
+        self, table: Table, schema: str, key: Sequence[str], values: Mapping[str, str], constants: Iterable[str]
+    ) -> None:
+        self._table = table
+        self._schema = schema
+        self._target = Table(schema, table.name).sql
+        self._log = f"{schema}.holdfast_changes"
+        self._rows = f"{schema}.holdfast_rows"
+        self._key = [quote_identifier(name) for name in key]
+        self.log_key = tuple(f"holdfast_key_{number}" for number in range(len(key)))
+        self._values = values
+        # A view would give a literal the type text, instead of that of its column.
+        self._sources = {name: f"r.{quote_identifier(name)}" for name in values} | {n: values[n] for n in constants}
+
+    def build_view(self, role: str) -> str:
+        """Return the view of the converted rows. It binds the file's expressions while its search path applies.
+
+        It is not updatable, and empty for other roles, such as a member of ``pg_read_all_data``.
+        """
+        keys = (f"{name} AS {alias}" for name, alias in zip(self._key, self.log_key, strict=True))
+        values = (f"({value}) AS {quote_identifier(name)}" for name, value in self._values.items())
+        return f"""
+            CREATE VIEW {self._rows} AS SELECT {", ".join((*keys, *values))}
+            FROM ONLY {self._table.sql}, (SELECT) AS holdfast_none
+            WHERE current_user OPERATOR(pg_catalog.=) {quote_literal(role)}"""
+
+    def build_log(self) -> str:
+        """Return the statements that create the change log and its functions.
+
+        The log has no constraint and no sequence, so a client neither waits nor fails, and keeps its ``lastval()``.
+        """
+        types = ", ".join(f"{self._log}.{name}%TYPE" for name in self.log_key)
+        arguments = ", ".join(f"${number + 1}" for number in range(len(self._key)))
+        return f"""
+            CREATE TABLE {self._log} AS SELECT {", ".join(self.log_key)}, now() AS logged_at
+                FROM {self._rows} WITH NO DATA;
+            CREATE INDEX ON {self._log} (logged_at);
+            ALTER TABLE {self._log} ENABLE ROW LEVEL SECURITY, SET (vacuum_truncate = off);
+            CREATE FUNCTION {self._schema}.holdfast_record({types}) RETURNS boolean LANGUAGE plpgsql
+            SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+                INSERT INTO {self._log} VALUES ({arguments}, clock_timestamp());
+                RETURN false;
+            END $$;
+            GRANT EXECUTE ON FUNCTION {self._schema}.holdfast_record TO PUBLIC;
+            CREATE FUNCTION {self._schema}.holdfast_trigger() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN RETURN NULL; END'"""
+
+    def build_triggers(self) -> Iterator[str]:
+        """Yield the triggers that fill the log. Their conditions do the work and are false, so no event is queued."""
+        old = ", ".join(f"OLD.{name}" for name in self._key)
+        new = ", ".join(f"NEW.{name}" for name in self._key)
+        record = f"{self._schema}.holdfast_record"
+        conditions = {
+            "INSERT": f"{record}({new})",
+            "UPDATE OR DELETE": f"{record}({old})",
+            "UPDATE": f"CASE WHEN ({old}) <> ({new}) THEN {record}({new}) END",
+        }
+        for number, (events, condition) in enumerate(conditions.items()):
+            yield f"""
+                CREATE TRIGGER {self._schema}_{number} AFTER {events} ON {self._table.sql} FOR EACH ROW
+                    WHEN ({condition}) EXECUTE FUNCTION {self._schema}.holdfast_trigger();
+                ALTER TABLE {self._table.sql} ENABLE ALWAYS TRIGGER {self._schema}_{number}"""
+
+    def copy_rows(self, condition: str, rows: str = "") -> str:
+        """Return an INSERT from the view, whose alias is ``r``. It uses assignment casts, like ALTER TABLE."""
+        return f"""
+            INSERT INTO {self._target} ({", ".join(map(quote_identifier, self._sources))}) OVERRIDING SYSTEM VALUE
+            SELECT {", ".join(self._sources.values())} FROM {rows or self._rows} AS r WHERE {condition}"""
+
+    def apply_changes(self, limit: int | None) -> str:
+        """Return the statement that consumes log entries, replaces their rows, and returns the number of entries.
+
+        It reads the log and the rows with one snapshot, so the order of the entries is irrelevant. The condition on
+        ``deleted`` completes the deletions first, which prevents transient violations of unique indexes.
+        """
+        rows = f"keys AS k, LATERAL (SELECT * FROM {self._rows} WHERE {self._match(self.log_key)} OFFSET 0)"
+        return f"""
+            WITH entries AS (
+                DELETE FROM {self._log} WHERE ctid = ANY (ARRAY(
+                    SELECT ctid FROM {self._log} ORDER BY logged_at LIMIT {limit or "ALL"})) RETURNING *),
+            keys AS MATERIALIZED (SELECT DISTINCT {", ".join(self.log_key)} FROM entries),
+            deleted AS (
+                DELETE FROM {self._target} WHERE ctid = ANY (ARRAY(SELECT found.ctid FROM keys AS k, LATERAL (
+                    SELECT ctid FROM {self._target} AS t WHERE {self._match(self._key)} OFFSET 0) AS found))
+                RETURNING 1),
+            inserted AS ({self.copy_rows("(SELECT count(*) FROM deleted) >= 0", rows)})
+            SELECT count(*) FROM entries"""
+
+    def compare(self, columns: Sequence[str]) -> str:
+        """Return the query for each table's row count and checksum of ``columns``, without the rows in the log."""
+        row = ", ".join(quote_identifier("t", name) for name in columns)
+        is_logged = self._match([f"t.{name}" for name in self._key])
+        summaries = [
+            f"""SELECT count(*), sum(hashtextextended(ROW({row})::text COLLATE "C", 0)) FROM ONLY {table} AS t
+                WHERE NOT EXISTS (SELECT FROM {self._log} AS k WHERE {is_logged})"""
+            for table in (self._table.sql, self._target)
+        ]
+        return " UNION ALL ".join(summaries)
+
+    def _match(self, key: Sequence[str]) -> str:
+        return f"({', '.join(key)}) = ({', '.join(f'k.{name}' for name in self.log_key)})"

@@ -1,0 +1,257 @@
+"""The cutover and the rollback of an upgrade, which are one operation in opposite directions, and its status."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.api.cluster_move import find_unready_proxies, list_pinned_sessions, read_move, wait_until_moved
+from holdfast.api.procedure.hold import HoldError, hold_clients
+from holdfast.api.requests import record_audit_event
+from holdfast.change.upgrade import fence, replication
+from holdfast.change.upgrade.context import Upgrade
+from holdfast.change.upgrade.queries import gather_all
+from holdfast.change.upgrade.replication import Link, format_names
+from holdfast.core.config.timeouts import CutoverTimeouts
+from holdfast.core.model.cluster_move import ClusterMove
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, PostgresError
+from holdfast.core.model.formatting import format_bytes
+from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.retry_timeout import RetryTimeout
+from holdfast.system.cpu_wait import limit_attempt
+
+_TIMEOUTS: Final = CutoverTimeouts()
+_WAIT_SHARE: Final = 6
+"""The part of ``max_stall_ms`` (one in six) that open transactions, direct writers and the lag may each take."""
+STEPS: Final = {
+    "compare": "compare the clusters' rows",
+    "check": "compare roles and definitions, and wait for a low lag",
+    "fence": "hold the clients, and fence the active cluster",
+    "transfer": "wait for the last commit, and copy the sequences",
+    "switch": "make the other cluster writable, release the clients, and reverse the replication",
+}
+"""The parts of a switch, for its plan. They are not steps of the procedure, because a switch is never resumed."""
+
+
+class _NotReadyError(HoldfastError):
+    """A reason not to switch that may end by itself."""
+
+
+_TRANSIENT: Final = (_NotReadyError, HoldError, PostgresError, AgentUnavailableError, DcsUnavailableError, TimeoutError)
+
+
+@dataclass(frozen=True, slots=True)
+class CutoverOptions:
+    """The operator's choices for a cutover or a rollback."""
+
+    max_stall_ms: int = _TIMEOUTS.max_stall_ms
+    """Time after which an attempt that holds clients is given up."""
+    timeout_s: int = _TIMEOUTS.cutover_timeout_s
+    """Time after which no further attempt is made."""
+    force: bool = False
+    """True to accept differing definitions, a switch that could not be reversed, and the end of pinned sessions."""
+    compares_rows: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CutoverResult(JsonRecord):
+    """A completed cutover or rollback."""
+
+    active_cluster: str
+    held_ms: int | None
+    """Time from the request to hold clients until their release; None if an earlier attempt had completed."""
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseReplication:
+    """The replication of one database, from the active cluster to the other."""
+
+    database: str
+    state: str
+    """``streaming``, ``inactive``, ``stalled``, ``invalidated`` or ``missing``."""
+    lag_bytes: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicationStatus(JsonRecord):
+    """The state of an upgrade whose replication has been set up."""
+
+    active: Literal["source", "target"]
+    is_switching: bool
+    databases: tuple[DatabaseReplication, ...]
+    warnings: tuple[str, ...]
+
+    def __str__(self) -> str:
+        lines = [f"the {self.active} serves the clients{', and a switch is in progress' if self.is_switching else ''}"]
+        for entry in self.databases:
+            lag = "" if entry.lag_bytes is None else f", lag {format_bytes(entry.lag_bytes)}"
+            lines.append(f"replication of database {entry.database}: {entry.state}{lag}")
+        return "\n".join([*lines, *(f"WARNING: {warning}" for warning in self.warnings)])
+
+
+async def read_status(upgrade: Upgrade) -> ReplicationStatus:
+    """Return the active cluster and the lag of the other. Raises `DcsUnavailableError`."""
+    move = await read_move(upgrade.source)
+    is_moved = move is not None and move.active == upgrade.target.name
+    active, databases = upgrade.target if is_moved else upgrade.source, []
+    try:
+        for name, slot in (await replication.read_upgrade_slots(upgrade, active)).items():
+            state, lag_bytes = ("missing", None) if slot is None else (slot.state, slot.lag_bytes)
+            databases.append(DatabaseReplication(name, state, lag_bytes))
+        warnings = await replication.list_slots_at_risk(upgrade, active)
+    except HoldfastError as error:
+        warnings = [f"cluster {active.name}: {error}"]
+    is_switching = move is not None and move.is_switching
+    return ReplicationStatus("target" if is_moved else "source", is_switching, tuple(databases), tuple(warnings))
+
+
+async def switch_clusters(upgrade: Upgrade, new: ClusterClient, options: CutoverOptions) -> CutoverResult:
+    """Make ``new`` the writable cluster: the target in a cutover, and the source in a rollback.
+
+    After a `HoldfastError`, `read_status` tells which cluster is writable.
+    """
+    move = await _read_move(upgrade)
+    if options.compares_rows and move.active != new.name:
+        await replication.compare_rows(upgrade)
+    return await _Switch(upgrade, new, options).run()
+
+
+async def check_switch(upgrade: Upgrade, new: ClusterClient, options: CutoverOptions) -> None:
+    """Raise the `HoldfastError` with which the checks of `switch_clusters` would now fail. Changes nothing."""
+    if (await _read_move(upgrade)).active != new.name:
+        await _Switch(upgrade, new, options).check()
+
+
+async def _read_move(upgrade: Upgrade) -> ClusterMove:
+    move = await read_move(upgrade.source)
+    if move is None or move.is_final:
+        raise HoldfastError("the clusters do not replicate to each other: see `holdfast upgrade major status`")
+    return move
+
+
+class _Switch:
+    """One change of the writable cluster, in as many attempts as it needs."""
+
+    def __init__(self, upgrade: Upgrade, new: ClusterClient, options: CutoverOptions) -> None:
+        self._upgrade, self._new, self._options = upgrade, new, options
+        self._old = upgrade.target if new is upgrade.source else upgrade.source
+        self._dcs = upgrade.source.dcs()
+        self._deadline_s = time.monotonic() + options.timeout_s
+        self._wait_ms = max(1, options.max_stall_ms // _WAIT_SHARE)
+        self._settle_timeout = RetryTimeout(_TIMEOUTS.settle_timeout_ms / 1000)
+        self._held_ms: int | None = None
+
+    async def run(self) -> CutoverResult:
+        upgrade = self._upgrade
+        while True:
+            try:
+                async with replication.open_link(self._old, self._new, upgrade.plan.databases) as link:
+                    await self._attempt(link)
+                break
+            except _TRANSIENT as error:
+                reason = str(error) or "a server did not respond in time"
+                if time.monotonic() > self._deadline_s:
+                    raise HoldfastError(
+                        f"could not switch to cluster {self._new.name} within {self._options.timeout_s} s: {reason}. "
+                        "`holdfast upgrade major status` shows which cluster is writable"
+                    ) from error
+                upgrade.report(f"trying again: {reason}")
+                await asyncio.sleep(_TIMEOUTS.retry_interval_ms / 1000)
+        for problem in await wait_until_moved(upgrade.source, upgrade.target):
+            upgrade.report(f"warning: {problem}; its clients cannot write until it does")
+        await record_audit_event(upgrade.source, "upgrade.switched", active=self._new.name, held_ms=self._held_ms)
+        return CutoverResult(self._new.name, self._held_ms)
+
+    async def _attempt(self, link: Link) -> None:
+        sides = link.publisher.settle, link.subscriber.settle
+        source, target = sides if self._old is self._upgrade.source else reversed(sides)
+        async with limit_attempt(self._settle_timeout):
+            move = await fence.settle(self._dcs, await _read_move(self._upgrade), source, target)
+        if move.active == self._new.name:
+            return
+        await self._prepare(link)
+        limit_ms = self._options.max_stall_ms
+        # The hold outlasts the switch, so that an agent can reopen the fence first if this process is killed.
+        async with (
+            asyncio.timeout(3 * limit_ms / 1000),
+            hold_clients(
+                self._old, "major upgrade", drain_timeout_ms=self._wait_ms, max_duration_ms=2 * limit_ms
+            ) as hold,
+        ):
+            move = await fence.begin_switch(self._dcs, move, limit_ms)
+            try:
+                await self._transfer(link, move.generation, hold.started_at_s + limit_ms / 1000)
+                move = await fence.decide_switch(self._dcs, move, self._new.name)
+            except HoldfastError:
+                with contextlib.suppress(HoldfastError):  # otherwise the next attempt or the agent does it
+                    await fence.open_active(self._dcs, move, source, target)
+                raise
+            move = await fence.open_active(self._dcs, move, source, target)
+        if move.active != self._new.name:
+            raise _NotReadyError(f"the switch took more than {limit_ms} ms; raise --max-stall")
+        self._held_ms = round((time.monotonic() - hold.started_at_s) * 1000)
+        async with limit_attempt(self._settle_timeout):
+            await link.publisher.settle(move.generation, is_active=False)
+
+    async def check(self) -> None:
+        async with replication.open_link(self._old, self._new, self._upgrade.plan.databases) as link:
+            await self._check(link)
+
+    async def _check(self, link: Link) -> None:
+        upgrade, force = self._upgrade, self._options.force
+        if self._new is upgrade.target and (problems := await find_unready_proxies(upgrade.source)):
+            raise _NotReadyError(format_names(problems))
+        if refusals := await link.publisher.find_untrusted_code():  # it is about to become the subscriber
+            raise _NotReadyError(format_names([str(refusal) for refusal in refusals]))
+        await self._check_definitions(link, is_shared_only=False)
+        await self._check_reverse_connection(link)
+        if not force and (problems := await replication.list_slots_at_risk(upgrade, self._new)):
+            raise _NotReadyError(f"{format_names(problems)}. A failover could prevent switching back; use --force")
+        if not force and (sessions := await list_pinned_sessions(upgrade.source)):
+            raise _NotReadyError(f"sessions cannot move: {format_names(sessions)}. End them, or use --force")
+
+    async def _check_reverse_connection(self, link: Link) -> None:
+        """Try the path that is unused so far. Switching back needs it, and so does an agent that ends a cutover."""
+        if self._options.force:
+            return
+        try:
+            await link.publisher.check_publishers()
+        except PostgresError as error:
+            raise _NotReadyError(
+                f"the primary of {self._old.name} cannot connect to the proxies of {self._new.name} ({error}). "
+                "Allow that connection, or use --force and do without switching back"
+            ) from error
+
+    async def _prepare(self, link: Link) -> None:
+        """Do everything that needs no hold, and wait until the lag is low."""
+        await link.subscriber.create_slots()
+        await self._check(link)
+        await gather_all(side.read_sequences() for side in (link.publisher, link.subscriber))  # fills the caches
+        while (lag_ms := await replication.catch_up(self._upgrade, link, self._old, self._deadline_s)) > self._wait_ms:
+            if time.monotonic() > self._deadline_s:
+                raise _NotReadyError(f"the replication lag is {lag_ms:.0f} ms, but may be at most {self._wait_ms} ms")
+
+    async def _transfer(self, link: Link, generation: int, deadline_s: float) -> None:
+        """Fence the old cluster, and make the new one its equal. The clients are waiting."""
+        markers = await link.publisher.close_fence(generation, self._wait_ms)
+        sequences = await link.publisher.read_sequences()
+        await self._check_definitions(link, is_shared_only=True)
+        if behind := await link.subscriber.wait_for_markers(markers, (deadline_s - time.monotonic()) * 1000):
+            raise _NotReadyError(f"the replication of {', '.join(behind)} did not catch up in time")
+        position = await link.subscriber.write_sequences(generation, sequences)
+        await link.publisher.skip_to(generation, position)
+
+    async def _check_definitions(self, link: Link, *, is_shared_only: bool) -> None:
+        if self._options.force:
+            return
+        if differences := await replication.compare_definitions(link, is_shared_only=is_shared_only):
+            raise HoldfastError(
+                f"cluster {self._new.name} differs from {self._old.name} in: {format_names(differences)}. Replication "
+                "does not copy such changes. Make them in both clusters (`pg_dumpall --globals-only` prints the roles "
+                "with their password hashes), or accept their loss with --force"
+            )

@@ -1,0 +1,529 @@
+"""The SQL of an upgrade's logical replication and fence, on the primary of one cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final, TypeVar
+
+import psycopg
+from psycopg.conninfo import make_conninfo
+
+from holdfast.change.upgrade import objects
+from holdfast.change.upgrade.objects import FENCE_VALUE, LOCK_FENCE, NAME, SUBSCRIPTION, get_slot_name
+from holdfast.change.upgrade.rules import check_objects
+from holdfast.change.upgrade.types import Refusal
+from holdfast.change.upgrade.untrusted_code import UNTRUSTED_CODE
+from holdfast.core.config.timeouts import CutoverTimeouts
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quoting import quote_literal
+from holdfast.postgres.as_owner import OwnerReader
+from holdfast.postgres.inventory import read_database_inventory
+from holdfast.postgres.schema import EMPTY_COMMIT
+from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
+
+T = TypeVar("T")
+Rows = list[tuple[Any, ...]]
+SequenceStates = dict[str, dict[str, tuple[int, bool]]]
+"""``last_value`` and ``is_called``, by database and sequence."""
+
+_TIMEOUTS: Final = CutoverTimeouts()
+_SETTINGS: Final = {
+    **SUPERUSER_SETTINGS,
+    "synchronous_commit": "on",
+    # CREATE SUBSCRIPTION contains a password.
+    "log_statement": "none",
+    "log_min_error_statement": "panic",
+    "log_min_duration_statement": "-1",
+    "log_min_duration_sample": "-1",
+    "log_transaction_sample_rate": "0",
+    "pgaudit.log": "none",
+}
+_EXACT_FORMATS: Final = ("extra_float_digits = 3", "datestyle = ISO", "intervalstyle = postgres")
+"""Rows are sent as text. A subscriber requests these formats itself only from PostgreSQL 15 on."""
+_SEQUENCES_PER_STATEMENT: Final = 200
+"""Each takes a lock, and the lock table is limited."""
+_WRITE_MARKER: Final = f"UPDATE {NAME}.marker SET number = number + 1 RETURNING number"
+_READ_MARKER: Final = f"SELECT number FROM {NAME}.marker"
+_DIGEST: Final = "ARRAY[count(*), sum(hashtextextended(ROW(t.*)::text, 0))]::text[]"
+_LOCK_WRITERS: Final = f"LOCK {NAME}.marker IN EXCLUSIVE MODE"
+_LOCKS: Final = """pg_locks JOIN pg_stat_activity USING (pid)
+ WHERE relation = %s::regclass AND database = datid AND datname = current_database() AND pid <> pg_backend_pid()"""
+_CANCEL_AUTOVACUUM: Final = (
+    f"SELECT pg_cancel_backend(pid) FROM {_LOCKS} AND backend_type = 'autovacuum worker' AND query !~ 'wraparound'"
+)
+"""The server does the same, but only for a statement that has waited for ``deadlock_timeout``."""
+_ALL_DATABASES: Final = (
+    "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> 'template1'"
+)
+"""A connection limit of -2 marks a database whose DROP was interrupted."""
+_RUN_AS_OWNER: Final = """
+SELECT ', run_as_owner' FROM pg_class JOIN pg_roles r ON r.oid = relowner
+ WHERE relrowsecurity AND relforcerowsecurity AND relpersistence = 'p' AND NOT (rolsuper OR rolbypassrls)
+   AND current_setting('server_version_num')::int >= 160000
+"""
+"""Since PostgreSQL 16, rows are applied as the table's owner, which fails if row-level security applies to it."""
+_CAPACITY: Final = """
+SELECT name, setting::int, used FROM pg_settings JOIN (VALUES
+    ('max_logical_replication_workers', 0), ('max_worker_processes', 2),
+    ('max_replication_slots', 4 + (SELECT count(*) FROM pg_replication_slots WHERE slot_name !~ '^upgrade_')),
+    ('max_wal_senders', 2 + (SELECT count(*) FROM pg_replication_slots WHERE slot_name !~ '^upgrade_'))
+) AS limits (name, used) USING (name)
+"""
+"""The limits of which each database needs one unit, with the number that is used or kept in reserve."""
+
+
+async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Run ``calls`` concurrently. The first exception is raised only once all have ended."""
+    results: list[T] = []
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results
+
+
+class _Session:
+    """A superuser's connection to one database, opened on first use. Its methods raise `PostgresError`."""
+
+    def __init__(self, dsn: str, database: str) -> None:
+        self.database, self.slot = database, get_slot_name(database)
+        self._dsn = make_conninfo(dsn, dbname=database, application_name=NAME, connect_timeout=10)
+        self._connection: psycopg.AsyncConnection[tuple[Any, ...]] | None = None
+
+    async def connect(self) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+        try:
+            self._connection = self._connection or await connect(self._dsn, _SETTINGS, prepare_threshold=None)
+        except psycopg.Error as error:
+            raise PostgresError(f"could not connect to database {self.database}: {format_error(error)}") from error
+        return self._connection
+
+    async def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            await connection.close()
+
+    async def fetch(self, query: str, *values: object) -> Rows:
+        """Return the rows of the last statement. Several statements run as one transaction."""
+        try:
+            cursor = await (await self.connect()).execute(query.encode(), values or None)
+            while cursor.nextset():
+                pass
+            return await cursor.fetchall() if cursor.description else []
+        except psycopg.Error as error:
+            raise PostgresError(f"database {self.database}: {format_error(error)}") from error
+
+    async def fetch_value(self, query: str, *values: object) -> Any:
+        rows = await self.fetch(query, *values)
+        return rows[0][0] if rows else None
+
+    @asynccontextmanager
+    async def transaction(self, begin: str) -> AsyncIterator[None]:
+        """Begin a transaction with the statements ``begin``, and commit it unless the block fails."""
+        try:
+            await self.fetch(f"BEGIN; {begin}")
+            yield
+        except PostgresError:
+            await self.close()
+            raise
+        await self.fetch("COMMIT")
+
+    async def wait_for(self, query: str, timeout_ms: float, *values: object) -> bool:
+        """Return whether ``query`` returned a row within the timeout."""
+        began_s = time.monotonic()
+        while not await self.fetch(query, *values):
+            if (waited_s := time.monotonic() - began_s) > timeout_ms / 1000:
+                return False
+            await asyncio.sleep(min(max(waited_s / 10, 0.001), 0.2))
+        return True
+
+    async def retry_locks(self, relation: str, attempt: Callable[[str], Awaitable[T]]) -> T:
+        """Repeat ``attempt``, which begins with the given statement, while ``relation`` is in use.
+
+        Clients queue behind a waiting lock request, so each wait is short.
+        """
+        deadline_s = time.monotonic() + _TIMEOUTS.lock_wait_ms / 1000
+        while True:
+            try:
+                return await attempt(f"SET LOCAL lock_timeout = {_TIMEOUTS.lock_timeout_ms}")
+            except PostgresError as error:
+                if not isinstance(error.__cause__, psycopg.errors.LockNotAvailable | psycopg.errors.DeadlockDetected):
+                    raise
+                if time.monotonic() > deadline_s:
+                    raise await self.describe_blockers(relation) from error
+            await self.fetch(_CANCEL_AUTOVACUUM, relation)
+            await asyncio.sleep(_TIMEOUTS.lock_retry_ms / 1000)
+
+    async def alter(self, relation: str, statements: str) -> None:
+        await self.retry_locks(relation, lambda set_timeout: self.fetch(f"{set_timeout}; {statements}"))
+
+    async def describe_blockers(self, relation: str) -> PostgresError:
+        query = f"SELECT format('process %%s (%%s)', pid, usename) FROM {_LOCKS} ORDER BY xact_start LIMIT 3"
+        names = ", ".join(name for (name,) in await self.fetch(query, relation)) or "a prepared or a past transaction"
+        subject = "writes are in progress" if relation == f"{NAME}.marker" else f"table {relation} is in use"
+        return PostgresError(f"database {self.database}: {subject} by {names}. End long transactions and try again")
+
+
+class ReplicatedDatabases:
+    """The databases of one cluster that an upgrade replicates. Methods are idempotent, and raise `PostgresError`."""
+
+    def __init__(self, dsn: str, databases: Sequence[str]) -> None:
+        self._dsn = dsn
+        self._sessions = {name: _Session(dsn, name) for name in databases}
+        self._snapshots = {name: _Session(dsn, name) for name in databases}
+        self._shared = self._sessions.get(DATABASE) or _Session(dsn, DATABASE)
+        self._sequences: dict[str, list[str]] = {}
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, dsn: str, *databases: str) -> AsyncIterator[ReplicatedDatabases]:
+        # A connection to template1 would block CREATE DATABASE, and new databases would inherit the fence.
+        self = cls(dsn, [name for name in databases if name != "template1"])
+        try:
+            yield self
+        finally:
+            for session in (self._shared, *self._sessions.values(), *self._snapshots.values()):
+                await session.close()
+
+    async def _for_each(self, action: Callable[[_Session], Awaitable[T]]) -> dict[str, T]:
+        return dict(zip(self._sessions, await gather_all(map(action, self._sessions.values())), strict=True))
+
+    async def find_refusals(self) -> list[Refusal]:
+        """Return the reasons why logical replication would fail or lose data. Changes nothing."""
+        refusals = []
+        for name, value, used in await self._shared.fetch(_CAPACITY):
+            if value < (needed := used + len(self._sessions)):
+                fix = f"run `holdfast config set {name}={needed}` and `holdfast restart --rolling`"
+                refusals.append(Refusal(f"{name} = {value} is too low for {len(self._sessions)} databases", fix))
+        for database, session in self._sessions.items():
+            found = await session.fetch(objects.REFUSALS)
+            found += check_objects(await read_database_inventory(session.fetch))
+            found += await session.fetch(UNTRUSTED_CODE)
+            for (table,) in await session.fetch(objects.KEYLESS_TABLES):
+                try:
+                    # Not planned, because the planner evaluates the owner's functions in index expressions.
+                    await session.fetch(f"PREPARE probe AS SELECT DISTINCT * FROM ONLY {table}; DEALLOCATE probe")
+                except PostgresError as error:
+                    if isinstance(cause := error.__cause__, psycopg.errors.UndefinedFunction):
+                        problem = f"table {table} has no key, and PostgreSQL {format_error(cause)}"
+                        found.append((problem, "add a primary key that is not deferrable"))
+                    elif not isinstance(cause, psycopg.errors.SyntaxError):  # a table without columns
+                        raise
+            refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
+        return refusals
+
+    async def find_untrusted_code(self) -> list[Refusal]:
+        """Return the ways in which a restore or a subscription could run another role's code as a superuser."""
+        refusals: list[Refusal] = []
+        for database, session in self._sessions.items():
+            found = await session.fetch(objects.UNRESTRICTED_STATEMENTS)  # first, because one may commit meanwhile
+            found += await session.fetch(UNTRUSTED_CODE)
+            refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
+        return refusals
+
+    async def prepare(self) -> None:
+        """Create the role and the objects, refuse DDL, and give every table its trigger and its publication."""
+        if not await self._shared.fetch_value("SELECT to_regrole(%s)", NAME):
+            formats = "".join(f"; ALTER ROLE {NAME} SET {setting}" for setting in _EXACT_FORMATS)
+            await self._shared.fetch(f"CREATE ROLE {NAME} LOGIN REPLICATION{formats}")
+        await self._for_each(_prepare_database)
+
+    async def create_slots(self) -> Lsn:
+        """Create the missing or invalidated slots, which waits for the transactions in progress.
+
+        Returns a position from which all slots can stream, and that survives a failover.
+        """
+        position, slot = Lsn(0), "pg_replication_slots WHERE slot_name = %s"
+        for session in self._sessions.values():
+            drop = f"SELECT pg_drop_replication_slot(slot_name) FROM {slot} AND wal_status = 'lost'"
+            await session.fetch(drop, session.slot)
+            read = f"SELECT confirmed_flush_lsn::text FROM {slot}"
+            create = "SELECT lsn::text FROM pg_create_logical_replication_slot(%s, 'pgoutput')"
+            lsn = await session.fetch_value(read, session.slot) or await session.fetch_value(create, session.slot)
+            position = max(position, Lsn.parse(lsn))
+        await self._shared.fetch(EMPTY_COMMIT)
+        return position
+
+    async def set_password(self, password: str) -> None:
+        secret = (await self._shared.connect()).pgconn.encrypt_password(password.encode(), b"", b"scram-sha-256")
+        await self._shared.fetch(f"ALTER ROLE {NAME} PASSWORD {quote_literal(secret.decode())}")
+
+    async def subscribe(self, proxies: list[tuple[str, str]], password: str, requires_tls: bool, start: Lsn) -> None:
+        """Subscribe through the other cluster's proxies (host, port). A new subscription is disabled at ``start``."""
+        hosts, ports = map(",".join, zip(*proxies, strict=True))
+        base = make_conninfo(
+            host=hosts, port=ports, user=NAME, password=password, sslmode="require" if requires_tls else "prefer",
+            gssencmode="disable", connect_timeout=5, tcp_user_timeout=10_000,
+        )  # fmt: skip
+        for database, session in self._sessions.items():
+            conninfo = quote_literal(make_conninfo(base, dbname=database))
+            await session.fetch("SET track_activities = off")  # members of pg_monitor would see the password
+            if await session.fetch(f"SELECT 1 FROM {SUBSCRIPTION}"):
+                await session.fetch(f"ALTER SUBSCRIPTION {NAME} CONNECTION {conninfo}")
+                continue
+            as_superuser = await session.fetch_value(_RUN_AS_OWNER)
+            await session.fetch(
+                f"CREATE SUBSCRIPTION {NAME} CONNECTION {conninfo} PUBLICATION {NAME} WITH (create_slot = false, "
+                f"slot_name = {session.slot}, copy_data = false, enabled = false, streaming = off, "
+                f"synchronous_commit = on{as_superuser or ''}); {_build_origin_advance(start)}"
+            )
+
+    async def set_synchronous(self, is_synchronous: bool) -> None:
+        """Choose whether each applied transaction waits for the standbys. If not, a failover can lose some."""
+        level = "on" if is_synchronous else "false"  # the agent would replace "off", which is the default
+        statement = f"ALTER SUBSCRIPTION {NAME} SET (synchronous_commit = {level})"
+        await self._for_each(lambda session: session.fetch(statement))
+
+    async def settle(self, generation: int, is_active: bool) -> None:
+        """Open the fence and stop the subscriptions, or do the opposite, unless a later generation has been applied."""
+        await self._for_each(lambda session: session.fetch(f"SELECT {NAME}.settle({generation:d}, {is_active})"))
+
+    async def read_settlement(self) -> tuple[int, bool]:
+        """Return the newest generation that a fence has reached, and whether this cluster is active in it."""
+        values = await self._for_each(lambda session: session.fetch_value(f"SELECT {FENCE_VALUE}"))
+        newest = max(values.values(), default=0)
+        return newest // 2, newest % 2 == 0
+
+    async def settle_publishers(self, generation: int, is_active: bool) -> None:
+        """Do the same in the other cluster, whose proxies admit replication connections even while it is fenced."""
+        await self._run_on_publishers(f"SELECT {NAME}.settle({generation:d}, {is_active})")
+
+    async def check_publishers(self) -> None:
+        """Connect to the other cluster as the subscriptions would, even if they are disabled."""
+        await self._run_on_publishers("SELECT 1")
+
+    async def _run_on_publishers(self, statement: str) -> None:
+        for database, session in self._sessions.items():
+            if (conninfo := await session.fetch_value(f"SELECT subconninfo FROM {SUBSCRIPTION}")) is None:
+                raise PostgresError(f"database {database} has no subscription {NAME}")
+            try:
+                async with await connect(conninfo, {"synchronous_commit": "on"}, replication="database") as remote:
+                    await remote.execute(statement.encode())
+            except psycopg.Error as error:
+                raise PostgresError(f"database {database} of the other cluster: {format_error(error)}") from error
+
+    async def advance_idle_slots(self) -> None:
+        """Release the WAL of a cluster that only applies the other's changes, which must not be sent back."""
+        for session in self._sessions.values():
+            # Read first: a cluster that is a subscriber afterwards has no unreplicated write before this position.
+            lsn = await session.fetch_value("SELECT pg_current_wal_flush_lsn()::text")
+            if await session.fetch_value(f"{LOCK_FENCE}; SELECT {FENCE_VALUE}") % 4 != 1:
+                continue
+            await session.fetch(
+                f"SELECT pg_replication_slot_advance(slot_name, '{lsn}') FROM pg_replication_slots WHERE NOT active "
+                f"AND slot_name = '{session.slot}' AND confirmed_flush_lsn < '{lsn}'"
+            )
+
+    async def write_markers(self) -> dict[str, int]:
+        """Commit a change in every database, for `wait_for_markers` on the subscriber."""
+        return await self._for_each(lambda session: session.fetch_value(_WRITE_MARKER))
+
+    async def wait_for_markers(self, markers: dict[str, int], timeout_ms: float) -> list[str]:
+        """Return the databases that have not applied their marker, and so all earlier commits, within the timeout."""
+        query = f"{_READ_MARKER} WHERE number >= %s"
+        arrived = await self._for_each(lambda session: session.wait_for(query, timeout_ms, markers[session.database]))
+        return [database for database, has_arrived in arrived.items() if not has_arrived]
+
+    async def close_fence(self, generation: int, timeout_ms: int) -> dict[str, int]:
+        """Wait for the writing transactions, refuse all later ones, and return the markers that follow the last."""
+
+        async def close(session: _Session) -> int:
+            state = 2 * generation + 1
+            try:
+                async with session.transaction(f"SET LOCAL lock_timeout = {timeout_ms:d}; {LOCK_FENCE}"):
+                    await _require(session, f"{FENCE_VALUE} <= {state}")
+                    query = f"{_LOCK_WRITERS}; SELECT {NAME}.write_fence({state}); {_WRITE_MARKER}"
+                    return int(await session.fetch_value(query))
+            except PostgresError as error:
+                if isinstance(error.__cause__, psycopg.errors.LockNotAvailable):
+                    raise await session.describe_blockers(f"{NAME}.marker") from error
+                raise
+
+        return await self._for_each(close)
+
+    async def read_sequences(self) -> SequenceStates:
+        async def read(session: _Session) -> dict[str, tuple[int, bool]]:
+            states = {}
+            for batch in _split(await self._list_sequences(session)):
+                query = " UNION ALL ".join(f"SELECT {quote_literal(s)}, last_value, is_called FROM {s}" for s in batch)
+                states.update({name: (value, is_called) for name, value, is_called in await session.fetch(query)})
+            return states
+
+        return await self._for_each(read)
+
+    async def _list_sequences(self, session: _Session) -> list[str]:
+        if session.database not in self._sequences:
+            self._sequences[session.database] = [name for (name,) in await session.fetch(objects.SEQUENCES)]
+        return self._sequences[session.database]
+
+    async def write_sequences(self, generation: int, states: SequenceStates) -> Lsn:
+        """Set the sequences of a fenced subscriber, unless ``generation`` is over.
+
+        Returns a position after all changes that it has applied. These survive a failover, as does the position.
+        """
+        current = await self.read_sequences()
+
+        async def write(session: _Session) -> None:
+            own = current[session.database]
+            changed = [(s, *state) for s, state in states[session.database].items() if own.get(s, state) != state]
+            for batch in _split(changed):
+                async with session.transaction(LOCK_FENCE):
+                    await _require(session, f"{FENCE_VALUE} % 4 = 1 AND {FENCE_VALUE} < {2 * generation}")
+                    query = "SELECT setval(s, v, c) FROM unnest(%s::regclass[], %s::int8[], %s::bool[]) AS t (s, v, c)"
+                    await session.fetch(query, *map(list, zip(*batch, strict=True)))
+
+        await self._for_each(write)
+        lsn = await self._shared.fetch_value(f"{EMPTY_COMMIT}; SELECT pg_current_wal_flush_lsn()::text")
+        return Lsn.parse(lsn)
+
+    async def skip_to(self, generation: int, position: Lsn) -> None:
+        """Make the disabled subscriptions resume at ``position``, provided that ``generation`` closed the fence.
+
+        Advancing the slots would not do: their copies on the other cluster's standbys lag behind.
+        """
+
+        async def skip(session: _Session) -> None:
+            async with session.transaction(LOCK_FENCE):
+                await _require(session, f"{FENCE_VALUE} = {2 * generation + 1}")
+                await session.fetch(f"{_build_origin_advance(position)}; {EMPTY_COMMIT}")
+
+        await self._for_each(skip)
+
+    async def read_definitions(self, is_shared_only: bool) -> dict[str, str]:
+        """Return a hash of each object that replication does not cover, by description."""
+        rows = await self._shared.fetch(objects.SHARED_DEFINITIONS)
+        for database, session in () if is_shared_only else self._sessions.items():
+            rows += ((f"{name} in database {database}", v) for name, v in await session.fetch(objects.DEFINITIONS))
+        return {name: hashlib.sha256(value.encode()).hexdigest()[:16] for name, value in rows}
+
+    async def list_unprepared_tables(self) -> list[str]:
+        found = await self._for_each(lambda session: session.fetch(objects.UNPREPARED_TABLES))
+        return [f"{row[0]} in database {database}" for database, rows in found.items() for row in rows]
+
+    async def stop_at_next_marker(self, database: str) -> None:
+        """Make the subscription wait before its next marker, until `take_subscriber_snapshot`."""
+        await self._sessions[database].fetch(f"BEGIN; LOCK {NAME}.marker IN SHARE MODE")
+
+    async def take_publisher_snapshot(self, database: str) -> int:
+        """Take a snapshot that has exactly the commits before a new marker, and return that marker."""
+        session = self._sessions[database]
+
+        async def attempt(set_timeout: str) -> int:
+            async with session.transaction(f"{set_timeout}; {_LOCK_WRITERS}"):
+                await self._take_snapshot(database)
+                return int(await session.fetch_value(_WRITE_MARKER))
+
+        await self._snapshots[database].connect()
+        return await session.retry_locks(f"{NAME}.marker", attempt)
+
+    async def take_subscriber_snapshot(self, database: str, marker: int, timeout_ms: int) -> bool:
+        """Take a snapshot once the subscription waits at ``marker``, and let it continue. Return False on timeout."""
+        session = self._sessions[database]
+        is_waiting = await session.wait_for(
+            f"SELECT 1 FROM pg_locks JOIN pg_database d ON d.oid = database WHERE datname = current_database() "
+            f"AND relation = '{NAME}.marker'::regclass AND mode = 'RowExclusiveLock' AND NOT granted",
+            timeout_ms,
+        )
+        applied = await self._take_snapshot(database)
+        await session.fetch("ROLLBACK")
+        return is_waiting and applied == marker - 1
+
+    async def _take_snapshot(self, database: str) -> int:
+        begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+        return int(await self._snapshots[database].fetch_value(f"{begin}; {_READ_MARKER}"))
+
+    async def digest_tables(self, database: str, only: list[str] | None) -> dict[str, tuple[int, str]]:
+        """Return the row count and an order-independent hash of the tables in the snapshot, and release it."""
+        session = self._snapshots[database]
+        reader = OwnerReader(await self._sessions[database].connect())  # the snapshot's transaction is read-only
+        digests = {}
+        await session.fetch("SAVEPOINT unlocked")
+        try:
+            for table, oid, schema, name in await session.fetch(objects.TABLES):
+                if only is None or table in only:
+                    call = await reader.bind(oid, (schema, name), f"SELECT {_DIGEST} FROM ONLY {table} t")
+                    count, total = await session.fetch_value(call)
+                    await session.fetch("ROLLBACK TO unlocked")  # also undoes any SET by the owner's code
+                    digests[table] = int(count), str(total)
+        except psycopg.Error as error:
+            raise PostgresError(f"database {database}: {format_error(error)}") from error
+        await self._sessions[database].fetch("DISCARD TEMP")
+        await session.close()
+        return digests
+
+    async def remove(self, keeps_fence: bool) -> None:
+        """Drop the subscriptions, slots, publications and role. Unless ``keeps_fence``, undo all of `prepare`.
+
+        Covers every database, because one may have been renamed or copied. Does not contact the other cluster.
+        """
+        for (database,) in await self._shared.fetch(_ALL_DATABASES):
+            self._sessions.setdefault(database, _Session(self._dsn, database))
+        has_role = await self._shared.fetch_value("SELECT to_regrole(%s)", NAME)
+        slot = f"pg_replication_slots WHERE database = current_database() AND slot_name ~ '{objects.SLOT_PATTERN}'"
+        for session in self._sessions.values():
+            if await session.fetch(f"SELECT 1 FROM {SUBSCRIPTION}"):
+                alter = f"ALTER SUBSCRIPTION {NAME}"
+                await session.fetch(f"{alter} DISABLE; {alter} SET (slot_name = NONE); DROP SUBSCRIPTION {NAME}")
+            await session.fetch(f"SELECT pg_terminate_backend(active_pid, {_TIMEOUTS.lock_wait_ms}) FROM {slot}")
+            await session.fetch(f"SELECT pg_drop_replication_slot(slot_name) FROM {slot}")
+            await session.fetch(f"DROP PUBLICATION IF EXISTS {NAME}")
+            if has_role:
+                await session.fetch(f"DROP OWNED BY {NAME}")
+        await self._shared.fetch(f"DROP ROLE IF EXISTS {NAME}")
+        if not keeps_fence:
+            await self._for_each(_remove_objects)
+
+
+async def _is_installed(session: _Session) -> bool:
+    """Return whether the schema exists and is the superuser's; another role could have put its own code there."""
+    query = "SELECT 1 FROM pg_namespace WHERE nspname = %s AND pg_get_userbyid(nspowner) = current_user"
+    return bool(await session.fetch(query, NAME))
+
+
+async def _prepare_database(session: _Session) -> None:
+    if not await _is_installed(session):
+        await session.fetch(objects.INSTALL)
+    if now := await session.fetch_value(f"SELECT now()::text WHERE {objects.INSTALLED_AT} IS NULL"):
+        await session.fetch(f"COMMENT ON SCHEMA {NAME} IS {quote_literal(now)}")
+    if problem := await session.fetch_value(UNTRUSTED_CODE):  # until now, the schema could change
+        raise PostgresError(f"in database {session.database}, {problem}: run `holdfast upgrade major abort`")
+    for table, has_rows, lacks_identity in await session.fetch(objects.UNPREPARED_TABLES):
+        if lacks_identity:  # it is newer than the last check, and UPDATE would fail once it is published
+            raise PostgresError(
+                f"table {table} in database {session.database} has no replica identity: "
+                "run `holdfast upgrade major abort`, add a primary key, and start again"
+            )
+        publish = f"ALTER PUBLICATION {NAME} ADD TABLE ONLY {table}" if has_rows else ""
+        await session.alter(
+            table,
+            f"CREATE TRIGGER {NAME} BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table} EXECUTE FUNCTION "
+            f"{NAME}.check_fence(); ALTER TABLE ONLY {table} ENABLE ALWAYS TRIGGER {NAME}; {publish}",
+        )
+
+
+async def _remove_objects(session: _Session) -> None:
+    if not await _is_installed(session):
+        return
+    for (table,) in await session.fetch("SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = %s", NAME):
+        await session.alter(table, f"DROP TRIGGER {NAME} ON {table}")
+    for (grant,) in await session.fetch(f"SELECT statement FROM {NAME}.undo"):
+        body = f"BEGIN {grant}; EXCEPTION WHEN undefined_object THEN NULL; END"  # the role may have been dropped
+        await session.fetch(f"DO {quote_literal(body)}")
+    await session.alter(f"{NAME}.marker", f"DROP SCHEMA {NAME} CASCADE")
+
+
+async def _require(session: _Session, condition: str) -> None:
+    if not await session.fetch_value(f"SELECT {condition}"):
+        raise PostgresError(f"database {session.database}: the switch took too long, and an agent has ended it")
+
+
+def _build_origin_advance(position: Lsn) -> str:
+    return f"SELECT pg_replication_origin_advance('pg_' || oid, '{position}') FROM {SUBSCRIPTION}"
+
+
+def _split(items: list[T]) -> list[list[T]]:
+    return [items[i : i + _SEQUENCES_PER_STATEMENT] for i in range(0, len(items), _SEQUENCES_PER_STATEMENT)]

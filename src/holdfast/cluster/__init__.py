@@ -1,0 +1,1 @@
+"""Operations on a whole cluster, and the continuity of its logical slots."""

@@ -1,0 +1,173 @@
+"""The primary's part: it identifies slots, watches their consumers, records gaps and answers the standbys."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from holdfast.api.service import AgentContext, NotPrimaryError
+from holdfast.cluster.cdc import rules
+from holdfast.cluster.cdc.queries import SlotStore, is_logical
+from holdfast.cluster.cdc.types import (
+    Slot,
+    SlotMarker,
+    SlotRegistry,
+    SlotsReport,
+    SlotStatus,
+    SyncRequest,
+    SyncResponse,
+)
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.dcs.interface import ABSENT_REVISION
+from holdfast.ha.observation import Observation
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.quorum_lsn import sample_quorum_progress
+from holdfast.system.clock import monotonic_ms
+
+
+class PrimarySlots:
+    """State of a primary during one epoch. Methods raise `HoldfastError` and `OSError`."""
+
+    def __init__(
+        self, agent: AgentContext, instance: Instance, observe: Callable[[], Observation | None], inherited: list[Slot]
+    ) -> None:
+        self.epoch, self._inherited = agent.epoch, inherited
+        self._agent, self._instance, self._observe = agent, instance, observe
+        self._store = SlotStore(instance)
+        self._lock = asyncio.Lock()
+        self._position: WalPosition | None = None
+        self._quorum_lsn = Lsn(0)
+        self._consumers: dict[str, rules.ConsumerActivity] = {}
+        self._feedback: dict[str, int | None] = {}
+        self._registry: SlotRegistry | None = None
+        self._requests: dict[str, tuple[SyncRequest, int]] = {}
+        """The last request of each standby, with its time."""
+        self._not_ready_since_ms: dict[str, int] = {}
+        self._restarting: tuple[str | None, int] = None, 0
+        """The standby that may restart, and the time at which another one may if it has not returned."""
+
+    @property
+    def slots(self) -> list[Slot]:
+        return [consumer.slot for consumer in self._consumers.values()]
+
+    def _require_observation(self) -> Observation:
+        o = self._observe()
+        if o is None or not self._agent.serves_writes() or self._agent.epoch != self.epoch:
+            raise NotPrimaryError("this node is no longer the primary")
+        return o
+
+    async def refresh(self) -> None:
+        """Sample the slots, and give new ones an ID."""
+        async with self._lock:
+            slots = await self._store.list_slots("primary") if is_logical(self._instance) else {}
+            slots = {name: slot for name, slot in slots.items() if not slot.is_temporary}
+            observed = self._require_observation().server.position
+            flush_lsn = max(p.lsn for p in (observed, self._position, WalPosition(0, Lsn(0))) if p is not None)
+            if slots:
+                sample = await sample_quorum_progress(self._instance)
+                flush_lsn, self._quorum_lsn = Lsn(sample.flush_lsn), Lsn(max(self._quorum_lsn, sample.quorum_lsn))
+                self._feedback = await self._store.read_feedback()
+            position, consumers, now_ms = WalPosition(self.epoch, flush_lsn), {}, monotonic_ms()
+            for name, slot in slots.items():
+                if slot.marker is not None and not slot.marker.is_ready:  # the attempt before the promotion failed
+                    await self._store.drop(name)
+                    continue
+                marker = None if slot.is_table_sync else SlotMarker(slot.slot_id or position, self.epoch, True)
+                if marker is not None and marker != slot.marker:
+                    await self._store.write_marker(name, marker)
+                marked, lag_bytes = replace(slot, marker=marker), flush_lsn - slot.confirmed_lsn
+                consumers[name] = rules.track_consumer(self._consumers.get(name), marked, lag_bytes, now_ms)
+            self._position, self._consumers = position, consumers
+            # The setting takes effect when this server becomes a standby.
+            self._instance.configuration.needs_feedback = bool(rules.select_copied(self.slots))
+
+    async def store_registry(self, *, force: bool = False) -> None:
+        """Bring the DCS record up to date. Without slots and gaps, it is read only once unless ``force`` is set."""
+        known = self._registry
+        if self._position is None or not (force or known is None or known.slot_ids or known.gaps or self._consumers):
+            return
+        key = DcsKeys(self._agent.settings.cluster.name).logical_slots
+        entry = await self._agent.dcs.get(key)
+        stored = SlotRegistry() if entry is None else SlotRegistry.from_json(entry.value)
+        node = self._require_observation().node
+        registry = rules.update_registry(stored, self.slots, self._position, node, self._inherited)
+        revision = ABSENT_REVISION if entry is None else entry.revision
+        if registry is stored or await self._agent.dcs.compare_and_swap(key, registry.to_json(), revision):
+            self._registry = registry
+
+    async def answer(self, request: SyncRequest) -> SyncResponse:
+        """Record a standby's report, and return what it needs next."""
+        if self._position is None:
+            await self.refresh()
+        now_ms, slots, files = monotonic_ms(), rules.select_copied(self.slots), {}
+        self._requests[request.node] = request, now_ms
+        response = SyncResponse(self.epoch, slots, self._quorum_lsn, self._feedback.get(request.node))
+        for slot in slots:
+            with contextlib.suppress(PostgresError):  # the slot or a snapshot has just been removed
+                if slot.name in request.wanted_files and (found := await self._store.read_files(slot)):
+                    files[slot.name] = found
+        if files:  # a file may belong to a slot that has replaced the sampled one
+            await self.refresh()
+            current = {slot.name: slot.slot_id for slot in self.slots}
+            files = {s.name: files[s.name] for s in slots if s.name in files and current.get(s.name) == s.slot_id}
+        if request.needs_snapshot:
+            await self._store.session.fetch("SELECT pg_log_standby_snapshot()")
+        return replace(response, files=files, restart_blocker=self._grant_restart(request, now_ms))
+
+    def _grant_restart(self, request: SyncRequest, now_ms: int) -> str | None:
+        node, until_ms = self._restarting
+        # A standby sends requests only while it streams, so one that needs no restart has returned.
+        if now_ms >= until_ms or (node == request.node and not request.wants_restart):
+            self._restarting = None, 0
+        if not request.wants_restart:
+            return "no restart was requested"
+        blocker = rules.find_standby_restart_blocker(self._require_observation(), request.node, self._restarting[0])
+        if blocker is None:
+            self._restarting = request.node, now_ms + Timeouts.slot_ready_timeout_ms
+        return blocker
+
+    def _find_problem(self, slot: Slot, node: str) -> str | None:
+        request, at_ms = self._requests.get(node, (None, 0))
+        if request is None or monotonic_ms() - at_ms > Timeouts.slot_report_timeout_ms:
+            return "the standby has not reported; if that lasts, check that it streams and has wal_level = logical"
+        if request.slot_ids.get(slot.name) != slot.slot_id or slot.name not in request.problems:
+            return "the standby has not copied it yet"
+        return request.problems[slot.name]
+
+    async def read_report(self) -> SlotsReport:
+        """Sample the slots, record them unless the DCS is unavailable, and describe them."""
+        await self.refresh()
+        with contextlib.suppress(HoldfastError, TimeoutError):
+            async with asyncio.timeout(Timeouts.slot_sync_interval_ms / 1000):
+                await self.store_registry(force=True)
+        return self._build_report()
+
+    def _build_report(self) -> SlotsReport:
+        o, statuses = self._require_observation(), list[SlotStatus]()
+        assert o.cluster_state is not None
+        standbys = [node for node in o.cluster_state.data_nodes if node != o.node and o.policy.is_promotable(node)]
+        for consumer in self._consumers.values():
+            assert self._position is not None
+            problems = {node: self._find_problem(consumer.slot, node) for node in standbys}
+            statuses.append(rules.build_status(consumer, self._position.lsn, problems))
+        is_async = not o.cluster_state.committed.quorum.num_sync
+        gaps = () if self._registry is None else self._registry.gaps
+        return SlotsReport(o.node, is_logical(self._instance), is_async, tuple(statuses), gaps)
+
+    def list_findings(self) -> Iterator[HealthFinding]:
+        report, now_ms = self._build_report(), monotonic_ms()
+        since_ms = self._not_ready_since_ms = {
+            status.name: self._not_ready_since_ms.get(status.name, now_ms)
+            for status in report.slots
+            if status.not_ready_on and not self._consumers[status.name].slot.is_table_sync
+        }
+        yield from map(rules.describe_gap, report.gaps)
+        for status in report.slots:
+            is_overdue = now_ms - since_ms.get(status.name, now_ms) >= Timeouts.slot_ready_timeout_ms
+            yield from rules.list_findings(status, is_overdue=is_overdue)

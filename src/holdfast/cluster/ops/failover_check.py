@@ -1,0 +1,53 @@
+"""Prediction of a failover from the cluster's current state."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from holdfast.api.client import ClusterClient
+from holdfast.api.events import read_events
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import HoldfastError
+from holdfast.ha.failover_forecast import (
+    ClusterForecast,
+    ClusterSnapshot,
+    DurationEstimate,
+    build_forecast,
+    list_unknown_nodes,
+)
+from holdfast.incident.failover_history import FailoverHistory, find_last_failover
+
+
+async def read_forecast(cluster: ClusterClient) -> ClusterForecast:
+    """Predict a failover, with the RTO from the last failover.
+
+    Raises `DcsUnavailableError`, or `HoldfastError` if there is no cluster state.
+    """
+    events, _ = await read_events(cluster)
+    return await forecast_failover(cluster, estimate_rto(find_last_failover(events)))
+
+
+async def forecast_failover(cluster: ClusterClient, rto: DurationEstimate | None = None) -> ClusterForecast:
+    """Predict a failover like `read_forecast`, but without reading the event log."""
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None:
+        raise HoldfastError("the DCS has no cluster state: see `holdfast status`")
+    reports = await cluster.fetch_voter_reports()
+    forecast = build_forecast(ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto))
+    unknown = [name for name in list_unknown_nodes(reports) if name != forecast.primary]
+    loss = forecast.on_primary_loss
+    if not unknown or loss.candidate is not None:
+        return forecast
+    reason = f"{loss.reason} (not counting {', '.join(unknown)}, whose state is unknown)"
+    return replace(forecast, on_primary_loss=replace(loss, reason=reason))
+
+
+def estimate_rto(history: FailoverHistory | None) -> DurationEstimate | None:
+    """Estimate the RTO from an unplanned failover, excluding detection and any wait for approval."""
+    if history is None or history.switchover or history.serving_ms is None or history.opened_ms is None:
+        return None
+    source = (
+        f"based on the last failover ({history.old_primary} to {history.new_primary}), plus detection: "
+        f"immediate if the process exits, {Timeouts().unreachable_timeout_ms} ms if the host is unreachable"
+    )
+    return DurationEstimate(history.serving_ms - history.opened_ms, source)

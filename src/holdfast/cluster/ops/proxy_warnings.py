@@ -1,0 +1,105 @@
+"""Status messages about the restrictions that a proxy applies and the resources it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from holdfast.core.model.formatting import pluralize
+from holdfast.core.model.server_activity import WINDOW_SAMPLES, ThrottleRule
+
+_THROTTLE_REASONS: Mapping[str, str] = {
+    ThrottleRule.EXPENSIVE: "it saturated a server, at about {cost_ms} ms of CPU time per execution",
+    ThrottleRule.DEADLOCKS: "its executions kept deadlocking",
+    ThrottleRule.PRIORITY: "it gives way to a class of higher weight, during an overload or after a promotion",
+}
+
+
+def describe_restrictions(proxy_status: Mapping[str, Any], texts: Mapping[str, str] | None = None) -> tuple[str, ...]:
+    """Describe the restrictions in a proxy's ``/status``. ``texts`` has the throttled queries by fingerprint."""
+    return (
+        *(f"WARNING proxy: {finding}" for finding in proxy_status.get("findings", ())),
+        *_describe_logins(proxy_status.get("login_storm_waiters", 0)),
+        *_describe_breakers(proxy_status["breakers"]),
+        *_describe_quarantine(proxy_status["quarantine"]),
+        *_describe_throttling(proxy_status.get("throttling", {}), texts or {}),
+        *_describe_lagging_standbys(proxy_status["reads"]["standbys"]),
+        *(text for port, state in proxy_status["admission"].items() for text in _describe_admission(port, state)),
+        *(
+            text
+            for port, pools in proxy_status["pools"].items()
+            for pool in pools
+            for text in _describe_pool(port, pool)
+        ),
+    )
+
+
+def _describe_logins(waiters: int) -> Iterator[str]:
+    if waiters:
+        yield f"LOGINS are paced: up to {waiters} clients were logging in at once"
+
+
+def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:
+    for b in breakers:
+        if b["since_ms"] is not None:
+            since = f"circuit breaker for {b['node']} open for {b['since_ms'] / 1000:.1f} s"
+            yield f"{since}: {b['failures']} consecutive connections failed"
+
+
+def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
+    for s in queries:
+        counts = f"{s['in_flight']} running, {s['waiting']} waiting, {s['refused']} refused"
+        yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): `holdfast quarantine list` shows the statement"
+
+
+def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
+    for limit in state.get("limits", ()):
+        subject = f"class {limit['class']}"
+        if limit["query"] is not None:
+            subject = f"query {limit['query']} of {subject}"
+        if limit.get("port") == "read":
+            subject += " on the read-only port"
+        reason = _THROTTLE_REASONS.get(limit["rule"], "{rule}").format(**limit)
+        if state["mode"] == "observe":
+            line = f"WOULD THROTTLE {subject} (throttling=observe): {reason}"
+        else:
+            amount = f"{limit['limit']:g} at a time"
+            if limit["rule"] == ThrottleRule.EXPENSIVE:
+                amount = f"{min(limit['limit'], state['cpus']):g} of {state['cpus']:g} CPUs"
+            line = f"THROTTLED {subject} to {amount} ({limit['running']} running, {limit['waiting']} waiting): {reason}"
+        yield f"{line}: {texts[limit['query']]}" if limit["query"] in texts else line
+
+
+def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:
+    for s in standbys:
+        if s["replay_lsn"] is not None and not s["eligible"] and s["exclusions"]:
+            lag = "too far" if s["lag_ms"] is None else f"{s['lag_ms'] / 1000:.1f} s"
+            yield f"{s['node']} is excluded from reads: it is {lag} behind"
+
+
+def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
+    """Describe an active ramp or limit, if statements are waiting or were recently rejected."""
+    ramp, refused = state["ramp"], state.get("recent_rejected", 0)
+    details = [f"{state['waiting']} waiting"] if ramp is not None or state.get("recent_waiting") else []
+    details += [f"{refused} refused in the last minute"] if refused else []
+    if ramp is not None:
+        held = ", HELD by the operator" if ramp["held"] else ""
+        rule = f"RAMP of epoch {ramp['epoch']}: {ramp['percent']} % of baseline concurrency {ramp['baseline']}{held}"
+    elif state["limit"] is not None:
+        rule = f"the {port} port admits at most {pluralize(state['limit'], 'statement')} at once"
+    else:
+        rule = f"the {port} port enforces the policy's class limits"
+    if details:
+        yield f"{rule}; {', '.join(details)} (`holdfast ramp show`)"
+
+
+def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[str]:
+    if not pool.get("nearly_full"):
+        return
+    waiting_text = f", {pluralize(pool['waiting'], 'session')} waiting" if pool["waiting"] else ""
+    used = f"{pool['use_percent']} % of its connections in use over {WINDOW_SAMPLES} s{waiting_text}"
+    if pool["capped_by_server"]:
+        hint = f"the server accepts only {pool['open']} connections: raise its max_connections, or shorten transactions"
+    else:
+        hint = "raise proxy.default_pool_size if the server has spare capacity, or shorten transactions"
+    yield f"POOL of {pool['user']} in {pool['database']} (class {pool['class']}, {port} port): {used}; {hint}"

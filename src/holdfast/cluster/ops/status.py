@@ -1,0 +1,610 @@
+"""Cluster status: the data behind ``holdfast status``, its JSON output and its exit status."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, NamedTuple
+
+from holdfast.api.client import ClusterClient
+from holdfast.api.procedure.runner import list_procedures
+from holdfast.api.procedure.types import ProcedureStatus
+from holdfast.api.proxy_status import ProxyResponse, query_proxies
+from holdfast.backup.operations import read_backup_status
+from holdfast.backup.summary import BackupStatus
+from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.ops.switchover import read_scheduled_switchover
+from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
+from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.model.archive import DelayedStandbyReport
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.lease import LeaseRecord
+from holdfast.core.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
+from holdfast.core.model.region_health import RegionHealth, RegionRole
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
+from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
+from holdfast.ha.durability import is_async
+from holdfast.ha.failover_blockers import has_alarm
+from holdfast.ha.failover_forecast import (
+    ClusterForecast,
+    ClusterSnapshot,
+    NodeReports,
+    build_forecast,
+    list_unknown_nodes,
+    summarize_region,
+)
+from holdfast.ha.health_checks import HealthCondition, find_finding, is_receiving
+from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
+from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
+from holdfast.ha.repair_backoff import PROMOTED_EXTERNALLY
+from holdfast.ha.sync_standbys import parse_effective_quorum
+from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
+from holdfast.ha.zones import ZoneRule
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """The status of one node. ``lag_bytes`` is the WAL it is behind the primary, or None if unknown."""
+
+    name: str
+    role: str
+    epoch: int | None
+    position: str | None
+    lag_bytes: int | None
+    streaming: bool | None
+    """None if the agent or its server does not respond."""
+    in_quorum: bool
+    """True if the quorum names the node's current data directory, and that was not promoted outside Holdfast."""
+    agent_alive: bool
+    postgres_port: int | None
+    alarm: str | None
+    progress: str | None = None
+    """The progress of a running clone or rewind."""
+    isolated: str | None = None
+    """The reason why the node rejects client connections, if it is isolated."""
+    delayed_standby: DelayedStandbyReport | None = None
+    cache: CacheReport | None = None
+    """The state of buffer cache prewarming; None if it is disabled."""
+    findings: tuple[HealthFinding, ...] = ()
+    pending_restart: tuple[str, ...] = ()
+    """Parameters and binaries that take effect at the next start of the server."""
+
+
+@dataclass(frozen=True, slots=True)
+class VoterStatus:
+    """One voter's assessment of the primary. ``health_status`` is None without a response or without a primary."""
+
+    name: str
+    health_status: str | None
+    evidence: str
+    rule: str | None
+    would_fail_over: bool
+    readings: tuple[EvidenceItem, ...]
+    subject: str | None = None
+    """The node that is assessed."""
+
+    @property
+    def subject_text(self) -> str:
+        return "itself" if self.subject == self.name else self.subject or "no node"
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and working proxies."""
+
+    location: str
+    """The name of the cluster, or the directory of a local one."""
+    running: bool
+    supervised: bool
+    dcs_reachable: bool
+    epoch: int | None
+    phase: str | None
+    primary: str | None
+    primary_lost: str | None
+    """The primary's failure state, if enough voters agree on it and it has not been replaced yet."""
+    durability: str | None
+    """A description of the current guarantee for acknowledged commits."""
+    quorum: str | None
+    paused: bool
+    unreadable_nodes: tuple[str, ...]
+    """Nodes that the policy excludes from reads."""
+    wait_reason: str | None
+    """The reason why writes or a failover are blocked, with a hint for the operator."""
+    tolerates_primary: bool
+    tolerates_standbys: int
+    tolerates: str
+    proxies: tuple[ProxyRecord, ...]
+    healthy: bool
+    nodes: tuple[NodeStatus, ...]
+    voters: tuple[VoterStatus, ...]
+    votes_needed: int
+    planned_switchover: PlannedSwitchover | None
+    blockers: tuple[str, ...]
+    """Conditions that would block a failover now, or that reduce fault tolerance."""
+    proxy_restrictions: tuple[str, ...]
+    """Active circuit breakers, quarantines, admission limits and pool shortages in the proxies."""
+    problems: tuple[str, ...]
+    """The last errors of crashing processes and of nodes that fail to join."""
+    policy: dict[str, Any] = field(default_factory=dict)
+    """All effective policy settings; empty while the DCS is unavailable."""
+    policy_changes: dict[str, Any] = field(default_factory=dict)
+    """The policy settings that differ from their defaults."""
+    metrics: dict[str, str] = field(default_factory=dict)
+    """Metrics URLs by process name."""
+    consoles: tuple[str, ...] = ()
+    """URLs of the web console."""
+    findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
+    """Findings about proxies, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
+    zones: tuple[ZoneLossForecast, ...] = ()
+    """The effect of losing each zone; empty without zones or without a primary."""
+    backups: BackupStatus | None = None
+    """None while the DCS is unavailable."""
+    procedures: tuple[ProcedureStatus, ...] = ()
+    """Unfinished migrations, upgrades, canaries and rolling restarts."""
+    last_canary: str | None = None
+    """The result of a recent canary, with its reason."""
+    region: RegionHealth | None = None
+    """None in a cluster without another region."""
+    relay: str | None = None
+    """In a standby region, the node that streams from the other region."""
+    connection_strings: ConnectionStrings | None = None
+    """For the read-write port; None if no proxy is known."""
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+class _DcsContents(NamedTuple):
+    cluster_state: ClusterState | None = None
+    records: Mapping[str, NodeRecord] = {}
+    policy: Policy = DEFAULT_POLICY
+    plan: PlannedSwitchover | None = None
+    lease: LeaseRecord | None = None
+    reachable: bool = True
+
+
+async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
+    """Read the DCS. If it becomes unavailable, return what was read until then."""
+    read = _DcsContents(reachable=False)
+    with suppress(DcsUnavailableError):
+        async with cluster.limit_dcs_wait():
+            read = read._replace(cluster_state=await cluster.read_cluster_state())
+            read = read._replace(records=await cluster.node_records())
+            policy = await cluster.read_policy()
+            plan = await read_scheduled_switchover(cluster)
+            read = read._replace(policy=policy, plan=plan, lease=await cluster.read_lease(), reachable=True)
+    return read
+
+
+async def _read_procedures(cluster: ClusterClient) -> tuple[ProcedureStatus, ...]:
+    with suppress(DcsUnavailableError, StoredStateError):
+        return tuple(await list_procedures(cluster))
+    return ()
+
+
+async def _read_last_canary(cluster: ClusterClient) -> str | None:
+    with suppress(DcsUnavailableError):
+        if (entry := await cluster.dcs().get(DcsKeys(cluster.name).canary_result)) is not None:
+            return entry.value.decode(errors="replace")
+    return None
+
+
+async def read_status(cluster: ClusterClient) -> ClusterStatus:
+    """Query the DCS, the agents and the proxies. An unavailable component is reported in the result, not raised."""
+    supervised, running = cluster.is_supervised(), cluster.is_running()
+    reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
+    cluster_state, records, policy, plan, lease, reachable = await _read_dcs(cluster) if running else _DcsContents()
+    topology, addresses = cluster.topology, cluster.topology.addresses
+    nodes = tuple(
+        _build_node_status(n, records.get(n), cluster_state, reports, addresses.get(n)) for n in cluster.nodes
+    )
+    leader, region = cluster_state.leader if cluster_state else None, summarize_region(cluster_state, reports)
+    is_following = region is not None and region.role is not RegionRole.PRIMARY
+    voters = cluster_state.voters if cluster_state else cluster.nodes
+    snapshot = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
+    prediction = build_forecast(snapshot) if snapshot else None
+    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
+    quorum = cluster_state.committed.quorum if cluster_state and not is_following else None
+    responses = await query_proxies(cluster) if running else []
+    proxy_findings = check_proxies(responses, serving=leader is not None)
+    proxy_alarm = any(finding.severity is Severity.ALARM for found in proxy_findings.values() for finding in found)
+    leader_report = reports.get(leader.node) if leader else None
+    return ClusterStatus(
+        location=cluster.location,
+        running=running,
+        supervised=supervised,
+        dcs_reachable=running and reachable,
+        epoch=cluster_state.epoch if cluster_state else None,
+        phase=cluster_state.phase.value if cluster_state else None,
+        primary=leader.node if leader else None,
+        primary_lost=prediction.primary_failure if prediction is not None else None,
+        durability=describe_durability(policy, quorum) if quorum else None,
+        quorum=str(quorum) if quorum else None,
+        paused=policy.paused,
+        unreadable_nodes=tuple(name for name in cluster.nodes if not policy.is_readable(name)),
+        wait_reason=_describe_wait(snapshot, reports, dcs_reachable=reachable) if running else None,
+        tolerates_primary=tolerated.survives_primary_loss,
+        tolerates_standbys=tolerated.tolerated_standby_losses,
+        tolerates=_describe_region_tolerance(region, tolerated, dcs_reachable=reachable)
+        or _summarize_tolerance(cluster_state, prediction, tolerated, policy, reports, running, reachable),
+        proxies=topology.proxies,
+        healthy=supervised and reachable and not proxy_alarm and snapshot is not None and is_healthy(snapshot),
+        nodes=nodes,
+        voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters if running and not is_following),
+        votes_needed=len(voters) // 2 + 1,
+        planned_switchover=plan,
+        blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
+        proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, responses)),
+        findings=_collect_findings(reports, cluster.nodes) | proxy_findings if running else {},
+        problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
+        policy=policy.flatten() if running and reachable else {},
+        zones=forecast_zone_losses(snapshot) if snapshot else (),
+        policy_changes=policy.get_non_default_values(),
+        backups=await read_backup_status(cluster, leader_report) if cluster_state and reachable else None,
+        procedures=await _read_procedures(cluster) if running and reachable else (),
+        last_canary=await _read_last_canary(cluster) if running and reachable else None,
+        metrics=_build_metrics_urls(topology) if running else {},
+        consoles=topology.list_console_urls() if running else (),
+        region=region,
+        relay=cluster_state.upstream_node if cluster_state and is_following else None,
+        connection_strings=_describe_connection(cluster),
+    )
+
+
+def _describe_connection(cluster: ClusterClient) -> ConnectionStrings | None:
+    # After a major upgrade, the source's proxies have certificates from another CA, and are about to be retired.
+    proxies = [proxy for proxy in cluster.topology.proxies if proxy.home_cluster is None] or cluster.topology.proxies
+    if not proxies:
+        return None
+    addresses = sorted({proxy.virtual_write_address or proxy.write_address for proxy in proxies})
+    tls = cluster.settings.tls
+    return build_connection_strings(addresses, None if tls is None else str(tls.ca_file.absolute()))
+
+
+def is_healthy(forecast_input: ClusterSnapshot) -> bool:
+    """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost.
+
+    In a standby region, all nodes must stream instead.
+    """
+    cluster_state, reports, policy = forecast_input.cluster_state, forecast_input.reports, forecast_input.policy
+    if (
+        cluster_state.upstream_node is None
+        or policy.paused
+        or _describe_primary_alarms(reports)
+        or find_cluster_blocker(forecast_input) is not None
+    ):
+        return False
+    if not all(report is not None and _is_participating(report, cluster_state) for report in reports.values()):
+        return False
+    if cluster_state.relay is not None:
+        return True
+    # Under load, positions sampled at different moments differ by more than the limit. Lasting lag is a finding.
+    prediction = build_forecast(
+        replace(forecast_input, policy=policy.model_copy(update={"max_failover_lag_bytes": sys.maxsize}))
+    )
+    if prediction.primary_failure is not None or prediction.on_primary_loss.candidate is None:
+        return False
+    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
+    return tolerated.tolerated_standby_losses >= 1 and (
+        tolerated.survives_primary_loss or policy.durability is Durability.ASYNCHRONOUS
+    )
+
+
+def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
+    if has_alarm(report) or not report.dcs_connected:
+        return False
+    if cluster_state.leader is not None and report.node == cluster_state.leader.node:
+        return report.status is ServerStatus.PRIMARY
+    return report.node in cluster_state.witnesses or (report.streaming and report.isolation_reason is None)
+
+
+def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str, tuple[HealthFinding, ...]]:
+    """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each unresponsive agent."""
+    return {
+        name: (HealthCondition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
+        for name, report in reports.items()
+        if report is None or (name not in nodes and report.findings)
+    }
+
+
+def _build_metrics_urls(topology: ClusterTopology) -> dict[str, str]:
+    urls = {f"proxy {proxy.name}": proxy.api_url for proxy in topology.proxies}
+    urls |= {name: address.api_url for name, address in topology.addresses.items()}
+    return {name: f"{url}/metrics" for name, url in urls.items() if url is not None}
+
+
+async def _read_throttled(cluster: ClusterClient, responses: Sequence[ProxyResponse]) -> dict[str, str]:
+    """Return the texts of throttled queries by fingerprint. Only the agents have them, because they require a token."""
+    texts: dict[str, str] = {}
+
+    async def read(node: str) -> None:
+        with suppress(HoldfastError):
+            activity = await cluster.agent_client(node).get(ACTIVITY_PATH, ServerActivity.from_json)
+            for report in activity.reports:
+                texts.update(report.queries)
+
+    if any(r.status and r.status.get("throttling", {}).get("limits") for r in responses):
+        await asyncio.gather(*map(read, cluster.nodes))
+    return texts
+
+
+def describe_all_restrictions(
+    responses: Sequence[ProxyResponse], texts: Mapping[str, str] | None = None
+) -> tuple[str, ...]:
+    """Describe the restrictions of every proxy, each with the proxy's name if there are several."""
+    return tuple(
+        f"{text} [proxy {response.proxy.name}]" if len(responses) > 1 else text
+        for response in responses
+        if response.status is not None
+        for text in describe_restrictions(response.status, texts)
+    )
+
+
+def check_proxies(responses: Sequence[ProxyResponse], *, serving: bool) -> dict[str, tuple[HealthFinding, ...]]:
+    """Return the findings about the proxies and their sessions, by ``proxy NAME``."""
+    if not responses:
+        return {"proxy": (HealthCondition.PROXY_UNAVAILABLE.describe("No proxy has published its address."),)}
+    findings = {f"proxy {response.proxy.name}": _check_proxy(response, serving=serving) for response in responses}
+    return {name: found for name, found in findings.items() if found}
+
+
+def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[HealthFinding, ...]:
+    proxy = response.status
+    if not response.was_queried:
+        hint = f"It {response.problem}."
+        return (HealthFinding("proxy_not_checked", Severity.WARNING, "the proxy cannot be checked from here", hint),)
+    if proxy is None:
+        return (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
+    alarm = None
+    if not proxy["dcs_connected"]:
+        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
+    elif serving and not proxy["serving"] and proxy["switchover_target"] is None:
+        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
+    warnings = tuple(
+        HealthFinding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
+        for message in proxy.get("durability_opt_outs", ())
+    )
+    return (alarm, *warnings) if alarm else warnings
+
+
+def _describe_wait(
+    forecast_input: ClusterSnapshot | None, reports: dict[str, NodeReport | None], *, dcs_reachable: bool
+) -> str | None:
+    """Return the reason why writes or a failover are blocked."""
+    waiting_reports = [r for r in reports.values() if r is not None and r.wait_reason is not None]
+    blocker = (
+        find_cluster_blocker(forecast_input)
+        if forecast_input is not None
+        else find_bootstrap_blocker(reports)
+        if dcs_reachable
+        else None
+    )
+    text = str(blocker) if blocker is not None else waiting_reports[0].wait_reason if waiting_reports else None
+    longest_ms = max((r.waiting_ms or 0 for r in waiting_reports), default=0)
+    return f"{text} (for {longest_ms // 1000} s so far)" if text is not None and longest_ms >= 1000 else text
+
+
+def _describe_primary_alarms(reports: NodeReports) -> list[str]:
+    """Describe faults of the primary that a failover would not fix."""
+    statuses = [r.health_status for r in reports.values() if r is not None and r.health_status is not None]
+    by_kind = {v.state: v for v in statuses if not v.requires_failover and v.state in _OPERATOR_HINTS}
+    return [f"ALARM {v.member.node}: {v.state.value}: {v.reason}; {_OPERATOR_HINTS[v.state]}" for v in by_kind.values()]
+
+
+_OPERATOR_HINTS = {
+    HealthState.DISK_FULL: "free disk space: no standby is known to have free space on another disk",
+    HealthState.REPLICATION_STALLED: "commits are blocked: check the standbys",
+}
+
+
+def _build_voter_status(name: str, report: NodeReport | None) -> VoterStatus:
+    if report is None:
+        return VoterStatus(name, None, "its agent does not respond, so its vote is unknown", None, False, ())
+    health_status = report.health_status
+    if health_status is None:
+        return VoterStatus(name, None, "it has not assessed a primary", None, False, ())
+    return VoterStatus(
+        name,
+        health_status.state.value,
+        health_status.reason,
+        health_status.rule,
+        health_status.requires_failover,
+        health_status.evidence_items,
+        health_status.member.node,
+    )
+
+
+def _compute_tolerance(
+    cluster_state: ClusterState | None, reports: NodeReports, prediction: ClusterForecast | None, policy: Policy
+) -> FaultTolerance:
+    streaming = [r.member for r in reports.values() if r is not None and is_receiving(r) and r.member is not None]
+    if cluster_state is None:
+        names = [
+            r.synchronous_standby_names for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY
+        ]
+        quorum = parse_effective_quorum(names[0]) if names else None
+        return replace(compute_fault_tolerance(quorum or NO_QUORUM, streaming), survives_primary_loss=False)
+    if cluster_state.phase is not EpochPhase.SERVING:
+        spare = max(0, len(streaming) - 1) if cluster_state.relay is not None else 0
+        return FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=spare)
+    quorum = cluster_state.committed.quorum
+    result = compute_fault_tolerance(quorum, streaming, may_degrade=policy.allows_async_commit)
+    if prediction is None:
+        return result
+    # The forecast also counts standbys that their zone keeps out of the quorum.
+    is_zoned = not is_async(quorum) and ZoneRule(policy, cluster_state.data_nodes).applies_to(quorum.members)
+    survives = (result.survives_primary_loss or is_zoned) and prediction.on_primary_loss.candidate is not None
+    return replace(result, survives_primary_loss=survives)
+
+
+def describe_durability(policy: Policy, quorum: Quorum) -> str:
+    """Describe the current guarantee for acknowledged commits."""
+    members = ", ".join(sorted(m.node for m in quorum.members)) or "no standbys"
+    if not is_async(quorum):
+        return f"{policy.durability.value}: each commit is confirmed by {quorum.num_sync} of {members}"
+    if policy.durability is Durability.ASYNCHRONOUS:
+        return f"asynchronous: commits are on the primary only; replicating to {members}"
+    return f"{policy.durability.value}, but commits are on the primary only until a standby is back"
+
+
+def _describe_region_tolerance(region: RegionHealth | None, tolerated: FaultTolerance, *, dcs_reachable: bool) -> str:
+    """Describe the failures that a standby or fenced region tolerates; return "" for any other cluster."""
+    if region is None or region.role is RegionRole.PRIMARY:
+        return ""
+    if region.role is RegionRole.FENCED:
+        return "nothing: the region is fenced, and runs no server until `holdfast region rejoin`"
+    if not dcs_reachable:
+        return "the DCS is unavailable, so the relay cannot be replaced and the region cannot be promoted"
+    nodes = "the relay or another node may fail" if tolerated.tolerated_standby_losses else "the relay must not fail"
+    return f"{nodes}; the loss of region {region.peer} requires `holdfast region promote`"
+
+
+def _summarize_tolerance(
+    cluster_state: ClusterState | None,
+    prediction: ClusterForecast | None,
+    tolerated: FaultTolerance,
+    policy: Policy,
+    reports: dict[str, NodeReport | None],
+    running: bool,
+    dcs_reachable: bool,
+) -> str:
+    if cluster_state is None and running:
+        return _summarize_without_cluster_state(tolerated, reports, dcs_reachable=dcs_reachable)
+    unknown = list_unknown_nodes(reports)
+    is_serving = prediction is not None and prediction.primary is not None
+    suffix = ""
+    if unknown and is_serving:
+        suffix = f" (not counting {', '.join(unknown)}, whose state is unknown)"
+    text = describe_lost_primary(prediction) or describe_tolerance(
+        tolerated,
+        policy.max_failover_lag_bytes if cluster_state and is_async(cluster_state.committed.quorum) else None,
+        serving=cluster_state is not None and cluster_state.leader is not None,
+        running=running,
+        dcs_reachable=dcs_reachable,
+        has_successor=prediction is not None and prediction.on_primary_loss.candidate is not None,
+        may_degrade=policy.allows_async_commit,
+    )
+    return text + suffix
+
+
+def _summarize_without_cluster_state(
+    tolerated: FaultTolerance, reports: dict[str, NodeReport | None], *, dcs_reachable: bool
+) -> str:
+    primary = next((r.node for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY), None)
+    if primary is None:
+        if unknown := list_unknown_nodes(reports):
+            reason = "has no cluster state" if dcs_reachable else "does not respond"
+            return f"unknown: the DCS {reason}, and there is no response from {', '.join(unknown)}"
+        return describe_tolerance(tolerated, None, serving=False)
+    return describe_tolerance_without_cluster_state(tolerated, primary, dcs_reachable=dcs_reachable)
+
+
+def describe_lost_primary(prediction: ClusterForecast | None) -> str | None:
+    """Describe a failed primary and its possible replacement; return None if it has not failed."""
+    if prediction is None or prediction.primary_failure is None:
+        return None
+    candidate = prediction.on_primary_loss.candidate
+    outcome = (
+        f"{candidate} can be promoted"
+        if candidate
+        else f"no standby can be promoted: {prediction.on_primary_loss.reason}"
+    )
+    return f"the primary {prediction.primary} has failed ({prediction.primary_failure}); {outcome}"
+
+
+def describe_tolerance_without_cluster_state(tolerated: FaultTolerance, primary: str, *, dcs_reachable: bool) -> str:
+    """Describe the fault tolerance while failover is impossible because the cluster state is unavailable."""
+    reason = "has no cluster state" if dcs_reachable else "is unavailable"
+    standbys = _describe_standby_tolerance(tolerated.tolerated_standby_losses)
+    return f"the DCS {reason}, so failover is impossible; {primary} remains primary; {standbys}"
+
+
+def describe_tolerance(
+    tolerated: FaultTolerance,
+    max_loss_bytes: int | None,
+    *,
+    serving: bool,
+    running: bool = True,
+    dcs_reachable: bool = True,
+    has_successor: bool = True,
+    may_degrade: bool = False,
+) -> str:
+    """Describe the failures that the cluster tolerates. ``max_loss_bytes`` is set under asynchronous replication."""
+    if not running:
+        return "the cluster is stopped"
+    if not serving:
+        return "there is no primary: writes are blocked"
+    count = tolerated.tolerated_standby_losses
+    standbys = "no standby is streaming" if may_degrade and not count else _describe_standby_tolerance(count)
+    if not dcs_reachable:
+        return f"the DCS is unavailable, so failover is impossible; {standbys}"
+    if max_loss_bytes is not None:
+        if not has_successor:
+            return "the primary must not fail: no standby can be promoted; writes continue without standbys"
+        return f"a primary failure can lose up to {max_loss_bytes:,} bytes of WAL; writes continue without standbys"
+    rest = "; with no standby left, writes continue on the primary only" if may_degrade else ""
+    if tolerated.survives_primary_loss:
+        return f"the primary or {standbys}{rest}" if count else f"the primary may fail; {standbys}{rest}"
+    return f"the primary must not fail: no standby can be promoted safely; {standbys}{rest}"
+
+
+def _describe_standby_tolerance(count: int) -> str:
+    if count == 0:
+        return "a standby failure would block writes"
+    return "one standby may fail" if count == 1 else f"{count} standbys may fail"
+
+
+def _build_node_status(
+    name: str,
+    record: NodeRecord | None,
+    cluster_state: ClusterState | None,
+    reports: dict[str, NodeReport | None],
+    address: AgentAddress | None,
+) -> NodeStatus:
+    postgres_port = None if address is None else address.postgres_port
+    report = reports[name]
+    members = cluster_state.committed.quorum.members if cluster_state else frozenset()
+    if report is None:
+        role = record.state.value if record else "unknown"
+        epoch = record.epoch if record else None
+        is_listed = any(member.node == name for member in members)
+        return NodeStatus(name, role, epoch, None, None, None, is_listed, False, postgres_port, None)
+    upstream = reports.get(cluster_state.upstream_node or "") if cluster_state else None
+    lag: int | None = None
+    if report.status is ServerStatus.STANDBY and upstream is not None and upstream.position and report.position:
+        lag = int(upstream.position.lsn) - int(report.position.lsn)
+        # The reports are not simultaneous, so a standby of a sound primary can appear to be ahead.
+        if upstream.is_wal_verified and find_finding(upstream, {HealthCondition.STANDBY_AHEAD}) is None:
+            lag = max(0, lag)
+        if cluster_state is not None and cluster_state.relay is not None:
+            lag = (
+                None
+                if upstream.region is None or upstream.region.lag_bytes is None
+                else lag + upstream.region.lag_bytes
+            )
+    return NodeStatus(
+        name,
+        role=report.status.value,
+        epoch=record.epoch if record else report.cluster_epoch,
+        position=f"{report.position.timeline}:{report.position.lsn}" if report.position else None,
+        lag_bytes=lag,
+        streaming=None if report.status is ServerStatus.UNRESPONSIVE else is_receiving(report),
+        in_quorum=report.member in members and find_finding(report, {PROMOTED_EXTERNALLY}) is None,
+        agent_alive=True,
+        postgres_port=postgres_port,
+        alarm=report.alarm,
+        progress=report.progress,
+        isolated=report.isolation_reason,
+        cache=report.cache,
+        delayed_standby=report.delayed_standby,
+        findings=report.findings,
+        pending_restart=report.pending_restart,
+    )

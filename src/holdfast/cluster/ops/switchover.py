@@ -1,0 +1,131 @@
+"""Immediate, scheduled and dry-run switchovers. A refused or failed request raises `HoldfastError`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from datetime import datetime, timedelta, tzinfo
+from typing import Any
+
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.api.node_progress import timeout_when_stalled
+from holdfast.api.requests import build_requester_headers, send_request
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.core.model.scheduled_switchover import PlannedSwitchover
+
+_TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
+
+
+async def switch_over(cluster: ClusterClient, target: str | None, *, force: bool = False) -> str:
+    """Switch over to ``target`` or the most suitable standby, wait for completion, and describe the result.
+
+    With ``force``, logical slots that are not ready on the target are lost, and so are unlogged rows.
+    """
+    _check_target(cluster, target)
+    cluster_state = await _require_serving(cluster)
+    await _request_switchover(cluster, cluster_state, {"target": target} | ({"force": True} if force else {}))
+    try:
+        async with timeout_when_stalled(cluster, *cluster.nodes):
+            return await _wait_for_switchover(cluster, cluster_state, target)
+    except TimeoutError:
+        raise HoldfastError(f"timed out waiting for the switchover to complete; {cluster.format_log_hint()}") from None
+
+
+async def dry_run_switchover(cluster: ClusterClient, target: str | None, *, force: bool = False) -> list[str]:
+    """Return the steps that a switchover would take."""
+    _check_target(cluster, target)
+    body = {"target": target, "dry_run": True} | ({"force": True} if force else {})
+    return (await _request_switchover(cluster, await _require_serving(cluster), body)).splitlines()
+
+
+async def schedule_switchover(cluster: ClusterClient, target: str | None, at: datetime, *, force: bool = False) -> str:
+    _check_target(cluster, target)
+    body = {"target": target, "at_ms": round(at.timestamp() * 1000), "force": force}
+    return await _request_switchover(cluster, await _require_serving(cluster), body)
+
+
+async def cancel_switchover(cluster: ClusterClient) -> str:
+    return await send_request(cluster, "/switchover", {"cancel": True})
+
+
+async def read_scheduled_switchover(cluster: ClusterClient) -> PlannedSwitchover | None:
+    entry = await cluster.dcs().get(DcsKeys(cluster.name).planned_switchover)
+    return PlannedSwitchover.from_json(entry.value) if entry is not None else None
+
+
+def parse_time(text: str, now: datetime, zone: tzinfo | None = None) -> datetime:
+    """Parse ``--at``: the next occurrence of HH:MM, or an ISO 8601 time. Raises `ConfigurationError`.
+
+    ``zone`` applies if the text has none, and defaults to the system's zone with its daylight saving rules.
+    """
+    if (clock := _TIME_OF_DAY.match(text.strip())) is not None:
+        today = now.astimezone(zone).replace(hour=int(clock[1]), minute=int(clock[2]), second=0, microsecond=0)
+        at = _localize(today, zone)
+        return at if at > now else _localize(today + timedelta(days=1), zone)
+    try:
+        at = datetime.fromisoformat(text.strip())
+    except ValueError:
+        raise ConfigurationError(f"--at {text}: use HH:MM, or a time such as 2026-11-21T22:00:00+01:00") from None
+    if at.tzinfo is None:
+        at = _localize(at, zone)
+    if at <= now:
+        raise ConfigurationError(f"--at {text}: the time is in the past; omit --at to switch over now")
+    return at
+
+
+def _localize(clock: datetime, zone: tzinfo | None) -> datetime:
+    """Interpret a wall-clock time in ``zone``."""
+    naive = clock.replace(tzinfo=None)
+    return naive.astimezone() if zone is None else naive.replace(tzinfo=zone)
+
+
+def _check_target(cluster: ClusterClient, target: str | None) -> None:
+    if target is not None and target not in cluster.nodes:
+        raise ConfigurationError(f"--to {target}: no such node (the nodes are {', '.join(cluster.nodes)})")
+
+
+async def _require_serving(cluster: ClusterClient) -> ClusterState:
+    cluster_state = await cluster.read_cluster_state()
+    if cluster_state is None or cluster_state.leader is None:
+        await cluster.require_primary_region("switch over")
+        raise HoldfastError("cannot switch over: there is no primary; see `holdfast status`")
+    return cluster_state
+
+
+async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterState, body: dict[str, Any]) -> str:
+    """Send the request to the primary's agent, the only one that knows the standbys' replication state."""
+    leader = cluster_state.committed.leader.node
+    if (await cluster.fetch_required_reports(leader))[leader] is None:
+        raise HoldfastError(
+            f"cannot switch over: the agent of {leader} does not respond. If {leader} has failed, it is replaced by "
+            "a failover, which may require approval: see `holdfast status`"
+        )
+    agent = cluster.agent_client(leader, build_requester_headers())
+    try:
+        reply = await agent.submit("/switchover", body, cluster.timeouts.local_start_timeout_ms)
+    except AgentUnavailableError as error:
+        raise HoldfastError(f"the agent of {leader} did not respond: {error}") from error
+    if not reply.ok:
+        raise HoldfastError(f"{leader} refused: {reply.message}")
+    return reply.message
+
+
+async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, target: str | None) -> str:
+    started = False
+    while True:
+        with contextlib.suppress(DcsUnavailableError):
+            cluster_state = await cluster.read_cluster_state()
+            if cluster_state is not None:
+                started = started or cluster_state.switchover_target is not None or cluster_state.epoch > before.epoch
+                leader = cluster_state.leader
+                if leader is not None and leader.node != before.committed.leader.node:
+                    if target not in (None, leader.node):
+                        raise HoldfastError(f"{leader.node} was promoted instead of {target}: see `holdfast events`")
+                    return f"{leader.node} is primary of epoch {cluster_state.epoch}"
+                if started and leader is not None and cluster_state.switchover_target is None:
+                    raise HoldfastError(f"the switchover was aborted, and {leader.node} remains primary")
+        await asyncio.sleep(cluster.timeouts.local_poll_interval_ms / 1000)

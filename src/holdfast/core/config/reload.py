@@ -1,0 +1,46 @@
+"""Selection of the settings that a reload applies, and the findings that report its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from holdfast.core.config.settings import NodeSettings, ProxySettings, WitnessSettings
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.findings import HealthFinding, Severity
+
+SettingsT = TypeVar("SettingsT", bound=NodeSettings | WitnessSettings | ProxySettings)
+
+
+def merge_reloadable(
+    current: SettingsT, requested: SettingsT, is_reloadable: Callable[[str], bool]
+) -> tuple[SettingsT, list[str]]:
+    """Return the settings with the reloadable changes applied, and the names (``section.key``) of the other changes.
+
+    Raises `ConfigurationError` if ``[tls]`` has changed, because other sections take defaults from it.
+    """
+    if current.tls != requested.tls:
+        raise ConfigurationError(
+            "[tls] cannot be changed by a reload: stop and start the process, or replace the files it names"
+        )
+    needs_restart: list[str] = []
+    sections = {}
+    for section, new in requested:
+        if new is not None:
+            old = getattr(current, section)
+            kept = {key: value for key, value in old if value != getattr(new, key)}
+            kept = {key: value for key, value in kept.items() if not is_reloadable(f"{section}.{key}")}
+            needs_restart += [f"{section}.{key}" for key in kept]
+            sections[section] = new.model_copy(update=kept)
+    return current.model_copy(update=sections), needs_restart  # type: ignore[return-value]  # the same class
+
+
+def describe_failed_reload(error: Exception) -> list[HealthFinding]:
+    message, detail = "could not reload the configuration file", f"The previous settings stay in effect: {error}."
+    return [HealthFinding("reload_failed", Severity.WARNING, message, detail, "Correct the file, and reload again.")]
+
+
+def describe_deferred_settings(names: Sequence[str], hint: str) -> list[HealthFinding]:
+    """Return the finding for changed settings that need a restart of the process; none if there are no such names."""
+    message, detail = "changed settings are not in effect", f"A reload does not apply {', '.join(names)}."
+    return [HealthFinding("settings_need_restart", Severity.WARNING, message, detail, hint)] if names else []

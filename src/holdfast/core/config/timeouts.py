@@ -1,0 +1,742 @@
+"""Timeouts and intervals. Fields are settings; class variables are constants that cannot be configured."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Self
+
+from pydantic import BaseModel, ConfigDict, Field, model_validator
+
+from holdfast.core.config.validation import Section
+
+MAX_LEASE_MS = 120_000
+
+MAX_TIMEOUT_PERIODS = 16
+"""Multiple of its timeout for which a request may wait for a process that is slow but alive."""
+PROGRAM_IDLE_TIMEOUT_S = 60.0
+"""Time without any work after which a program such as pg_rewind is stopped; doubled for its next run."""
+MAX_FENCING_RETRY_DELAY_MS = 300_000
+"""Longest pause between runs of a failing `fencing.command`. It leaves a host time to boot after a reset."""
+COMMAND_REQUEST_TIMEOUT_S = 2.0
+"""Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
+COMMAND_DCS_TIMEOUT_MS = 10_000
+"""Timeout of a request to etcd without which a command fails."""
+PROXY_STATUS_TIMEOUT_MS = 5000
+COMMAND_RETRY_TIMEOUT_S = 60.0
+"""Time for which a long command repeats a request that times out."""
+THROTTLE_REPORT_TTL_S = 3.0
+"""Time for which an agent passes a proxy's throttling report on to the other proxies."""
+HTTP_ANONYMOUS_TIMEOUT_S = 5.0
+"""Lifetime of an HTTP connection without a token, from accept to the end of the response."""
+HTTP_DEFER_ACCEPT_S = 1
+"""Time for which the kernel holds back a silent HTTP connection, so that an ordinary request is complete at accept."""
+HTTP_KEEPALIVE_S = 75.0
+"""Idle time after which an authenticated HTTP connection is closed; longer than clients keep theirs (15 s)."""
+HTTP_ACCEPT_RETRY_S = 0.05
+"""Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
+PROXY_CLIENT_COUNT_INTERVAL_S = 1
+"""Interval at which a proxy compares the number of its clients with the one that it has published."""
+PROXY_RECORD_LEASE_S = 600
+"""Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+SERVER_KEEPALIVE_IDLE_S = 5
+"""Idle time after which a server sends a keepalive to a proxy."""
+SERVER_KEEPALIVE_COUNT = 10
+"""Unanswered keepalives, one per second, that end the session. A running proxy has abandoned the connection by then."""
+QUORUM_WAIT_MS = 500
+"""Time after which an agent answers a request for the quorum LSN although the quorum is still behind."""
+WORKER_KEEPALIVE_S = 5.0
+"""Interval at which an agent signals a command whose worker has no output."""
+WORKER_CLEANUP_TIMEOUT_S = 30.0
+"""Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
+CONSOLE_INTERVALS_S = {
+    "status": 1,
+    "traffic": 1,
+    "readiness": 3,
+    "diagnosis": 10,
+    "queries": 10,
+    "slo": 10,
+    "incidents": 10,
+}
+"""Interval at which each section of the web console is collected while it has a viewer."""
+CONSOLE_WAIT_S = 0.3
+"""Time for which a poll of the console waits for new results before it returns the earlier ones."""
+CONSOLE_VIEWING_GAP_S = 10.0
+"""Time without a poll of the console after which an agent discards the results that it collected earlier."""
+CONSOLE_SECTION_TIMEOUT_S = 30.0
+CONSOLE_IDLE_S = 90.0
+"""Time without a result after which the console's collector is ended. A background tab polls once a minute."""
+BUDGET_SAVE_INTERVAL_S = 60
+"""Interval at which a proxy saves its request counts in the DCS, and thus the most that its crash loses."""
+BUDGET_IDLE_SAVE_INTERVAL_S = 600
+GAME_DAY_POLL_INTERVAL_S = 2.0
+GAME_DAY_SETTLE_MS = 3000
+"""Time after a rejoin by which the proxies and the agents have recorded the events of a game day."""
+GAME_DAY_RECOVERY_TIMEOUT_MS = 1_800_000
+"""Time after which a game day fails unless the cluster is healthy again."""
+JOB_LEASE_S = 15
+"""Time for which the job of a failed agent, such as a backup, still prevents other jobs."""
+BACKUP_LISTING_TIMEOUT_MS = 120_000
+PIN_REMOVAL_TIMEOUT_S = 10
+"""Time for which a restore that has ended or was cancelled waits for a repository that may hang."""
+CONFIGURATION_POLL_INTERVAL_S = 0.5
+"""Interval at which the primary looks for changes of the configuration to store with the backups."""
+BACKUP_SCHEDULE_INTERVAL_S = 10
+JOB_POLL_INTERVAL_S = 0.2
+JOB_REQUEST_TIMEOUT_MS = 15_000
+ISOLATED_QUERY_TIMEOUT_S = 10
+"""Time for a catalog query on the delayed standby or a temporary server, which a replayed lock may block."""
+REPLAY_STALL_TIMEOUT_S = 300
+"""Time without progress after which the replay of a rescue fails, and the delayed standby is reported."""
+ARCHIVE_BATCH_TIMEOUT_S = 600
+FALLBACK_CHECK_INTERVAL_S = 60
+"""Interval at which a relay that streams checks that it could read the other region's archive."""
+FALLBACK_POLL_INTERVAL_S = 0.1
+DELAYED_STANDBY_INTERVAL_S = 1.0
+DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
+STATISTICS_INTERVAL_S = 5
+"""Interval at which an agent samples the server's statistics and the host for its metrics."""
+INVENTORY_TIMEOUT_S = 60
+"""Time for connecting to one database and listing its objects."""
+INVENTORY_REQUEST_TIMEOUT_MS = 600_000
+"""The same for all databases of a server."""
+DUMP_CATCH_UP_TIMEOUT_S = 10
+"""Time for which a logical backup waits for the replay of a standby before it uses the primary."""
+DOCTOR_TIMEOUT_S = 10
+"""Time for one connection attempt or query of `holdfast doctor`."""
+ADVICE_QUERY_TIMEOUT_MS = 20_000
+ADVICE_LOCK_TIMEOUT_MS = 1000
+ADVICE_SAMPLE_INTERVAL_S = 0.1
+"""Interval at which `holdfast advise` samples the writing sessions."""
+STATEMENT_SNAPSHOT_INTERVAL_S = 300
+STATEMENT_CACHE_S = 5
+"""Time for which an agent answers requests from the same reading of pg_stat_statements."""
+REHEARSAL_PLANNING_TIMEOUT_MS = 60_000
+"""Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
+STATEMENTS_REQUEST_TIMEOUT_MS = 3000
+STREAM_IDLE_TIMEOUT_S = 60.0
+"""Time for which a command waits for the next data of a worker or a download."""
+FINAL_ERROR_DELAY_S = 1.0
+"""Time for which the proxy waits for the next statement of a lost transaction, to answer it with the fatal error."""
+
+MIGRATION_CONNECT_TIMEOUT_S = 35
+"""Time for one connection attempt of a migration, which a proxy may hold during a failover."""
+MIGRATION_RECONNECT_TIMEOUT_S = 120
+MIGRATION_MAX_RETRY_DELAY_S = 1.0
+"""Longest pause between a migration's attempts to get a lock."""
+MIGRATION_MAX_COMMIT_S = 0.5
+"""Duration of a test commit above which a migration reports that it waits for the standbys."""
+MIGRATION_REHEARSAL_TIMEOUT_MS = 20_000
+"""Time after which a query or a DO block is skipped in the rehearsal on a copy of the schema."""
+MIGRATION_SAMPLE_INTERVAL_S = 0.5
+"""Interval at which batched work reads the replica lag and the clients' latency."""
+MIGRATION_REPORT_INTERVAL_S = 5.0
+MIGRATION_IDLE_TIMEOUT_MS = 20_000
+"""Time after which the server ends a transaction of a migration that has stopped responding, and releases its locks."""
+MIGRATION_SWAP_IDLE_TIMEOUT_MS = 5000
+"""Time after which the server ends a swap whose command has stopped responding, and releases its locks."""
+MIN_CREDENTIALS_PAUSE_S = 2.0
+MAX_CREDENTIALS_PAUSE_S = 300.0
+"""Bounds of the doubling pause after a server has refused a session's LDAP password; attempts can lock the account."""
+
+ABANDONED_AUTH_QUERY_TIMEOUT_S = 1.0
+"""Time that an authentication query may take to finish after its clients have left; cancelling it costs a backend."""
+
+
+class Timeouts(Section):
+    """``[timeouts]``: timeouts and intervals. Use the same values on all processes of a cluster."""
+
+    heartbeat_interval_ms: int = Field(500, ge=50, le=5000)
+    """Interval between polls of each peer, and between heartbeat commits on the primary."""
+    unreachable_timeout_ms: int = Field(1500, ge=300, le=60_000)
+    """Time without a response on any path after which the primary is unreachable; three heartbeats by default."""
+    hang_timeout_ms: int = Field(3000, ge=500, le=120_000)
+    """Time without a commit or a new connection after which a reachable primary is considered hung."""
+    confirmed_hang_timeout_ms: int = Field(1500, ge=500, le=120_000)
+    """Replaces `hang_timeout_ms` if a commit is waiting and no PostgreSQL process uses any CPU."""
+    storage_stall_timeout_ms: int = Field(3000, ge=500, le=120_000)
+    """Time without a commit, while disk writes are blocked, after which the primary's storage is considered stalled."""
+    confirmed_storage_stall_timeout_ms: int = Field(1500, ge=500, le=120_000)
+    """Replaces `storage_stall_timeout_ms` if the agent's probe is also blocked and the device completes no write."""
+    storage_probe_interval_ms: int = Field(500, ge=100, le=60_000)
+    """Interval between the agent's fsync probes of the data file system."""
+    health_stall_timeout_ms: int = Field(6000, ge=1000, le=600_000)
+    """Time without progress (WAL receipt, replay, the HA loop, a peer) before a health check raises an alarm; half of
+    it for etcd. Longer than the default `max_standby_streaming_delay`, so that ordinary conflicts raise none."""
+    max_catch_up_ms: int = Field(30_000, ge=1000, le=86_400_000)
+    """A standby that would need longer to receive or replay its WAL backlog raises an alarm. With the default of
+    `hold_timeout_ms`, held statements would fail before its promotion completes."""
+    max_region_lag_ms: int = Field(10_000, ge=100, le=86_400_000)
+    """Lag of a standby region above which both regions raise the warning `region_lag`."""
+    archive_stall_timeout_ms: int = Field(10_000, ge=1000, le=86_400_000)
+    """Time that the archiver may spend on one WAL segment before a health check raises an alarm."""
+    archive_switch_interval_ms: int = Field(8000, ge=1000, le=86_400_000)
+    """Age of the oldest unarchived commit at which the primary switches WAL segments. The RPO of the backup repository
+    is this plus the time to upload a segment. A lag of three intervals raises an alarm."""
+    archive_segment_wait_ms: int = Field(60_000, ge=1000, le=86_400_000)
+    """Time that the primary waits for a node that is down and may have the only copy of an unarchived WAL segment.
+    A backup waits twice as long for a failing archive."""
+    slow_connect_threshold_ms: int = Field(500, ge=10, le=60_000)
+    """Connection time above which the primary is reported as overloaded. This never causes a failover."""
+    slow_commit_threshold_ms: int = Field(500, ge=10, le=60_000)
+    """Local commit time above which the primary is reported as overloaded."""
+    loop_interval_ms: int = Field(250, ge=20, le=5000)
+    """Interval of the HA loop outside a failover; longer on an idle cluster. Events wake the agent immediately."""
+    busy_loop_interval_ms: int = Field(10, ge=1, le=1000)
+    """Interval of the HA loop during a failover or switchover."""
+    peer_timeout_ms: int = Field(400, ge=20, le=10_000)
+    """Timeout of one request to another agent; at most `heartbeat_interval_ms`. Retries get up to 8 times as long."""
+    walreceiver_exit_timeout_ms: int = Field(100, ge=10, le=10_000)
+    """Time after a reload at which a remaining walreceiver gets SIGTERM. It never exits while replay is paused."""
+    election_grace_ms: int = Field(150, ge=0, le=5000)
+    """Time that an election with enough participants waits for more, which may have more WAL."""
+    leader_restart_grace_ms: int = Field(2000, ge=0, le=60_000)
+    """Time that the standbys have to elect a new primary before a crashed primary is restarted or chosen again."""
+    election_timeout_ms: int = Field(3000, ge=200, le=120_000)
+    """Time without progress after which an election is restarted in a new epoch; doubled for each restart."""
+    promotion_timeout_ms: int = Field(5000, ge=500, le=300_000)
+    """Time without progress of WAL replay or barrier replication after which a promotion is abandoned."""
+    discard_wal_grace_ms: int = Field(3000, ge=0, le=600_000)
+    """Time that a new primary waits for a synchronous standby before nodes with divergent WAL are rewound to serve as
+    one.
+    """
+    max_phase_backoff_ms: int = Field(60_000, ge=1000, le=600_000)
+    """Upper limit of the doubled election and promotion timeouts."""
+    failover_cooldown_ms: int = Field(3000, ge=0, le=600_000)
+    """Time after a failover, or after the end of a pause, in which votes start no failover."""
+    standby_removal_timeout_ms: int = Field(5000, ge=500, le=600_000)
+    """Time without streaming after which a standby is removed from `synchronous_standby_names`."""
+    read_lease_ms: int = Field(1000, ge=200, le=60_000)
+    """Time after the last quorum commit during which a proxy without etcd may return the primary's results.
+
+    A candidate waits for its own value, so it must be equal on all nodes.
+    """
+    proxy_lease_s: int = Field(2, ge=1, le=60)
+    """TTL of a proxy's etcd lease. A new primary waits this long for an unresponsive proxy. The proxy on the
+    primary's host uses 1 s while etcd responds quickly."""
+    leader_lease_ms: int = Field(3000, ge=500, le=MAX_LEASE_MS)
+    """Duration of the primary's lease under asynchronous replication. A failover waits until it expires."""
+    quorum_reload_wait_ms: int = Field(100, ge=10, le=10_000)
+    """Time to wait for walsenders to apply new `synchronous_standby_names` before the HA loop continues."""
+    switchover_notice_ms: int = Field(500, ge=0, le=60_000)
+    """Time between announcing a switchover and holding statements, in which proxies close idle server connections."""
+    switchover_drain_timeout_ms: int = Field(1000, ge=0, le=60_000)
+    """Time that running transactions have to finish before the primary stops for a switchover."""
+    switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
+    """Time that the primary's fast shutdown in a switchover may go without progress before PostgreSQL is killed.
+    Progress extends the shutdown to at most half of `hold_timeout_ms`."""
+    shutdown_switchover_timeout_ms: int = Field(60_000, ge=0, le=600_000)
+    """Time for the switchover, including its checkpoint, after the primary's agent has received SIGTERM. With 0, the
+    agent stops the primary without a switchover."""
+    start_timeout_ms: int = Field(60_000, ge=1000, le=3_600_000)
+    """Time that a starting server may go without recovery progress before it must accept connections. A rewound
+    standby is then cloned."""
+    agent_statement_timeout_ms: int = Field(2000, ge=50, le=60_000)
+    """Timeout of one statement of the agent on its local server."""
+    rewind_checkpoint_timeout_ms: int = Field(300_000, ge=1000, le=3_600_000)
+    """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
+    salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
+    """Time without progress after which the extraction of lost rows ends as incomplete, and the node rejoins."""
+    capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
+    """Interval between attempts to upload a capture after its node has rejoined."""
+    rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
+    """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
+    probe_interval_ms: int = Field(1000, ge=100, le=60_000)
+    """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
+    probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
+    """Timeout of a query on each voter's persistent connection to the primary."""
+    durability_check_interval_ms: int = Field(1000, ge=100, le=600_000)
+    """Interval at which an agent checks the settings that affect durability."""
+    limit_check_interval_ms: int = Field(500, ge=100, le=60_000)
+    """Interval at which agents and proxies enforce the time and resource limits of traffic classes."""
+    prewarm_timeout_ms: int = Field(300_000, ge=0, le=3_600_000)
+    """Time for a new primary to load the blocks that were cached on the former one."""
+    cancel_grace_ms: int = Field(3000, ge=100, le=600_000)
+    """Time for a statement cancelled by a class limit to end before its session is terminated."""
+    slot_check_interval_ms: int = Field(2000, ge=100, le=600_000)
+    """Interval at which replication slots are checked and, on standbys, advanced."""
+    min_retry_delay_ms: int = Field(250, ge=1, le=60_000)
+    """Delay before a failed action is retried; doubled for each consecutive failure."""
+    max_retry_delay_ms: int = Field(10_000, ge=10, le=600_000)
+    """Upper limit of the retry delay."""
+    stop_timeout_ms: int = Field(10_000, ge=100, le=600_000)
+    """Time for a fast shutdown outside a switchover before PostgreSQL is killed. When the agent itself stops, the time
+    counts only while the shutdown checkpoint makes no progress, for up to five minutes."""
+    fence_timeout_ms: int = Field(1000, ge=10, le=60_000)
+    """Time for an immediate shutdown before PostgreSQL is killed."""
+    dcs_request_timeout_ms: int = Field(2000, ge=50, le=60_000)
+    """Timeout of one request to an etcd endpoint. Retries get up to 4 times as long."""
+    dcs_hedge_delay_ms: int = Field(300, ge=20, le=10_000)
+    """Time to wait for an etcd endpoint before also sending a read to the next one."""
+    dcs_watch_timeout_ms: int = Field(1500, ge=200, le=60_000)
+    """Time without an event or progress notification after which an etcd watch moves to another endpoint."""
+    etcd_start_timeout_ms: int = Field(20_000, ge=500, le=600_000)
+    """Time for the etcd of a local cluster (`holdfast up`) to start."""
+    etcd_stop_timeout_ms: int = Field(10_000, ge=500, le=600_000)
+    """Time for the etcd of a local cluster to exit after SIGTERM."""
+    node_lease_s: int = Field(5, ge=1, le=300)
+    """TTL of a node's record in etcd. Proxies stop routing reads to the node when it expires."""
+    hold_timeout_ms: int = Field(30_000, ge=0, le=600_000)
+    """Time that the proxy holds a statement while no server is available; it then fails with SQLSTATE 57P03."""
+    server_connect_timeout_ms: int = Field(1000, ge=50, le=60_000)
+    """Time for the first attempt of the proxy to log in to a server; doubled after each timeout, up to 16 times. A
+    primary that has begun to respond gets longer."""
+
+    short_proxy_lease_s: ClassVar[int] = 1
+    """Replaces `proxy_lease_s` on the primary's host. etcd deletes a key up to 0.5 s late, so the lease of a lost proxy
+    ends within `unreachable_timeout_ms`."""
+    slow_renewal_period_s: ClassVar[int] = 5
+    """Time after a slow renewal for which that proxy uses `proxy_lease_s`."""
+    replication_stall_timeout_ms: ClassVar[int] = 3000
+    """Time that a heartbeat commit may wait for synchronous standbys before replication is reported as stalled."""
+    switchover_quiet_period_ms: ClassVar[int] = 20
+    """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
+    remote_hold_margin_ms: ClassVar[int] = 60
+    """Time for the other region's proxies to start holding, after its relay has confirmed a switchover."""
+    max_stop_ms: ClassVar[int] = 300_000
+    """Time after which a shutdown is ended by a kill although its checkpoint still makes progress."""
+    short_checkpoint_ms: ClassVar[int] = 500
+    """Duration below which the checkpoint before a switchover is not repeated."""
+    spare_segment_release_delay_ms: ClassVar[int] = 2000
+    """Time after a promotion begins at which the space of its unused WAL segments is freed."""
+    max_switchover_delay_ms: ClassVar[int] = 600_000
+    """Delay after which a scheduled switchover that could not start is cancelled."""
+    postmaster_listen_timeout_ms: ClassVar[int] = 10_000
+    """Time for a new postmaster to open its sockets."""
+    reload_timeout_ms: ClassVar[int] = 2000
+    """Time for a reload to take effect in new sessions (3 ms on an idle server)."""
+    commit_lookup_timeout_ms: ClassVar[int] = 8000
+    """Time to search up to 256 MB of WAL for commit tokens, while clients wait."""
+    kill_timeout_ms: ClassVar[int] = 20_000
+    """Time to wait for killed processes to exit. A process in uninterruptible sleep may never do so."""
+    log_prune_interval_ms: ClassVar[int] = 60_000
+    """Interval between removals of old server log files."""
+    diagnostics_timeout_ms: ClassVar[int] = 1500
+    """Time for a diagnostic snapshot of a failing primary, which may be stopped at any moment."""
+    urgent_capture_timeout_ms: ClassVar[int] = 500
+    """Time for the capture of a node that a promotion or the quorum is waiting for; enough for the small files."""
+    capture_retry_interval_ms: ClassVar[int] = 1000
+    """Interval between attempts at a capture whose directory is not writable."""
+    subscription_check_interval_ms: ClassVar[int] = 100
+    """Interval at which the primary's agent checks the subscriptions while one is enabled."""
+    subscription_stall_timeout_ms: ClassVar[int] = 1000
+    """Time for which the quorum may lack a subscription's commit before feedback to the publishers is suspended."""
+    apply_restart_interval_ms: ClassVar[int] = 2000
+    """Lifetime of an apply worker that is ahead of the quorum; below half of the publisher's wal_sender_timeout."""
+    idle_check_interval_ms: ClassVar[int] = 5000
+    """Interval of the checks that failure detection does not need, while the cluster is idle."""
+    max_idle_loop_interval_ms: ClassVar[int] = 1000
+    """Longest interval of the HA loop, and of the measurement of CPU waits, while the cluster is idle."""
+    idle_login_interval_ms: ClassVar[int] = 10_000
+    """Interval between a standby's test logins to the primary while the cluster is idle."""
+    role_check_interval_ms: ClassVar[int] = 1000
+    """Interval at which the primary's agent checks the passwords of Holdfast's roles."""
+    config_check_timeout_ms: ClassVar[int] = 30_000
+    """Time for the trial start that validates a PostgreSQL configuration."""
+    agent_restart_lease_ms: ClassVar[int] = 30_000
+    """Duration of the leader lease with which an asynchronous primary bridges a planned restart of its agent."""
+    config_status_interval_ms: ClassVar[int] = 10_000
+    """Interval between checks for a pending restart that was caused outside Holdfast."""
+    response_interval_ms: ClassVar[int] = 2000
+    """Interval at which an agent checks free space, memory and lag for the first response."""
+    min_response_interval_ms: ClassVar[int] = 250
+    """That interval when a volume has little free space."""
+    evidence_sample_interval_ms: ClassVar[int] = 200
+    """Interval between the samples of the sessions for `holdfast diagnose`."""
+    evidence_timeout_ms: ClassVar[int] = 10_000
+    """Time for an agent to return those samples."""
+    deadlock_check_interval_ms: ClassVar[int] = 2000
+    """Interval at which the primary's agent checks for new deadlocks."""
+    prewarm_interval_ms: ClassVar[int] = 60_000
+    """Interval between comparisons of buffer caches for prewarming. A scan takes about 1 s per 8 GB."""
+    slot_sample_interval_ms: ClassVar[int] = 500
+    """Interval at which the primary's agent samples the logical slots."""
+    slot_sync_interval_ms: ClassVar[int] = 900
+    """Minimum interval at which a standby advances its copies of the logical slots."""
+    slot_report_timeout_ms: ClassVar[int] = 5000
+    """Age at which a standby's report of its copies is no longer trusted."""
+    slot_creation_timeout_ms: ClassVar[int] = 30_000
+    """Time that a standby waits for the consumer to reach a new copy, before it restarts to load the slot's files."""
+    slot_ready_timeout_ms: ClassVar[int] = 60_000
+    """Time that a standby may take to copy a logical slot before a warning is raised."""
+    slot_restart_interval_ms: ClassVar[int] = 300_000
+    """Delay before a standby restarts again for a logical slot that the previous restart did not make ready."""
+    slot_promotion_timeout_ms: ClassVar[int] = 500
+    """Time that dropping unusable copies of logical slots may delay a promotion."""
+    consumer_silence_timeout_ms: ClassVar[int] = 3000
+    """Time after which a consumer that has disconnected, or that used to reply frequently, counts as stalled."""
+    consumer_confirm_timeout_ms: ClassVar[int] = 60_000
+    """Time after which a consumer that confirms nothing counts as stalled."""
+    index_advice_timeout_ms: ClassVar[int] = 5000
+    """Time for planning a repeatedly cancelled statement to suggest an index."""
+    consistency_stall_timeout_ms: ClassVar[int] = 30_000
+    """Time without progress of a standby's replay after which `holdfast check consistency` fails."""
+    walsender_idle_timeout_ms: ClassVar[int] = 1500
+    """Idle time after which a walsender is terminated to free its slot, if its standby reports that it is not
+    streaming.
+
+    A live walreceiver replies every second.
+    """
+    walsender_kill_timeout_ms: ClassVar[int] = 1500
+    """Time for that walsender to exit while commits are blocked; it is then killed, which crashes the server."""
+    event_flush_delay_ms: ClassVar[int] = 250
+    """Idle time after which buffered events are written, so that they do not slow the DCS during a failover."""
+    max_event_flush_delay_ms: ClassVar[int] = 1000
+    """Longest time for which an event is buffered."""
+    dcs_wait_log_interval_ms: ClassVar[int] = 10_000
+    """Interval at which a starting process logs why it is still waiting for etcd."""
+    dcs_member_refresh_interval_ms: ClassVar[int] = 3000
+    """Interval at which a process with ``dcs.managed`` reads etcd's member list."""
+    dcs_leader_check_interval_ms: ClassVar[int] = 2000
+    """Interval at which the primary's agent checks whether etcd's leader is on its host."""
+    dcs_member_poll_interval_ms: ClassVar[int] = 500
+    """Interval between checks while etcd's members are being changed."""
+    manual_failover_grace_ms: ClassVar[int] = 10_000
+    """Time for which an agent, an etcd member or etcd's quorum must be absent before a command proceeds without it."""
+    dcs_retry_interval_ms: ClassVar[int] = 100
+    """Delay between attempts to resume a watch while all endpoints refuse it."""
+    etcd_poll_interval_ms: ClassVar[int] = 20
+    """Interval between polls of that etcd while it starts."""
+    lease_margin_ms: ClassVar[int] = 500
+    """Time before lease expiry at which a primary that could not renew is killed. A kill takes about 50 ms."""
+
+    @model_validator(mode="after")
+    def _validate_ratios(self) -> Self:
+        for longer, shorter, factor, reason in _MIN_RATIOS:
+            at_least = factor * getattr(self, shorter)
+            if getattr(self, longer) < at_least:
+                times = "" if factor == 1 else f"{factor} times "
+                raise ValueError(
+                    f"timeouts.{longer} = {getattr(self, longer)} must be at least {times}timeouts.{shorter} = "
+                    f"{getattr(self, shorter)}: {reason}"
+                )
+        return self
+
+
+_MIN_RATIOS = (
+    ("unreachable_timeout_ms", "heartbeat_interval_ms", 2, "otherwise one lost response could cause a failover"),
+    ("heartbeat_interval_ms", "peer_timeout_ms", 1, "otherwise polls of an unresponsive peer accumulate"),
+    ("unreachable_timeout_ms", "probe_timeout_ms", 1, "otherwise a hanging probe delays the next one"),
+    ("storage_stall_timeout_ms", "confirmed_storage_stall_timeout_ms", 1, "a confirmed stall must be detected first"),
+)
+
+
+class CanaryTimeouts:
+    """Intervals and limits of a canary. They are not settings."""
+
+    period_ms: ClassVar[int] = 1000
+    """Length of the periods in which the canary and the unchanged standbys are compared."""
+    poll_interval_ms: ClassVar[int] = 200
+    trial_timeout_ms: ClassVar[int] = 10_000
+    """Time without a request from the command after which the agent rolls the change back."""
+    route_lease_s: ClassVar[int] = 20
+    """Time for which the proxies keep limiting the canary's share. It outlasts `trial_timeout_ms`."""
+    max_suspension_ms: ClassVar[int] = 120_000
+    """Time for which the comparison waits for the end of failovers."""
+    result_lease_s: ClassVar[int] = 3600
+    """Time for which `holdfast status` shows the result."""
+
+
+class DrillTimeouts(BaseModel):
+    """Timeouts of a drill and its clients; not part of the cluster's configuration."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    healthy_timeout_s: float = Field(60.0, gt=0)
+    """Time for the cluster to become healthy before the fault is injected."""
+    host_command_timeout_s: float = Field(300.0, gt=0)
+    """Time for a host to boot, to shut down or to run a command, and for a new cluster to form."""
+    read_port_timeout_s: float = Field(15.0, gt=0)
+    """Time for the drill's table to become visible through the read-only port."""
+    warm_up_ms: int = Field(3000, ge=0)
+    """Duration of the load before the fault, which gives the baseline."""
+    fault_jitter_ms: int = Field(250, ge=0)
+    """Largest seeded delay of the fault, so that runs hit different phases of the heartbeat."""
+    settle_ms: int = Field(3000, ge=0)
+    """Duration of the load after the new primary accepts writes."""
+    event_flush_wait_ms: int = Field(1100, ge=0)
+    """Delay before the event log is read for the last time; above ``max_event_flush_delay_ms``."""
+    failover_timeout_s: float = Field(60.0, gt=0)
+    """Time for a new primary to accept writes; twice ``hold_timeout_ms``."""
+    rejoin_timeout_s: float = Field(60.0, gt=0)
+    """Time for the former primary to rejoin as a standby, even if it is cloned."""
+    recovery_timeout_s: float = Field(120.0, gt=0)
+    """Time for the cluster to become healthy after several hosts have booted: a failover and a rejoin."""
+    region_step_timeout_s: float = Field(120.0, gt=0)
+    """Time for one step of a region drill, which may include a clone over the link between the regions."""
+    starved_step_timeout_s: float = Field(600.0, gt=0)
+    """Time for a cluster to form, fail over or rejoin a node with a twentieth of a CPU for each process."""
+    replay_timeout_s: float = Field(15.0, gt=0)
+    """Time for a standby to catch up before its rows are compared."""
+    statement_timeout_s: float = Field(45.0, gt=0)
+    """Client-side timeout, longer than the proxy's longest hold. So is ``connect_timeout_s``."""
+    connect_timeout_s: int = Field(40, ge=2)
+    min_reconnect_delay_ms: int = Field(20, ge=1)
+    max_reconnect_delay_ms: int = Field(500, ge=1)
+    """Upper limit of the clients' back-off; below the stall that is being measured."""
+    stop_timeout_s: float = Field(10.0, gt=0)
+    """Time for the last statements to finish; the outcome of the rest is unknown."""
+    sample_interval_ms: int = Field(100, ge=20)
+
+
+class LocalTimeouts(BaseModel):
+    """Timeouts of a single-machine cluster (`holdfast up`, `holdfast demo`) and its supervisor."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    min_restart_delay_ms: int = Field(200, ge=10, le=60_000)
+    """Delay before the second restart of a process; doubled for each further one."""
+    max_restart_delay_ms: int = Field(5000, ge=100, le=600_000)
+    local_stop_timeout_ms: int = Field(30_000, ge=1000, le=600_000)
+    """Time for a process to exit after SIGTERM, including PostgreSQL's shutdown checkpoint."""
+    local_start_timeout_ms: int = Field(120_000, ge=1000, le=3_600_000)
+    """Time without progress of any node after which the cluster must accept writes."""
+    local_join_timeout_ms: int = Field(30_000, ge=0, le=3_600_000)
+    """Time without progress for which `holdfast up` waits for the standbys once the primary is ready."""
+    local_stagger_ms: int = Field(700, ge=0, le=60_000)
+    """Head start of the first agent of a new cluster, whose data directory the others clone."""
+    local_outcome_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
+    """Timeout of `holdfast outcome`."""
+    local_replay_timeout_ms: int = Field(2000, ge=0, le=60_000)
+    """Time for standbys to replay a newly created role and database."""
+    local_poll_interval_ms: int = Field(50, ge=5, le=5000)
+    local_watch_interval_ms: int = Field(500, ge=50, le=60_000)
+    """Refresh interval of `holdfast status --watch`."""
+
+
+class WorkerTimeouts:
+    """Internal timeouts of a proxy with several workers; not configurable."""
+
+    heartbeat_interval_s = 0.2
+    takeover_s = 1.0
+    """Age of a worker's heartbeat at which the other workers also accept its new clients."""
+    unresponsive_s = 5.0
+    """Age at which the worker is reported, and time for which a SHOW command waits for it. It is never terminated."""
+    status_grace_s = 0.3
+    """Time for which an HTTP request waits for the other workers after the first has answered."""
+    restart_interval_s = 1.0
+    """Shortest time between two starts of the same worker."""
+    exit_s = 60.0
+    """Time after ``proxy.shutdown_timeout_s`` at which a worker is killed, because it blocks the service's restart."""
+    share_interval_s = 0.025
+    """Pause between a worker's checks of whether its shares of the limits are sufficient."""
+    min_share_interval_s = 0.002
+    """The same while a share is being passed to another worker."""
+    min_queue_timeout_ms = 250
+    """Time for which a statement can wait for a share, even if its class allows no queueing."""
+
+
+class ProxyTimeouts(BaseModel):
+    """Internal timeouts of the proxy; not configurable."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    min_reconnect_delay_ms: int = Field(10, ge=1, le=1000)
+    """First delay after a refused server connection; doubled each time, and cut short by a cluster state change."""
+    span_flush_timeout_ms: int = Field(1000, ge=1, le=60_000)
+    """Time for which a proxy that stops waits for the OpenTelemetry collector to accept the remaining spans."""
+    first_commit_wait_ms: int = Field(10_000, ge=100, le=600_000)
+    """Time after a change of primary at which the outage is reported although no client has committed again."""
+    opt_out_retention_ms: int = Field(600_000, ge=1000, le=86_400_000)
+    """Time for which a session that lowered synchronous_commit is reported after it was last seen."""
+    commit_verification_threshold_ms: int = Field(50, ge=1, le=60_000)
+    """A commit that may have waited this long for its standbys is verified, in case the wait was cancelled."""
+    commit_verification_interval_ms: int = Field(10, ge=1, le=1000)
+    """Pause between requests for the primary's replication progress; bounds the load on its agent."""
+    commit_verification_timeout_ms: int = Field(500, ge=100, le=60_000)
+    """Timeout of one such request, and so the longest delay that a frozen agent adds to an ordinary commit."""
+    cancel_sample_interval_ms: int = Field(50, ge=1, le=1000)
+    """Pause between samples of a backend whose cancel request could interrupt synchronous replication."""
+    cancel_sample_timeout_ms: int = Field(1000, ge=100, le=60_000)
+    """Time for the agent to supply such a sample, after which the proxy asks the server itself."""
+    peer_request_timeout_ms: int = Field(10_000, ge=100, le=60_000)
+    """Time for another proxy process to look up cancel keys or to release server connections."""
+    peer_lookup_interval_ms: int = Field(10, ge=1, le=1000)
+    """Shortest average interval between the lookups of cancel keys that a process sends to all others together."""
+    reclaim_idle_ms: int = Field(200, ge=10, le=1000)
+    """Time for which a pool must not need a connection to give it up when the server is full."""
+    reclaim_timeout_ms: int = Field(2000, ge=1500, le=60_000)
+    """Time for which a refused login waits for pools to release connections, and a pool does not take them back."""
+    quorum_lsn_interval_ms: int = Field(3, ge=0, le=1000)
+    """Shortest interval between requests for the quorum LSN; bounds the load on the primary's agent."""
+    relay_quorum_lsn_interval_ms: int = Field(20, ge=0, le=1000)
+    """The same for the other region's relay, where each delivery also costs a flush on every node."""
+    quorum_lsn_timeout_ms: int = Field(2000, ge=1000, le=60_000)
+    """Timeout of one such request, which includes `QUORUM_WAIT_MS`."""
+    replication_keepalive_interval_ms: int = Field(1000, ge=10, le=60_000)
+    """Interval between the proxy's own keepalive messages to a streaming replication client."""
+    outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
+    """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
+    activity_interval_ms: int = Field(400, ge=10, le=60_000)
+    """Interval at which a proxy with traffic samples the load of its servers."""
+    saturated_activity_interval_ms: int = Field(150, ge=10, le=60_000)
+    """The same while something is throttled, or expensive statements saturate a server."""
+    burst_activity_interval_ms: int = Field(20, ge=1, le=60_000)
+    """The same while the excess of a burst waits."""
+    burst_wait_timeout_ms: int = Field(1000, ge=0, le=600_000)
+    """Time after which a burst window is reviewed. After five without a measurement, the excess is sent."""
+    activity_timeout_ms: int = Field(10_000, ge=100, le=600_000)
+    """Time without such a sample after which the limits that depend on samples are lifted."""
+    throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)
+    """Time after which a throttled statement is rejected; the default of PgBouncer's query_wait_timeout."""
+    throttled_idle_timeout_ms: int = Field(1000, ge=0, le=600_000)
+    """Wait after which a throttled transaction that has only begun gives up its connection in session pooling."""
+    interrupt_timeout_ms: int = Field(30_000, ge=100, le=600_000)
+    """Time for a saturated server to cancel a read that is to be queued again."""
+    max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)
+    server_probe_interval_ms: int = Field(500, ge=10, le=60_000)
+    """Interval between probes of failed servers that receive no client traffic."""
+    move_timeout_ms: int = Field(10_000, ge=100, le=600_000)
+    """Time for every proxy to prepare or complete a move to another cluster."""
+    move_poll_interval_ms: int = Field(10, ge=1, le=1000)
+    move_report_interval_ms: int = Field(1000, ge=10, le=60_000)
+    """Interval at which a proxy lists its pinned sessions, or retries its preparation, while a move is prepared."""
+    client_login_timeout_ms: int = Field(60_000, ge=1000, le=600_000)
+    """Equivalent of PostgreSQL's authentication_timeout."""
+    session_restore_timeout_ms: int = Field(5000, ge=100, le=600_000)
+    """Time to restore a session's parameters and prepared statements on a standby."""
+    max_retryable_read_ms: int = Field(5000, ge=0, le=600_000)
+    """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
+    max_replay_execution_ms: int = Field(5000, ge=0, le=600_000)
+    """Longest execution time of a transaction that is replayed, and of its replay."""
+    tcp_connect_timeout_ms: int = Field(2000, ge=100, le=60_000)
+    """Limit of the TCP handshake with a server, if the timeout of the login is longer."""
+    dead_peer_timeout_ms: int = Field(5000, ge=500, le=600_000)
+    """Time without a TCP acknowledgement after which a server's host is considered dead."""
+    catalog_check_interval_ms: int = Field(500, ge=1, le=60_000)
+    """Interval at which a busy database is checked for new objects that change session state."""
+    switchover_idle_threshold_ms: int = Field(150, ge=0, le=10_000)
+    """Idle time after which a server connection is closed once a switchover is announced."""
+    release_window_ms: int = Field(250, ge=0, le=10_000)
+    """Period over which those connections are closed, because hundreds of exits at once would stall the server."""
+    release_interval_ms: int = Field(10, ge=1, le=1000)
+    drain_poll_interval_ms: int = Field(10, ge=1, le=1000)
+    pause_poll_interval_ms: int = Field(50, ge=1, le=1000)
+    """Interval at which PAUSE checks for running transactions."""
+    retry_hint_ms: int = Field(1000, ge=100, le=600_000)
+    """Retry delay suggested to a rejected client, with a jitter of 50 %."""
+    lsn_poll_interval_ms: int = Field(250, ge=10, le=10_000)
+    """Interval between polls of a server's LSN when no read is waiting for it."""
+    lsn_poll_timeout_ms: int = Field(1000, ge=50, le=60_000)
+    """Timeout of such a poll. A slower standby receives no reads."""
+    min_lsn_poll_interval_ms: int = Field(2, ge=0, le=1000)
+    fast_poll_window_ms: int = Field(200, ge=0, le=10_000)
+    """Period after a write in which a lagging standby is polled every ``fast_poll_interval_ms``."""
+    fast_poll_interval_ms: int = Field(5, ge=1, le=1000)
+    standby_transaction_wait_ms: int = Field(50, ge=0, le=10_000)
+    """Time that a read-only transaction waits for a standby connection and for the replay of its session's writes."""
+    max_concurrent_standby_connects: int = Field(4, ge=1, le=100)
+    """Limit per standby, for reads routed from the read-write port."""
+
+
+@dataclass(frozen=True, slots=True)
+class UpgradeCopyTimeouts:
+    """Limits of the preflight and the physical copy of a major upgrade. They are not settings."""
+
+    lock_timeout_ms: ClassVar[int] = 10_000
+    agent_start_timeout_ms: ClassVar[int] = 30_000
+    """Time for which the preflight waits for the target's etcd and agents."""
+    poll_interval_ms: ClassVar[int] = 250
+    follow_interval_ms: ClassVar[int] = 2000
+    """Interval at which the source releases the WAL that the copy has received."""
+
+
+@dataclass(frozen=True, slots=True)
+class RegionCommandTimeouts:
+    """Limits of ``holdfast region``. They are not settings."""
+
+    poll_interval_ms: ClassVar[int] = 100
+    poll_timeout_ms: ClassVar[int] = 3000
+    request_timeout_ms: ClassVar[int] = 30_000
+    connect_timeout_s: ClassVar[int] = 10
+    start_timeout_ms: ClassVar[int] = 60_000
+    """Time for which ``add`` waits for the new region's etcd and agents."""
+    progress_timeout_ms: ClassVar[int] = 600_000
+    """Time without a change in any node after which a command stops waiting."""
+    fence_timeout_ms: ClassVar[int] = 15_000
+    """The same, while the other region stops its primary."""
+    fencing_timeout_s: ClassVar[int] = 60
+    """Default time for a fencing command."""
+    kill_timeout_ms: ClassVar[int] = 2000
+
+
+@dataclass(frozen=True, slots=True)
+class ProcedureTimeouts:
+    """Limits of resumable procedures and of holds. They are not settings."""
+
+    lease_s: int = 4
+    """Time for which a killed command keeps its claim to a procedure."""
+    dcs_outage_ms: int = 60_000
+    """Time for which a procedure tries to record its progress."""
+    poll_interval_ms: int = 200
+    report_interval_ms: int = 2000
+    drain_timeout_ms: int = 100
+    """Default time for which a hold waits for open transactions."""
+    max_hold_ms: int = 2000
+    """Default time after which the proxies end a hold by themselves."""
+    acknowledgement_timeout_ms: int = 150
+    """Time for the proxies to answer a hold, in addition to its drain timeout."""
+    hold_poll_interval_ms: int = 2
+    standby_replay_timeout_ms: int = 60_000
+    """Longest time for which a proxy expects a change of result types to reach a standby."""
+
+
+@dataclass(frozen=True, slots=True)
+class CutoverTimeouts:
+    """Limits of the logical replication and the cutover of a major upgrade. They are not settings."""
+
+    max_stall_ms: int = 3000
+    """Default time after which an attempt to switch clusters is given up, if necessary by an agent."""
+    cutover_timeout_s: int = 60
+    """Default time for which a cutover waits for a low lag and makes further attempts."""
+    retry_interval_ms: int = 1000
+    lock_timeout_ms: int = 100
+    """Time for which clients may have to queue behind a request for a lock."""
+    lock_retry_ms: int = 200
+    lock_wait_ms: int = 60_000
+    """Time for which such a request is repeated."""
+    poll_interval_ms: int = 250
+    settle_interval_ms: int = 2000
+    """Interval at which an agent applies the DCS record to its fence and advances the idle slots."""
+    settle_timeout_ms: int = 30_000
+    primary_wait_ms: int = 30_000
+    slot_copy_wait_ms: int = 120_000
+    """Time for which `start` waits for the standbys to copy the slots, which may need their restart."""
+    stalled_ms: int = 300_000
+    """Time without progress after which a subscription counts as stopped. One large transaction makes none."""
+
+
+@dataclass(frozen=True, slots=True)
+class ApplicationTimeouts:
+    """Timeouts in the connection strings that ``init`` and ``status`` print."""
+
+    connect_s: int = 35
+    """Longer than the default `hold_timeout_ms`, for which a proxy may hold a login."""
+    connect_next_s: int = 5
+    """Time after which a client tries the next address."""
+    keepalive_s: int = 1
+    keepalive_count: int = 30
+    unacknowledged_s: int = 10
+    """`tcp_user_timeout`. It also limits the number of lost keepalives, and the time for which a send may block."""
+
+
+@dataclass(frozen=True, slots=True)
+class VipTimeouts:
+    """Timeouts of the virtual address. The first three must be the same on all hosts."""
+
+    advertisement_interval_ms: int = 100
+    takeover_ms: int = 800
+    """Time without advertisements. With the delay for the priority, it ends before a client repeats its SYN (1 s)."""
+    fence_ms: int = 700
+    """Time for which another host's advertisement suppresses this host's; it must end before a takeover."""
+    isolation_ms: int = 3000
+    """Time without any incoming packet after which a host stops advertising."""
+    poll_interval_s: float = 1.0
+    confirmation_s: float = 0.9
+    """Time after which a second poll confirms the first."""
+    filter_check_polls: int = 30
+    """Polls between checks that the packet filter exists. The holder checks at every poll."""
+    service_interval_s: float = 5.0
+    unhealthy_s: float = 30.0
+    """Timeout of the proxy's health check, and the time for which it must then keep failing."""
+    resign_interval_s: float = 60.0
+    """Minimum time between attempts to move an unused address off the primary."""

@@ -1,0 +1,35 @@
+"""Requests that make the proxies hold clients."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from holdfast.core.model.json_record import JsonRecord
+
+
+@dataclass(frozen=True, slots=True)
+class HoldRequest(JsonRecord):
+    """A request to hold new transactions. It is bound to the lease of the command that needs it."""
+
+    lease_id: int
+    """The lease of the acknowledgements, which ends with that of the request."""
+    reason: str
+    """A noun phrase for messages."""
+    database: str | None
+    """None for all databases."""
+    exempt_application: str | None
+    """The ``application_name``, as given at login, of sessions that are neither held nor awaited."""
+    drain_timeout_ms: int
+    """Time after which a proxy that still has open transactions releases its clients."""
+    max_duration_ms: int
+    """Time after which a proxy releases its clients in any case."""
+    reprepare: bool = False
+    """True if result types may change, so that prepared statements must be prepared again."""
+
+
+@dataclass(frozen=True, slots=True)
+class HoldAcknowledgement(JsonRecord):
+    """The answer of one proxy process to a `HoldRequest`."""
+
+    blockers: tuple[str, ...]
+    """Some of the clients whose transactions remained open. If there are any, the proxy has released its clients."""

@@ -1,0 +1,138 @@
+"""The names and addresses of a cluster's processes, as commands discover them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from ipaddress import ip_address
+from typing import Final, Self
+
+from holdfast.core.model.cluster_state import ClusterState, NodeRecord
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.json_record import JsonRecord
+
+CONSOLE_PATH: Final = "/console"
+"""Path of the web console on the API port of every agent and witness."""
+_TCP_ADDRESS: Final = re.compile(r"([\w.-]+|\[[\w:.%-]+\]):([0-9]{1,5})")
+
+
+def format_process_name(proxy: str, worker: int) -> str:
+    return f"{proxy}#{worker}" if worker else proxy
+
+
+@dataclass(frozen=True, slots=True)
+class AgentAddress:
+    """The HTTP API of an agent or witness, and the port of its PostgreSQL server (0 for a witness)."""
+
+    api_url: str
+    postgres_port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyRecord(JsonRecord):
+    """The addresses of a proxy, which it publishes under a DCS lease. The ports are given as ``host:port``."""
+
+    name: str
+    write_address: str
+    read_address: str
+    api_url: str | None
+    loopback_host: str | None = None
+    """The name of the proxy's host, if the proxy listens on a loopback address and so is reachable only from there."""
+    home_cluster: str | None = None
+    """The cluster in the proxy's configuration file, if it is another one: the source of a major upgrade."""
+    virtual_write_address: str | None = None
+    """The read-write port on the virtual address, whichever host holds it."""
+    process_id: str = field(default="", compare=False)
+    """The name under which the process holds its read lease."""
+    clients: int = field(default=0, compare=False)
+    """The approximate number of its sessions, on both ports."""
+    worker: int = field(default=0, compare=False)
+    """The number of the worker, each of which publishes a record; 0 if the proxy is a single process."""
+
+    @property
+    def process_name(self) -> str:
+        """The name in the process's DCS keys and events."""
+        return format_process_name(self.name, self.worker)
+
+    @classmethod
+    def from_json(cls, raw: bytes) -> Self:
+        """Parse a record, which any proxy may have forged. Raises `StoredStateError`.
+
+        libpq would also accept a list of hosts, or a Unix socket, on which it verifies no certificate.
+        """
+        record = super(ProxyRecord, cls).from_json(raw)
+        for address in (record.write_address, record.read_address, record.virtual_write_address):
+            if address is None:
+                continue
+            match = _TCP_ADDRESS.fullmatch(address)
+            if match is None or int(match[2]) > 65535:
+                raise StoredStateError(f"the proxy record cannot be read: {address!r} is not a host and a port")
+        return record
+
+    @classmethod
+    def build(
+        cls, hostname: str, host: str, write_port: int, read_port: int, api_port: int | None, *, uses_tls: bool = False
+    ) -> ProxyRecord:
+        """Describe a proxy that listens on ``host``. ``hostname`` replaces an address that every machine has."""
+        try:
+            is_wildcard, is_loopback = ip_address(host).is_unspecified, ip_address(host).is_loopback
+        except ValueError:
+            is_wildcard, is_loopback = not host, host == "localhost"
+        host = hostname if is_wildcard else f"[{host}]" if ":" in host else host
+        return cls(
+            f"{hostname if is_loopback else host}:{write_port}",
+            f"{host}:{write_port}",
+            f"{host}:{read_port}",
+            None if api_port is None else f"{'https' if uses_tls else 'http'}://{host}:{api_port}",
+            hostname if is_loopback else None,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterTopology(JsonRecord):
+    """The known processes of a cluster. A node or witness whose agent has never published an address has none."""
+
+    cluster: str
+    nodes: tuple[str, ...] = ()
+    witnesses: tuple[str, ...] = ()
+    addresses: Mapping[str, AgentAddress] = field(default_factory=dict)
+    proxies: tuple[ProxyRecord, ...] = ()
+    is_complete: bool = False
+    """True if the names include a full list of members: that of the cluster state, or of ``cluster.nodes``."""
+
+    @classmethod
+    def from_records(
+        cls, cluster: str, state: ClusterState | None, agents: Iterable[NodeRecord], proxies: Iterable[ProxyRecord]
+    ) -> ClusterTopology:
+        """Combine the contents of the DCS."""
+        addresses = {record.member.node: AgentAddress(record.api_url, record.postgres_port) for record in agents}
+        published = cls(
+            cluster,
+            tuple(sorted(name for name, address in addresses.items() if address.postgres_port)),
+            tuple(sorted(name for name, address in addresses.items() if not address.postgres_port)),
+            addresses,
+            tuple(proxies),
+        )
+        if state is None:
+            return cls(cluster).merge(published)
+        # An agent that has published an address is not necessarily a member.
+        return replace(
+            cls(cluster).merge(published), nodes=state.data_nodes, witnesses=state.witnesses, is_complete=True
+        )
+
+    def list_console_urls(self) -> tuple[str, ...]:
+        members = (*self.nodes, *self.witnesses)
+        return tuple(self.addresses[name].api_url + CONSOLE_PATH for name in members if name in self.addresses)
+
+    def merge(self, newer: ClusterTopology) -> ClusterTopology:
+        """Return the processes of both, with the addresses of ``newer`` where they differ."""
+        proxies = {proxy.name: proxy for proxy in (*self.proxies, *newer.proxies)}
+        return ClusterTopology(
+            self.cluster,
+            tuple(dict.fromkeys((*self.nodes, *newer.nodes))),
+            tuple(dict.fromkeys((*self.witnesses, *newer.witnesses))),
+            {**self.addresses, **newer.addresses},
+            tuple(sorted(proxies.values(), key=lambda proxy: (proxy.home_cluster is not None, proxy.name))),
+            self.is_complete or newer.is_complete,
+        )

@@ -1,0 +1,150 @@
+"""The configuration of keepalived and of the packet filter, and the priority of a host (pure).
+
+docs/internals/decisions/2026-12-29-virtual-address.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Interface
+
+from holdfast.core.config.timeouts import VipTimeouts
+from holdfast.core.model.errors import HostEnvironmentError
+
+TABLE = "holdfast_vip"
+INELIGIBLE = -254
+"""The value of a track file that puts keepalived into the state FAULT (keepalived.conf(5))."""
+ESTABLISHED_PRIORITY = 253
+"""The priority with which a holder prevails over a host that has claimed the address during a short partition."""
+_TIMEOUTS = VipTimeouts()
+
+
+@dataclass(frozen=True, slots=True)
+class Interface:
+    """A network interface, with one of the host's addresses on it."""
+
+    name: str
+    address: IPv4Interface
+
+
+def choose_interface(vip: IPv4Address, interfaces: Iterable[Interface]) -> Interface:
+    """Return the interface whose subnet contains ``vip``. Raises `HostEnvironmentError`."""
+    # A /32 is the virtual address itself.
+    found = [each for each in interfaces if vip in each.address.network and each.address.network.prefixlen < 32]
+    if not found:
+        raise HostEnvironmentError(
+            f"the virtual address {vip} is in no subnet of this host: all proxies must be in its subnet. "
+            "In a routed network, use a load balancer instead"
+        )
+    for address in (each.address for each in found):
+        if vip in (address.ip, address.network.network_address, address.network.broadcast_address):
+            raise HostEnvironmentError(f"the virtual address {vip} conflicts with {address}: choose an unused address")
+    return max(found, key=lambda each: each.address.network.prefixlen)
+
+
+def identify_router(vip: IPv4Address) -> tuple[str, int]:
+    """Return the multicast group and the VRRP router ID, a pair that is unique among 25,500 consecutive addresses.
+
+    The group is link-local, so switches flood it (RFC 4541, section 2.1.2). Other VRRP routers use 224.0.0.18.
+    """
+    block, offset = divmod(int(vip), 255)
+    return f"224.0.0.{151 + block % 100}", offset + 1
+
+
+def render_keepalived(vip: IPv4Address, interface: Interface, priority_file: str) -> str:
+    """Return keepalived.conf. keepalived adds the number in ``priority_file`` to its priority, and runs no script."""
+    group, router_id = identify_router(vip)
+    return f"""\
+global_defs {{
+    vrrp_version 3
+    vrrp_mcast_group4 {group}
+    vrrp_priority -20
+    vrrp_rt_priority 1
+    # The default of 10 ms would end keepalived when a hypervisor withholds the CPU.
+    vrrp_rlimit_rttime 10000000
+    max_auto_priority -1
+}}
+track_file priority {{
+    file {priority_file}
+    weight 1
+}}
+vrrp_instance holdfast {{
+    interface {interface.name}
+    mcast_src_ip {interface.address.ip}
+    virtual_router_id {router_id}
+    state BACKUP
+    nopreempt
+    priority 1
+    advert_int {_TIMEOUTS.advertisement_interval_ms / 1000}
+    down_timer_adverts {_TIMEOUTS.takeover_ms // _TIMEOUTS.advertisement_interval_ms}
+    garp_master_refresh 1
+    virtual_ipaddress {{
+        {vip}/32
+    }}
+    track_file {{
+        priority
+    }}
+}}
+"""
+
+
+def render_filter(vip: IPv4Address, interface: Interface) -> str:
+    """Return the nftables script with which the kernel fences a former holder, even if no process runs.
+
+    Each set is a flag that expires. ``lease``: this host advertises the address, and may send from it.
+    ``connected``: it receives packets. ``serving``: it receives packets for the address.
+    ``fenced``: it may not advertise, because another host does or might.
+    """
+    group, router_id = identify_router(vip)
+    # The router ID and the priority are the second and third byte of VRRP (RFC 5798, section 5.1).
+    advertisement = f"ip protocol 112 ip daddr {group} ip ttl 255 @nh,168,8 {router_id}"
+    foreign = f"{advertisement} ip saddr != {interface.address.ip}"
+    flag = "type mark; size 64; flags dynamic, timeout; timeout"
+    key = "meta mark & 0"  # nft cannot look a constant up
+    return f"""\
+add table netdev {TABLE}
+delete table netdev {TABLE}
+table netdev {TABLE} {{
+    set lease {{ {flag} {_TIMEOUTS.takeover_ms}ms; elements = {{ 0 }}; }}
+    set connected {{ {flag} {_TIMEOUTS.isolation_ms}ms; elements = {{ 0 }}; }}
+    set serving {{ {flag} {_TIMEOUTS.isolation_ms}ms; }}
+    set fenced {{ {flag} {_TIMEOUTS.fence_ms}ms; }}
+    chain incoming {{
+        type filter hook ingress device "{interface.name}" priority 0;
+        update @connected {{ {key} }}
+        ip daddr {vip} update @serving {{ {key} }} accept
+        {foreign} @nh,176,8 0 delete @fenced {{ {key} }} accept comment "the holder resigns"
+        {foreign} {key} @lease {key} @serving accept comment "keepalived compares the priorities"
+        {foreign} update @fenced {{ {key} }} delete @lease {{ {key} }}
+    }}
+    chain outgoing {{
+        type filter hook egress device "{interface.name}" priority 0;
+        {advertisement} {key} != @connected update @fenced {{ {key} }}
+        {advertisement} {key} @fenced drop
+        {advertisement} update @lease {{ {key} }}
+        ip saddr {vip} {key} != @lease drop
+        arp saddr ip {vip} {key} != @lease drop
+    }}
+}}
+"""
+
+
+def compute_priority(rank: int, *, is_preferred: bool) -> int:
+    """Return a priority from 1 to 250. It only orders the takeover, by 10 ms for a difference of 25."""
+    cycle, position = divmod(rank, 5)
+    return (250 if is_preferred else 125) - 25 * position - cycle % 25
+
+
+class SustainedCondition:
+    """A condition that counts only if all observations have confirmed it for ``duration_s``."""
+
+    def __init__(self, duration_s: float) -> None:
+        self._duration_s = duration_s
+        self._since_s = math.inf
+
+    def observe(self, is_true: bool, now_s: float) -> bool:
+        """Record an observation, and return whether the condition counts."""
+        self._since_s = min(self._since_s, now_s) if is_true else math.inf
+        return now_s - self._since_s >= self._duration_s

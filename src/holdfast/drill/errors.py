@@ -1,7 +1,0 @@
-"""Errors of drills."""
-
-from holdfast.model.errors import HoldfastError
-
-
-class FaultInjectionError(HoldfastError):
-    """Failure to inject or confirm a fault. The drill counts as not run."""

@@ -1,0 +1,1 @@
+"""Checks, first response, tuning, error budgets and the web console."""

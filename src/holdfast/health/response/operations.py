@@ -1,0 +1,75 @@
+"""Operator functions of the first response."""
+
+from __future__ import annotations
+
+import asyncio
+
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.cluster.ops.status import ClusterStatus, read_status
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.node_health import NodeHealth
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.health.response.rules import ClusterFacts, NodeFacts, find_problems
+from holdfast.health.response.types import EVIDENCE_PATH, Diagnosis, NodeEvidence
+
+
+async def diagnose(cluster: ClusterClient) -> Diagnosis:
+    """Sample all nodes for about a second, and name the causes of current incidents.
+
+    A component that does not respond is listed in the result, not raised.
+    """
+    status, facts = await asyncio.gather(
+        read_status(cluster), asyncio.gather(*(_read_node(cluster, name) for name in cluster.nodes))
+    )
+    nodes, unchecked = {}, []
+    for name, node in zip(cluster.nodes, facts, strict=True):
+        if isinstance(node, str):
+            unchecked.append(f"{name}: the agent does not respond ({node})")
+            continue
+        nodes[name] = node
+        if node.evidence.server is None:
+            unchecked.append(f"{name}: {node.evidence.server_error}")
+    unchecked += (
+        f"{name}: {finding}"
+        for name, findings in status.findings.items()
+        for finding in findings
+        if finding.code in ("proxy_unavailable", "proxy_not_checked")
+    )
+    primary, lag_ms = status.primary, status.policy.get("max_read_lag_ms", DEFAULT_POLICY.max_read_lag_ms)
+    if not status.dcs_reachable:
+        unchecked.append("etcd does not respond; if it is down, no failover is possible")
+    is_primary_unknown = False
+    if status.running and status.epoch is None:
+        primary = next((node.name for node in status.nodes if node.role == "primary"), None)
+        is_primary_unknown = primary is None and any(node.streaming is None for node in status.nodes)
+    if is_primary_unknown:
+        unchecked.append("the primary is unknown: there is no response from the nodes that could be the primary")
+    wait_reason = status.wait_reason if status.running else "the cluster is stopped: start it with `holdfast up`"
+    cluster_facts = ClusterFacts(
+        primary, nodes, lag_ms, _find_failure(status), wait_reason, status.proxy_restrictions,
+        status.region, [(node.name, finding) for node in status.nodes for finding in node.findings],
+        is_primary_unknown,
+    )  # fmt: skip
+    return Diagnosis(find_problems(cluster_facts), tuple(unchecked))
+
+
+def _find_failure(status: ClusterStatus) -> tuple[str, str] | None:
+    """Return the assessment of a failed primary, unless only a minority of the voters shares it."""
+    voters = [voter for voter in status.voters if voter.would_fail_over]
+    if not voters or (status.primary is not None and status.primary_lost is None):
+        return None
+    return voters[0].health_status or "", voters[0].evidence
+
+
+async def _read_node(cluster: ClusterClient, name: str) -> NodeFacts | str:
+    try:
+        agent = cluster.agent_client(name)
+        evidence = await agent.get(EVIDENCE_PATH, NodeEvidence.from_json, Timeouts.evidence_timeout_ms)
+        report = await agent.fetch_report()
+    except AgentUnavailableError as error:
+        return str(error)
+    codes = frozenset(finding.code for finding in report.findings)
+    is_streaming = None if report.status is ServerStatus.UNRESPONSIVE else report.streaming
+    return NodeFacts(evidence, codes, report.health or NodeHealth(), is_streaming)

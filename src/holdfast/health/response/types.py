@@ -1,0 +1,148 @@
+"""Evidence that agents collect, and the diagnosis that is derived from it."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final
+
+from holdfast.core.model.findings import LOW_MEMORY_PERCENT, RecoveryState
+from holdfast.core.model.first_response import IncidentKind
+from holdfast.core.model.json_record import JsonRecord
+
+EVIDENCE_PATH: Final = "/evidence"
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeState:
+    """The file system of the ``data`` or ``wal`` directory."""
+
+    name: str
+    free_bytes: int
+    total_bytes: int
+    free_inodes: int | None = None
+    """None if the file system has no fixed number of inodes."""
+    full_in_s: float | None = None
+    """Forecast time until no bytes or no inodes are left; None unless they decrease steadily."""
+    reserves: float = 0.0
+    """Free bytes or inodes, whichever is scarcer, as a multiple of the reserve."""
+    lacks_inodes: bool = False
+    """True if inodes are scarcer than bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class SlotUsage:
+    """A replication slot that retains WAL."""
+
+    name: str
+    is_active: bool
+    retained_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class SpaceUsage:
+    """The users of a server's space, other than its tables."""
+
+    wal_bytes: int = 0
+    past_wal_bytes: int = 0
+    """The part of ``wal_bytes`` that lies before the current position. The rest is recycled segments."""
+    keep_bytes: int = 0
+    """``wal_keep_size``."""
+    unarchived_bytes: int = 0
+    temp_bytes: int = 0
+    slots: tuple[SlotUsage, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class SessionSample:
+    """A session that is not idle. ``label`` names its user, database, application and statement, without values."""
+
+    pid: int
+    label: str
+    wait: str
+    """``lock``, ``standby``, ``wal``, ``io``, ``cpu``, ``client`` (idle in a transaction) or ``other``."""
+    transaction_ms: int = 0
+    blocked_by: tuple[int, ...] = ()
+    blocked_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class StandbyProgress:
+    """A standby as its primary sees it in pg_stat_replication."""
+
+    node: str
+    is_synchronous: bool
+    flush_lag_ms: int
+    replay_lag_ms: int
+    unreceived_bytes: int
+    unreplayed_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryState:
+    """The host's memory, and the backend that has the most private memory while it is short."""
+
+    available_bytes: int
+    total_bytes: int
+    largest_pid: int = 0
+    largest_bytes: int = 0
+
+    @property
+    def is_low(self) -> bool:
+        return 100 * self.available_bytes < LOW_MEMORY_PERCENT * self.total_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class ServerEvidence:
+    """Samples of a running server, taken within about a second."""
+
+    cpus: float = 1.0
+    sessions: tuple[SessionSample, ...] = ()
+    """The last sample."""
+    waits: dict[str, dict[str, float]] = field(default_factory=dict)
+    """The mean number of sessions by `SessionSample.wait` and label."""
+    connections: dict[str, int] = field(default_factory=dict)
+    """Client connections by user, application and address."""
+    max_connections: int = 0
+    """The limit without the reserved connections."""
+    is_checkpointing: bool = False
+    standbys: tuple[StandbyProgress, ...] = ()
+    recovery: RecoveryState | None = None
+    space: SpaceUsage = SpaceUsage()
+
+
+@dataclass(frozen=True, slots=True)
+class NodeEvidence(JsonRecord):
+    """The response of ``GET /evidence``."""
+
+    volumes: tuple[VolumeState, ...] = ()
+    memory: MemoryState | None = None
+    server: ServerEvidence | None = None
+    server_error: str = ""
+    """The reason why ``server`` is None."""
+    wal_bytes_per_s: tuple[float, float] | None = None
+    """On a primary, the rate in the last minute and in the quarter of an hour before it."""
+    actions: tuple[str, ...] = ()
+    """The rules of the automatic actions that are in effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One cause of an incident. ``cause`` is a stable identifier, and ``action`` the automatic action in effect."""
+
+    incident: IncidentKind
+    node: str | None
+    cause: str
+    message: str
+    hint: str
+    action: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """The problems, most urgent first, and the components that could not be examined."""
+
+    problems: tuple[Problem, ...]
+    unchecked: tuple[str, ...]
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)

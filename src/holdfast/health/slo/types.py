@@ -1,0 +1,83 @@
+"""The history of game days. Times are Unix milliseconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Final
+
+from holdfast.core.config.game_days import GameDayFault
+from holdfast.core.model.json_record import JsonRecord
+
+GAME_DAY_PATH: Final = "/game-day"
+MAX_GAME_DAYS: Final = 200
+MAX_REASON_LENGTH: Final = 1000
+"""Limit for a refusal, which keeps the history far below the maximum size of a value in etcd."""
+SUSPENSION_REASON: Final = (
+    "the schedule is suspended because a game day failed: pass one with `holdfast game-day run`, or change "
+    "game_day_schedule"
+)
+
+
+class GameDayTrigger(StrEnum):
+    """The origin of a game day."""
+
+    SCHEDULE = "schedule"
+    OPERATOR = "operator"
+
+
+class GameDayResult(StrEnum):
+    """The state of a game day. No fault was injected if it was refused or missed."""
+
+    RUNNING = "running"
+    PASSED = "passed"
+    FAILED = "failed"
+    REFUSED = "refused"
+    MISSED = "missed"
+
+
+@dataclass(frozen=True, slots=True)
+class GameDay:
+    """One game day. ``epoch`` is the one before the fault, and ``incident`` the number of the resulting incident."""
+
+    started_at_ms: int
+    fault: GameDayFault
+    trigger: GameDayTrigger
+    epoch: int
+    old_primary: str
+    result: GameDayResult = GameDayResult.RUNNING
+    reason: str = ""
+    new_primary: str | None = None
+    incident: int | None = None
+    rto_ms: int | None = None
+    rpo_ms: int | None = None
+    """The incident's loss window; None if it is unknown."""
+    max_rpo_ms: int | None = None
+    """If it is unknown only whether some unreplicated commits were acknowledged: the RPO if they all were."""
+
+
+@dataclass(frozen=True, slots=True)
+class GameDayHistory(JsonRecord):
+    """The value in the DCS, which changes only by compare-and-swap. ``days`` are in order, oldest first."""
+
+    days: tuple[GameDay, ...] = ()
+    schedule: str | None = None
+    """The schedule that the primary's agent saw last."""
+    scheduled_until_ms: int = 0
+    """Scheduled times up to this one have been handled, or precede ``schedule``."""
+    is_suspended: bool = False
+    """True if a game day has failed, and since then none has passed and ``schedule`` has not changed."""
+
+    @property
+    def running(self) -> GameDay | None:
+        return next((day for day in self.days if day.result is GameDayResult.RUNNING), None)
+
+    def with_day(self, day: GameDay) -> GameDayHistory:
+        """Return a copy in which ``day`` replaces its earlier state, or is appended. A running one is never dropped."""
+        days = {(d.started_at_ms, d.trigger): d for d in (*self.days, day)}
+        if len(days) > MAX_GAME_DAYS:
+            del days[next(key for key, d in days.items() if d.result is not GameDayResult.RUNNING)]
+        is_suspended = day.result is GameDayResult.FAILED or (
+            self.is_suspended and day.result is not GameDayResult.PASSED
+        )
+        return replace(self, days=tuple(days.values()), is_suspended=is_suspended)

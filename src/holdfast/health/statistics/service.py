@@ -1,0 +1,50 @@
+"""Agent service that samples statistics in the background, so that a scrape never waits for PostgreSQL or a disk."""
+
+from __future__ import annotations
+
+import asyncio
+
+import psutil
+import structlog
+
+from holdfast.api.monitoring.exposition import render_metrics
+from holdfast.core.config.timeouts import STATISTICS_INTERVAL_S
+from holdfast.core.model.errors import PostgresError
+from holdfast.health.statistics.metrics import STATISTICS_METRICS, CounterTotals, Reading
+from holdfast.health.statistics.queries import HostReader, read_server
+from holdfast.postgres.instance import Instance
+
+log = structlog.get_logger(__name__)
+
+
+class StatisticsService:
+    """The latest readings of one node. A failed sample removes its metrics instead of leaving old values."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self._host = HostReader({"data": instance.layout.data_dir, "wal": instance.layout.wal_dir})
+        self._totals = CounterTotals()
+        self._server_readings: list[Reading] = []
+        self._host_readings: list[Reading] = []
+
+    async def run(self) -> None:
+        while True:
+            await self.sample()
+            await asyncio.sleep(STATISTICS_INTERVAL_S)
+
+    async def sample(self) -> None:
+        instance = self._instance
+        try:
+            timeout_ms = instance.timeouts.agent_statement_timeout_ms
+            self._host_readings = await instance.disk.call("statistics", self._host.read, timeout_ms)
+        except (PostgresError, OSError, psutil.Error) as error:
+            self._host_readings = []
+            log.debug("host_statistics.failed", error=str(error))
+        try:
+            self._server_readings = self._totals.add(await read_server(instance)) if instance.running else []
+        except PostgresError as error:
+            self._server_readings = []
+            log.debug("server_statistics.failed", error=str(error))
+
+    def render_metrics(self) -> bytes:
+        return render_metrics(STATISTICS_METRICS, self._server_readings + self._host_readings)

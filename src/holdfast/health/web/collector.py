@@ -1,0 +1,144 @@
+"""The child process of an agent that collects the console's data with the operations that the commands use.
+
+The first line of standard input holds the `ClientSettings`. Each further line is ``KEY TOPOLOGY``, and is answered, in
+any order, by ``KEY ok DATA`` or ``KEY error MESSAGE``. All values are JSON. The process exits at the end of its input.
+It has the operator token, so a section must return nothing that needs more than the read-only right.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import json
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict
+from typing import Any, Final
+
+from holdfast.api.client import ClusterClient
+from holdfast.api.proxy_status import ProxyResponse, query_proxies
+from holdfast.cluster.cdc.operations import list_slots_at_risk
+from holdfast.cluster.ops.failover_check import estimate_rto, forecast_failover
+from holdfast.cluster.ops.status import read_status
+from holdfast.core.config.settings import ClientSettings
+from holdfast.core.config.timeouts import CONSOLE_SECTION_TIMEOUT_S
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.response.operations import diagnose
+from holdfast.health.slo.operations import read_slo_report
+from holdfast.health.tuning.statements.operations import read_statements
+from holdfast.health.tuning.statements.types import StatementOrder
+from holdfast.incident.failover_history import find_last_failover
+from holdfast.incident.operations import read_incident_log
+from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.logging_setup import configure_quiet_logs
+
+MAX_ROWS: Final = 10
+
+
+async def _read_status(cluster: ClusterClient) -> object:
+    return (await read_status(cluster)).to_dict()
+
+
+async def _read_traffic(cluster: ClusterClient) -> object:
+    return [_summarize_proxy(response) for response in await query_proxies(cluster)]
+
+
+def _summarize_proxy(response: ProxyResponse) -> dict[str, Any]:
+    """Return a proxy's state, and its counters summed over ports and traffic classes."""
+    summary: dict[str, Any] = {"name": response.proxy.name, "problem": response.problem}
+    if (status := response.status) is not None:
+        summary |= {"serving": status["serving"], "clients": status["clients"], "held": sum(status["held"].values())}
+        series = [counters for classes in status["latency"]["ports"].values() for counters in classes.values()]
+        summary["bounds_s"] = status["latency"]["bounds_s"]
+        summary["counts"] = [sum(bucket) for bucket in zip(*(s["counts"] for s in series), strict=True)]
+        summary["failed"] = sum(s["failed_service"] for s in series)
+    return summary
+
+
+async def _read_readiness(cluster: ClusterClient) -> object:
+    forecast, slots = await asyncio.gather(forecast_failover(cluster), list_slots_at_risk(cluster))
+    return forecast.to_dict() | {"slots_not_ready": slots}
+
+
+async def _read_queries(cluster: ClusterClient) -> object:
+    return asdict(await read_statements(cluster, order=StatementOrder.TOTAL_TIME, limit=MAX_ROWS))
+
+
+async def _read_diagnosis(cluster: ClusterClient) -> object:
+    return (await diagnose(cluster)).to_dict()
+
+
+async def _read_slo(cluster: ClusterClient) -> object:
+    return asdict(await read_slo_report(cluster))
+
+
+async def _read_incidents(cluster: ClusterClient) -> object:
+    log = await read_incident_log(cluster)
+    rto = estimate_rto(find_last_failover(log.events))
+    newest = [
+        {
+            "number": incident.number,
+            "began_at_ms": incident.history.began_at_ms,
+            "outage_ms": incident.outage_ms,
+            "summary": incident.summary,
+        }
+        for incident in reversed(log.incidents[-MAX_ROWS:])
+    ]
+    return {"newest": newest, "count": len(log.incidents), "rto": rto and asdict(rto)}
+
+
+async def _render_report(cluster: ClusterClient, number: int) -> object:
+    from holdfast.incident.report import render_incident_html
+
+    log = await read_incident_log(cluster, with_config=False)  # `GET /config` needs the operator right
+    incident = log.get_incident(number)
+    return render_incident_html(incident, log.cluster, log.get_lost_reports(incident), log.objectives)
+
+
+SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
+    "status": _read_status,
+    "traffic": _read_traffic,
+    "readiness": _read_readiness,
+    "queries": _read_queries,
+    "diagnosis": _read_diagnosis,
+    "slo": _read_slo,
+    "incidents": _read_incidents,
+    "report": _render_report,
+}
+
+
+async def _answer(cluster: ClusterClient, key: str) -> None:
+    """Write the answer. An unexpected exception is answered too, and asyncio then logs it to the agent's log."""
+    name, *arguments = key.split("/")
+    status, value = "error", json.dumps("an internal error occurred: see the agent's log")
+    try:
+        async with CpuAwareTimeout(CONSOLE_SECTION_TIMEOUT_S):
+            data = await SECTIONS[name](cluster, *map(int, arguments))
+        status, value = "ok", json.dumps(data, allow_nan=False)
+    except (HoldfastError, TimeoutError) as error:
+        value = json.dumps(str(error) or f"timed out after {CONSOLE_SECTION_TIMEOUT_S:g} s")
+    finally:
+        print(key, status, value, flush=True)
+
+
+async def _serve() -> None:
+    reader = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    shared = ClusterClient(ClientSettings.model_validate_json(await reader.readline()))
+    shared.dcs(), shared.http()  # opened now, so that the copies below share them
+    tasks = set[asyncio.Task[None]]()
+    while (line := await reader.readline()).endswith(b"\n"):
+        key, topology = line.split(b" ", 1)
+        cluster = copy.copy(shared)  # the members must not change during an operation
+        cluster.topology = ClusterTopology.from_json(topology)
+        tasks.add(task := asyncio.create_task(_answer(cluster, key.decode())))
+        task.add_done_callback(tasks.discard)
+    for task in tasks:
+        task.cancel()
+    await shared.close()
+
+
+if __name__ == "__main__":
+    configure_quiet_logs()  # by default, logs go to standard output
+    asyncio.run(_serve())

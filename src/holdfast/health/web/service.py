@@ -1,0 +1,174 @@
+"""The routes that the console polls.
+
+The agent only relays bytes. A child process (`holdfast.health.web.collector`) queries the cluster and renders the data, so
+that no viewer can delay the HA loop. All viewers share it and its results, and it runs only while there are viewers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+from aiohttp import web
+
+from holdfast.api.service import ServiceRoute, build_error_response
+from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.config.timeouts import (
+    CONSOLE_IDLE_S,
+    CONSOLE_INTERVALS_S,
+    CONSOLE_SECTION_TIMEOUT_S,
+    CONSOLE_VIEWING_GAP_S,
+    CONSOLE_WAIT_S,
+)
+from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.web.site import list_member_origins
+
+log = structlog.get_logger(__name__)
+
+MAX_PENDING: Final = 16
+MAX_RESULT_BYTES: Final = 8 * 1024**2
+_NO_STORE: Final = {"Cache-Control": "no-store"}
+
+Result = tuple[bool, bytes]
+"""True and the data, or False and an error message; both as JSON."""
+
+
+class Collector:
+    """The child process, which is started by a request and ended after `CONSOLE_IDLE_S` without a result."""
+
+    def __init__(self, settings: NodeSettings | WitnessSettings) -> None:
+        self._settings = settings
+        self.pending: dict[str, asyncio.Future[Result]] = {}
+        self._requests: asyncio.Queue[bytes] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def request(self, key: str, topology: ClusterTopology) -> asyncio.Future[Result]:
+        """Ask for the section ``key``, unless that is already being collected. Do not cancel the future."""
+        if self._requests is None:
+            self._requests = asyncio.Queue()
+            self._tasks.add(task := asyncio.create_task(self._run(self._requests)))
+            task.add_done_callback(self._tasks.discard)
+        if key not in self.pending:
+            self.pending[key] = asyncio.get_running_loop().create_future()
+            self._requests.put_nowait(b"%s %s\n" % (key.encode(), topology.to_json()))
+        return self.pending[key]
+
+    async def _run(self, requests: asyncio.Queue[bytes]) -> None:
+        process = writer = None
+        try:
+            process = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-P", "-m", "holdfast.health.web.collector"),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                limit=MAX_RESULT_BYTES,
+                start_new_session=True,
+            )
+            assert process.stdout is not None
+            writer = asyncio.create_task(self._write(process, requests))
+            while True:
+                async with asyncio.timeout(CONSOLE_IDLE_S):
+                    key, status, value = (await process.stdout.readuntil()).split(b" ", 2)
+                self.pending.pop(key.decode()).set_result((status == b"ok", value))
+        except (OSError, EOFError, asyncio.LimitOverrunError) as error:  # TimeoutError is an OSError
+            if self.pending:
+                log.warning("console.collector_failed", error=str(error) or type(error).__name__)
+        finally:
+            for future in self.pending.values():
+                future.set_result((False, b'"the collector process has ended: see the agent\'s log"'))
+            self._requests, self.pending = None, {}
+            if process is not None and writer is not None:
+                writer.cancel()
+                with contextlib.suppress(ProcessLookupError):
+                    process.kill()
+                await process.communicate()
+
+    async def _write(self, process: asyncio.subprocess.Process, requests: asyncio.Queue[bytes]) -> None:
+        assert process.stdin is not None
+        client = self._settings.model_dump(mode="json", include={"cluster", "dcs", "tls"}, exclude_unset=True)
+        client["api"] = {"token_file": str(self._settings.api.token_file)}
+        process.stdin.write(json.dumps(client).encode() + b"\n")
+        while True:
+            process.stdin.write(await requests.get())  # `MAX_PENDING` bounds the buffer
+
+
+@dataclass(slots=True)
+class _Section:
+    """The last result of a section. A failure keeps the earlier data, which the page marks as stale."""
+
+    interval_s: float
+    requested_s: float | None = None
+    collected_s: float | None = None
+    data: bytes = b"null"
+    error: bytes = b"null"
+
+    def store(self, result: asyncio.Future[Result]) -> None:
+        is_ok, value = result.result()
+        if is_ok:
+            self.data, self.error, self.collected_s = value, b"null", time.monotonic()
+        else:
+            self.error = value
+
+    def clear(self) -> None:
+        self.requested_s, self.collected_s, self.data, self.error = None, None, b"null", b"null"
+
+    def to_json(self) -> bytes:
+        age_s = None if self.collected_s is None else time.monotonic() - self.collected_s
+        times = json.dumps({"interval_s": self.interval_s, "collected_s": self.collected_s, "age_s": age_s})
+        return b'%s, "error": %s, "data": %s}' % (times[:-1].encode(), self.error, self.data)
+
+
+class ConsoleService:
+    """The console's routes. Everything that they return is available with the read-only token."""
+
+    def __init__(self, settings: NodeSettings | WitnessSettings, get_topology: Callable[[], ClusterTopology]) -> None:
+        self._scheme = settings.api.scheme
+        self._get_topology = get_topology
+        self._collector = Collector(settings)
+        self._sections = {name: _Section(interval_s) for name, interval_s in CONSOLE_INTERVALS_S.items()}
+        self._polled_s = float("-inf")
+        self.routes = (
+            ServiceRoute("GET", "/console/state", self._handle_state),
+            ServiceRoute("GET", "/console/report", self._handle_report),
+        )
+
+    async def _handle_state(self, request: web.Request) -> web.Response:
+        topology, now_s, started = self._get_topology(), time.monotonic(), []
+        if now_s - self._polled_s > CONSOLE_VIEWING_GAP_S:  # nothing was collected while there was no viewer
+            for section in self._sections.values():
+                section.clear()
+        self._polled_s = now_s
+        for name, section in self._sections.items():
+            # The margin keeps a viewer that polls at exactly the interval from missing every other refresh.
+            is_due = section.requested_s is None or now_s - section.requested_s >= 0.8 * section.interval_s
+            if is_due and name not in self._collector.pending:
+                section.requested_s = now_s
+                started.append(result := self._collector.request(name, topology))
+                result.add_done_callback(section.store)
+        if started:
+            await asyncio.wait(started, timeout=CONSOLE_WAIT_S)
+        members = list_member_origins(topology, self._scheme)
+        head = json.dumps({"cluster": topology.cluster, "members": members, "witnesses": topology.witnesses})
+        sections = b", ".join(b'"%s": %s' % (name.encode(), s.to_json()) for name, s in self._sections.items())
+        return web.json_response(body=b'%s, "sections": {%s}}' % (head[:-1].encode(), sections), headers=_NO_STORE)
+
+    async def _handle_report(self, request: web.Request) -> web.Response:
+        number = request.query.get("incident", "")
+        if not (number.isascii() and number.isdigit() and len(number) < 19):
+            return build_error_response(ConfigurationError("the parameter incident must be an incident's number"))
+        if len(self._collector.pending) < MAX_PENDING:
+            result = self._collector.request(f"report/{number}", self._get_topology())
+            await asyncio.wait([result], timeout=CONSOLE_SECTION_TIMEOUT_S)
+            if result.done():
+                is_ok, value = result.result()
+                if is_ok:
+                    return web.json_response(body=b'{"html": %s}' % value, headers=_NO_STORE)
+                return build_error_response(HoldfastError(json.loads(value)))
+        return build_error_response(HoldfastError("the agent is too busy to render the report: try again"))

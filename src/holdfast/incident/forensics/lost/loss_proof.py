@@ -1,0 +1,291 @@
+"""Proof, from the event log and the lost transaction reports, that no acknowledged commit was lost."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from holdfast.core.model.cluster_state import NO_QUORUM, Quorum, Region
+from holdfast.core.model.event import Event
+from holdfast.core.model.findings import UNLOGGED_TABLES
+from holdfast.core.model.formatting import pluralize
+from holdfast.core.model.lost_transactions import LostTransactionReport
+from holdfast.core.model.lsn import Lsn
+from holdfast.ha.candidate_selection import ChoiceReason
+
+_QUORUM_CAVEAT = (
+    "but only to sessions that did not wait for the quorum (lowered synchronous_commit, or a cancelled wait on a "
+    "direct connection), which the WAL does not record"
+)
+NOT_CHECKED = (
+    "changes that never reached the WAL (synchronous_commit = off unseen by the proxy, unlogged tables created in the "
+    "last seconds), and sequence values used by transactions that did not commit"
+)
+"""Losses that WAL analysis cannot detect."""
+
+
+@dataclass(frozen=True, slots=True)
+class LossAssessment:
+    """Conclusion on acknowledged commits: ``nothing_lost`` if that is proved, otherwise ``doubts`` say why not.
+
+    Premises include that the WAL of each replaced primary was examined to its end and has no client transaction beyond
+    the divergence point, and that no weakened durability was recorded. A required quorum is not sufficient, because
+    the WAL does not record whether a session waited for it.
+    """
+
+    nothing_lost: bool
+    doubts: tuple[str, ...] = ()
+
+
+def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
+    """Return the committed quorum at the time each epoch was opened, or None where the event log is ambiguous.
+
+    Every acknowledged commit satisfied that quorum: the cluster state is tightened only after the existing WAL meets
+    the new quorum, and is relaxed before PostgreSQL's setting (docs/internals/protocol.md).
+    """
+    result: dict[int, list[Quorum | None]] = defaultdict(list)
+    for event in events:
+        if event.kind == "epoch.opened":
+            text = str(event.detail.get("quorum", ""))
+            result[event.epoch].append(NO_QUORUM if text == str(NO_QUORUM) else Quorum.parse(text))
+    return {epoch: quorums[0] if len(quorums) == 1 else None for epoch, quorums in result.items()}
+
+
+def find_skipped_epochs(events: Sequence[Event]) -> set[int]:
+    """Return the epochs that were left to the other region, or to the nodes absent from a forced failover."""
+    skipping = (e for e in events if e.kind == "epoch.opened" and "skipped_epoch" in e.detail)
+    return {number for e in skipping for number in range(int(str(e.detail["skipped_epoch"])), e.epoch)}
+
+
+def was_quorum_required(events: Sequence[Event], epochs: range) -> bool:
+    """Return whether commits required a quorum each time that one of ``epochs`` was opened.
+
+    The last one has replaced the WAL in question, so if this region has skipped it, the other one has opened it.
+    """
+    quorums, skipped = get_quorums_by_epoch(events), find_skipped_epochs(events)
+    found = [quorums.get(epoch) for epoch in epochs if epoch not in skipped or epoch == epochs[-1]]
+    return bool(found) and all(quorum is not None and quorum.num_sync > 0 for quorum in found)
+
+
+def was_synchronous(report: LostTransactionReport, events: Sequence[Event]) -> bool:
+    """Return whether synchronous replication was in force for the commits in a divergent WAL."""
+    return was_quorum_required(events, report.superseding_epochs)
+
+
+def has_no_client_transactions(report: LostTransactionReport) -> bool:
+    """Return True if the divergent WAL was read completely and contains no client transaction."""
+    return not (report.client_transactions or report.duplicate_count or report.read_error)
+
+
+def remove_duplicates(reports: Sequence[LostTransactionReport]) -> list[LostTransactionReport]:
+    """Return the reports in the same order, with each client transaction only in the one that has the best rows.
+
+    Several nodes can have the same divergent WAL: a standby that missed the election, or all nodes of a region that
+    was replaced. Their transactions must be restored only once.
+    """
+    committed = {(a.get_timeline(t), t.xid): t.lsn for a in reports for t in a.transactions if t.prepared_gid is None}
+    seen: set[tuple[int, Lsn, int]] = set()
+    result = list(reports)
+    for index, report in sorted(enumerate(reports), key=lambda item: _rank(item[1]), reverse=True):
+        kept = []
+        for t in report.transactions:
+            timeline = report.get_timeline(t)
+            # A transaction that is still prepared in the shorter WAL has its COMMIT PREPARED in the longer one.
+            was_committed = t.prepared_gid is not None and committed.get((timeline, t.xid), 0) > t.lsn
+            if t.is_internal or not (was_committed or (timeline, t.lsn, t.xid) in seen):
+                kept.append(t)
+        seen.update((report.get_timeline(t), t.lsn, t.xid) for t in report.client_transactions)
+        duplicate_count = report.duplicate_count + len(report.transactions) - len(kept)
+        result[index] = replace(report, transactions=tuple(kept), duplicate_count=duplicate_count)
+    return result
+
+
+def list_omissions(
+    selected: Sequence[LostTransactionReport], reports: Sequence[LostTransactionReport], unreachable: Sequence[str]
+) -> list[str]:
+    """Return what the rows of ``selected``, which are ``reports`` of one failover without duplicates, leave out."""
+    related = [a for a in reports if a.divergence_lsn == selected[0].divergence_lsn]
+    notes = [note for a in selected if a.salvage for note in a.salvage.notes]
+    notes += [f"the WAL of {a.member.node} was not read completely: {a.read_error}" for a in related if a.read_error]
+    included = {(a.get_timeline(t), t.lsn) for a in selected for t in a.client_transactions}
+    listed = {(a.get_timeline(t), t.lsn) for a in remove_duplicates(related) for t in a.client_transactions}
+    if count := len(listed - included):
+        notes.append(f"other lists of this failover have {pluralize(count, 'more transaction')}")
+    notes += [f"{node} is unreachable, so its reports are missing" for node in unreachable]
+    return list(dict.fromkeys(notes))
+
+
+def _rank(report: LostTransactionReport) -> tuple[bool, int, int, Lsn]:
+    # Between equal salvages the longer WAL wins, because it can have the outcome of a prepared transaction.
+    salvage, extent = report.salvage, (len(report.client_transactions), report.end_lsn)
+    if salvage is None:
+        return False, -1, *extent
+    return salvage.is_complete, salvage.rows - salvage.incomplete_rows, *extent
+
+
+def assess_losses(
+    events: Sequence[Event],
+    reports: Sequence[LostTransactionReport],
+    unreachable: Sequence[str],
+    epoch: int | None,
+    only_epochs: Collection[int] | None = None,
+    region: Region | None = None,
+) -> LossAssessment:
+    """Assess whether acknowledged commits were lost.
+
+    ``epoch`` is the current epoch, or None if unknown. ``only_epochs`` restricts the assessment to the failovers that
+    opened those epochs.
+    """
+    if epoch is None:
+        return LossAssessment(False, ("the event log is unavailable: the DCS is unreachable or has no cluster state",))
+    doubts = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
+    epochs, region_gaps = _list_epochs(events, reports, epoch, region) if only_epochs is None else (only_epochs, [])
+    selected = [a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)]
+    for report in remove_duplicates(selected):
+        node = report.member.node
+        if report.read_error:
+            doubts.append(f"the WAL of {node} was not read to its end: {report.read_error}")
+        if count := len(report.client_transactions):
+            missing = "1 transaction that is" if count == 1 else f"{count} transactions that are"
+            doubt = f"{node} may have acknowledged {missing} not in epoch {report.epoch}"
+            if region_gaps and report.epoch not in epochs:
+                doubt += ": the other region continued without them, so assume that their clients saw them succeed"
+            doubts.append(f"{doubt}, {_QUORUM_CAVEAT}" if was_synchronous(report, events) else doubt)
+    doubts += [*find_unexamined_wal(events, reports, epochs), *region_gaps]
+    skipped = find_skipped_epochs(events)
+    previous = {n: next(m for m in range(n - 1, -2, -1) if m not in skipped) for n in epochs if n not in skipped}
+    planned = {previous.get(number) for number in _find_switchovers(events)}
+    exceptions = [e for e in events if e.epoch not in planned or e.detail.get("code") == UNLOGGED_TABLES]
+    doubts += find_durability_exceptions(exceptions, previous.values())
+    return LossAssessment(not doubts, tuple(doubts))
+
+
+def _list_epochs(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epoch: int, region: Region | None
+) -> tuple[Collection[int], list[str]]:
+    """Return the epochs up to ``epoch`` that this region accounts for, and what changes of region leave unknown."""
+    changes = [(i, e) for i, e in enumerate(events) if e.kind in ("region.promoted", "region.demoted", "region.fenced")]
+    if not changes and (region is None or region.is_primary):
+        return range(2, epoch + 1), []
+    gaps = ["the other region has had the primary: run `holdfast lost show` there as well"]
+    for index, event in changes:
+        if event.detail.get("fencing"):
+            gaps.append(
+                f"epoch {event.epoch} began without a switchover; region {event.detail.get('peer')} lists the "
+                "acknowledged commits that it had not sent, once it has rejoined"
+            )
+        served = [e for e in events[:index] if e.kind in ("epoch.serving", "region.demoted", "region.fenced")]
+        if event.kind == "region.fenced" and served and served[-1].kind == "epoch.serving":
+            former, last = str(served[-1].detail.get("leader")), served[-1].epoch
+            is_listed = any(a.member.node == former and a.timeline == last for a in reports)
+            if not is_listed and (reason := _explain_unexamined(events[index:], former, 0)):
+                gaps.append(f"this region was fenced in epoch {event.epoch}, and its last primary {former} {reason}")
+    if region is not None and region.is_fenced:
+        gaps.append("this region is fenced, and lists its transactions only during `holdfast region rejoin`")
+    opened = get_quorums_by_epoch(events)
+    failed = {e.epoch for e in events if e.kind == "wal.analysis_failed"} - opened.keys()  # during a rejoin
+    return sorted(opened), [*gaps, *find_failed_analyses(events, reports, failed)]
+
+
+def find_failed_analyses(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epochs: Collection[int]
+) -> list[str]:
+    """Describe each failure in ``epochs`` to list divergent WAL, unless a later attempt has succeeded."""
+    listed = {(report.member.node, n) for report in reports for n in (*report.superseding_epochs, report.epoch)}
+    return [
+        f"the divergent WAL of {e.source} could not be listed: {e.detail.get('reason')}"
+        for e in events
+        if e.kind == "wal.analysis_failed" and e.epoch in epochs and (e.source, e.epoch) not in listed
+    ]
+
+
+def find_durability_exceptions(events: Sequence[Event], epochs: Collection[int]) -> list[str]:
+    """Describe the weakened durability recorded in ``epochs``; such commits may not even have reached the WAL."""
+    result = (e for e in events if e.kind == "durability.weakened" and e.epoch in epochs)
+    return list(dict.fromkeys(f"durability was weakened in epoch {e.epoch}: {e.detail.get('reason')}" for e in result))
+
+
+def find_unexamined_wal(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epochs: Collection[int]
+) -> list[str]:
+    """Describe each accounting step that was skipped, has failed or is pending for the epochs given."""
+    quorums_by_epoch, examined = (
+        get_quorums_by_epoch(events),
+        _find_examined_epochs(events, reports) | _find_switchovers(events) | find_skipped_epochs(events),
+    )
+    leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
+    result = find_failed_analyses(events, reports, epochs)
+    for event in events:
+        others = event.detail.get("overruled_nodes")
+        if isinstance(others, list) and event.epoch in epochs:
+            examined.add(event.epoch)
+            result += _explain_forced_failover(events, reports, event.epoch, [str(node) for node in others])
+    for number in (n for n in epochs if n not in examined):
+        former = leaders.get(max((served for served in leaders if served < number), default=0))
+        quorum = quorums_by_epoch.get(number)
+        if former is None or quorum is None:
+            result.append(f"the event log does not name the primary or its quorum before epoch {number}")
+        elif reason := _explain_unexamined(events, former, number):
+            mode = "required a quorum" if quorum.num_sync else "were asynchronous"
+            result.append(f"commits {mode} before epoch {number}, and the former primary {former} {reason}")
+    return result
+
+
+def _explain_forced_failover(
+    events: Sequence[Event], reports: Sequence[LostTransactionReport], epoch: int, others: Sequence[str]
+) -> list[str]:
+    """Describe the ``others`` that are not accounted for. Any of them may have been a primary that the log omits."""
+    listed = {report.member.node for report in reports if epoch in report.superseding_epochs}
+    reasons = {node: _explain_unexamined(events, node, epoch) for node in others if node not in listed}
+    return [f"epoch {epoch} was forced, and {node} {reason}" for node, reason in reasons.items() if reason]
+
+
+def _find_switchovers(events: Sequence[Event]) -> set[int]:
+    """Return the epochs served by a successor that the stopped primary named after seeing it flush all of its WAL."""
+    reason = ChoiceReason.SWITCHOVER_TARGET.value
+    chosen = (e for e in events if e.kind == "candidate.chosen" and e.detail.get("reason") == reason)
+    return {e.epoch for e in chosen} & {e.epoch for e in events if e.kind == "epoch.serving"}
+
+
+def _explain_unexamined(events: Sequence[Event], node: str, epoch: int) -> str | None:
+    """Return why the primary that ``epoch`` replaced has no lost transaction report; None if it did not diverge."""
+    for event in (e for e in events if e.source == node and e.epoch >= epoch):
+        if event.kind in ("node.rejoined", "epoch.serving"):
+            return None
+        if event.kind in ("rewind.started", "clone.started"):
+            return "was rewound or cloned, but no list of its divergent WAL is available"
+    return "has not rejoined, so its WAL has not been examined"
+
+
+def find_salvage_gaps(
+    events: Sequence[Event],
+    reports: Sequence[LostTransactionReport],
+    unreachable: Sequence[str],
+    epoch: int,
+    region: Region | None = None,
+) -> list[str]:
+    """Return the reasons why the salvaged rows may not cover everything lost up to ``epoch``."""
+    result = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
+    for report in remove_duplicates(reports):
+        where = f"the WAL of {report.member.node} that epoch {report.epoch} replaced"
+        if report.read_error:
+            result.append(f"{where} was not read to its end: {report.read_error}")
+        if report.salvage is None and report.client_transactions:
+            result.append(f"the rows of {where} were not read")
+        elif report.salvage is not None and report.client_transactions:
+            result += [f"{where}: {note}" for note in report.salvage.notes]
+    epochs, region_gaps = _list_epochs(events, reports, epoch, region)
+    return [*result, *find_unexamined_wal(events, reports, epochs), *region_gaps]
+
+
+def _find_examined_epochs(events: Sequence[Event], reports: Sequence[LostTransactionReport]) -> set[int]:
+    """Return the epochs for which the former primary has a report. A standby's report does not count."""
+    leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
+    examined: set[int] = set()
+    for report in reports:
+        replaced_by = report.superseding_epochs
+        served_between = leaders.keys() & set(replaced_by[:-1])
+        if leaders.get(report.timeline) == report.member.node and not served_between:
+            examined.update(replaced_by)
+    return examined

@@ -1,0 +1,265 @@
+"""Temporary standby, started on a copy of a stopped data directory, that replays WAL up to a chosen LSN.
+
+It has no upstream, no archiving and no TCP listener. Replay is controlled by copying only the WAL up to the requested
+LSN into its ``pg_wal``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+from pathlib import Path
+
+import psycopg
+
+from holdfast.core.model.errors import HostEnvironmentError, PostgresError
+from holdfast.core.model.lsn import Lsn
+from holdfast.incident.forensics.lost.salvage.directory_copy import PathPredicate, copy_tree
+from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.isolated_server import Connection, IsolatedServer
+from holdfast.postgres.layout import get_free_bytes
+from holdfast.postgres.recovery_parameters import build_recovery_options
+from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, is_placeholder, list_timelines
+from holdfast.system.cpu_wait import list_process_tree
+from holdfast.system.files import make_directory, supports_reflink
+from holdfast.system.threads import run_in_thread
+
+RESERVED_SPACE_BYTES = 256 * 1024 * 1024
+"""Free space that the copy must leave, so that the node can rejoin."""
+_EXCLUDED_ENTRIES = frozenset(
+    {"pg_wal", "pg_replslot", "pg_stat_tmp", "postmaster.pid", "postmaster.opts", "standby.signal", "recovery.signal"}
+)
+_RELATION_FILE = re.compile(r"base/\d+/\d+(\.\d+)?")
+"""A segment of a table's or index's main fork in the default tablespace."""
+_POLL_S = 0.005
+_WAL_CHUNK_BYTES = 16 * 1024 * 1024
+_SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off", "enable_seqscan": "off", "jit": "off"}
+"""Only replay holds locks, and it is paused. Constraint exclusion would run the functions in CHECK constraints.
+
+The planner would scan a table of moderate size once for each batch of locations.
+"""
+
+_STANDBY_SETTINGS = {
+    "log_min_messages": "fatal", "hot_standby": "on", "max_standby_archive_delay": "-1", "shared_buffers": "32MB",
+    "max_standby_streaming_delay": "-1", "wal_retrieve_retry_interval": "5",
+}  # fmt: skip
+
+
+class IsolatedCopy:
+    """Temporary standby. Call `create` and `start`, alternate `replay_to` and `connect`, and always call `close`."""
+
+    def __init__(self, instance: Instance, timeline: int, segment_bytes: int) -> None:
+        self._instance = instance
+        self._timeline = timeline
+        self._segment_bytes = segment_bytes
+        self._work_dir = instance.salvage_dir
+        self._data_dir = self._work_dir / "data"
+        self._socket_dir = instance.layout.socket_dir / "salvage"
+        self._server = IsolatedServer(
+            "salvage", instance.installation, instance.user, self._data_dir, self._work_dir, self._socket_dir,
+            instance.settings.port,
+        )  # fmt: skip
+        self._copied_lsn = Lsn(0)
+        self._replayed_lsn = Lsn(0)
+        self._opened_segment = ""
+        self._is_ready = False
+
+    async def create(self, redo: Lsn, limit: Lsn, *, may_share: bool) -> None:
+        """Copy the data directory and the WAL from ``redo`` to ``limit``. Raises `HostEnvironmentError` or `OSError`.
+
+        With ``may_share``, tables and indexes may be hard links, so that replay modifies the original's. The original
+        must then be one that cannot start without replaying all of its WAL from ``redo``, which repeats every such
+        change, and the copy must not be promoted.
+        """
+        socket = self._socket_dir / f".s.PGSQL.{self._instance.settings.port}"
+        if len(str(socket).encode()) > MAX_SOCKET_PATH_BYTES:
+            raise HostEnvironmentError(
+                f"socket path of the salvage server is too long: {socket}. Set a shorter postgres.socket_dir"
+            )
+        await self.close()
+        await run_in_thread(self._prepare)
+        source = self._instance.layout.data_dir
+        has_reflinks = await run_in_thread(supports_reflink, source / "PG_VERSION", self._work_dir / "probe")
+        shares = may_share and not has_reflinks and await run_in_thread(self._supports_hard_links)
+
+        def is_linked(path: Path) -> bool:
+            return shares and _RELATION_FILE.fullmatch(str(path).removeprefix(f"{source}/")) is not None
+
+        if not has_reflinks:
+            await run_in_thread(self._require_free_space, is_linked)
+        await copy_tree(source, self._data_dir, _EXCLUDED_ENTRIES, is_linked=is_linked)
+        for link in (self._data_dir / "pg_tblspc").iterdir():
+            tablespace_dir = self._work_dir / f"tablespace-{link.name}"
+            await run_in_thread(make_directory, tablespace_dir, self._instance.user)
+            await copy_tree(link.resolve(), tablespace_dir)
+            link.unlink()
+            link.symlink_to(tablespace_dir)
+        self._copied_lsn = Lsn(redo - redo % self._segment_bytes)
+        await run_in_thread(self._copy_wal, limit)
+
+    async def start(self) -> None:
+        """Start the server and wait until it accepts connections. Raises `PostgresError` or `HostEnvironmentError`."""
+        options = await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
+        self._server.spawn({**_STANDBY_SETTINGS, "recovery_target_timeline": str(self._timeline)}, options)
+        await self._server.wait_until_ready()
+        self._is_ready = True
+
+    async def replay_to(self, limit: Lsn, past_lsn: Lsn) -> None:
+        """Provide WAL up to ``limit`` and wait until replay has passed ``past_lsn``."""
+        await run_in_thread(self._copy_wal, limit)
+        session = await self.connect("postgres")
+        while True:
+            try:
+                cursor = await session.execute("SELECT pg_last_wal_replay_lsn()::text")
+                row = await cursor.fetchone()
+            except psycopg.OperationalError as error:
+                self._server.require_alive()
+                raise PostgresError(f"salvage server does not respond: {error}") from error
+            if row is not None and row[0] is not None:
+                self._replayed_lsn = Lsn.parse(row[0])
+            if self._replayed_lsn > past_lsn:
+                return
+            await asyncio.sleep(_POLL_S)
+
+    async def connect(self, database: str, user: str = "postgres") -> Connection:
+        """Return a cached connection whose output settings match those of the recovery script."""
+        return await self._server.connect(database, user, _SESSION_SETTINGS)
+
+    async def promote(self) -> None:
+        session = await self.connect("postgres")
+        row = await (await session.execute("SELECT pg_promote(true, 60)")).fetchone()
+        if row != (True,):
+            raise PostgresError("could not promote the salvage server")
+
+    async def kill(self) -> None:
+        await self._server.kill()
+
+    async def close(self) -> None:
+        """Kill the server and remove its files."""
+        await self._server.kill()
+        for directory in (self._work_dir, self._socket_dir):
+            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+    def list_pids(self) -> list[int]:
+        postmaster = self._server.postmaster
+        return [] if postmaster is None else list_process_tree(postmaster.pid)
+
+    def read_progress(self) -> object:
+        """Return a value that changes while files are copied or WAL is replayed.
+
+        Files do not count once queries can run, because user code could write temporary files forever.
+        """
+        if self._is_ready:
+            return self._copied_lsn, self._replayed_lsn
+        # Recovery changes no file as long as its pages fit into shared buffers.
+        for pid in self.list_pids():
+            with contextlib.suppress(OSError):
+                for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                    path = descriptor.readlink()
+                    if path.parent.name == "pg_wal":
+                        self._opened_segment = max(self._opened_segment, path.name)
+        return self._opened_segment, self._read_last_change_ns()
+
+    def _read_last_change_ns(self) -> int:
+        """Return the time at which a file of the copy last changed, or 0 if it has none."""
+        newest_ns = 0
+        for directory, _, names in os.walk(self._work_dir):
+            for name in names:
+                with contextlib.suppress(OSError):
+                    newest_ns = max(newest_ns, Path(directory, name).lstat().st_ctime_ns)
+        return newest_ns
+
+    def _prepare(self) -> None:
+        user, wal_dir, source = self._instance.user, self._data_dir / "pg_wal", self._instance.layout.wal_dir
+        self._instance.layout.prepare()
+        for directory in (self._work_dir, self._data_dir, wal_dir, self._socket_dir):
+            make_directory(directory, user)
+        for name in ("pg_replslot", "pg_stat_tmp"):
+            make_directory(self._data_dir / name, user)
+        for timeline in list_timelines(source):
+            if timeline <= self._timeline and not is_placeholder(source, timeline):
+                self._write_file(
+                    wal_dir / format_history_name(timeline), (source / format_history_name(timeline)).read_bytes()
+                )
+        self._write_file(self._data_dir / "standby.signal", b"")
+
+    def _write_file(self, path: Path, content: bytes) -> None:
+        path.write_bytes(content)
+        self._set_owner(path)
+
+    def _set_owner(self, path: Path) -> None:
+        path.chmod(0o600)
+        if self._instance.user is not None:
+            os.chown(path, self._instance.user.uid, self._instance.user.gid)
+
+    def _supports_hard_links(self) -> bool:
+        try:
+            os.link(self._instance.layout.data_dir / "base" / "1" / "PG_VERSION", self._work_dir / "link")
+        except OSError:
+            return False
+        return True
+
+    def _require_free_space(self, is_linked: PathPredicate) -> None:
+        needed, free = (
+            _measure_copy_size(self._instance.layout.data_dir, is_linked) + RESERVED_SPACE_BYTES,
+            get_free_bytes(self._work_dir),
+        )
+        if needed > free:
+            raise HostEnvironmentError(
+                f"not enough space to copy the data directory to {self._work_dir}: {needed:,} bytes needed, {free:,} "
+                "free. Set postgres.salvage_dir to a file system with more space"
+            )
+
+    def _copy_wal(self, limit: Lsn) -> None:
+        """Extend the copy's WAL up to ``limit``. The rest of the segment stays zeroed."""
+        source = self._instance.layout.wal_dir
+        while self._copied_lsn < limit:
+            name = self._find_segment(source, self._copied_lsn)
+            path = self._data_dir / "pg_wal" / name
+            offset = self._copied_lsn % self._segment_bytes
+            size = min(int(limit - self._copied_lsn), self._segment_bytes - offset, _WAL_CHUNK_BYTES)
+            if not path.exists():
+                self._make_segment(path)
+            descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
+            with os.fdopen(descriptor, "wb", buffering=0) as copy, (source / name).open("rb") as original:
+                copy.seek(offset)
+                size = os.sendfile(descriptor, original.fileno(), offset, size)
+            if not size:
+                raise PostgresError(f"WAL segment {source / name} ends before {self._copied_lsn}")
+            self._copied_lsn = Lsn(self._copied_lsn + size)
+
+    def _make_segment(self, path: Path) -> None:
+        """Create a zeroed segment. Set its owner before the rename, because the server exits if it cannot read it."""
+        temporary = self._work_dir / path.name
+        with temporary.open("xb") as file:
+            file.truncate(self._segment_bytes)
+        self._set_owner(temporary)
+        temporary.rename(path)
+
+    def _find_segment(self, source: Path, lsn: Lsn) -> str:
+        """Return the segment's name on the newest timeline, up to the node's own, that has it."""
+        for timeline in range(self._timeline, 0, -1):
+            name = format_segment_name(timeline, lsn, self._segment_bytes)
+            if (source / name).exists():
+                return name
+        raise PostgresError(f"WAL at {lsn} is missing from {source}")
+
+
+def _measure_copy_size(directory: Path, is_linked: PathPredicate) -> int:
+    """Return the disk usage in bytes, including tablespaces and excluding WAL and linked files."""
+    total = 0
+    pending = [directory]
+    while pending:
+        for entry in os.scandir(pending.pop()):
+            is_tablespace = entry.is_symlink() and Path(entry.path).parent.name == "pg_tblspc"
+            if entry.name == "pg_wal":
+                continue
+            if entry.is_dir(follow_symlinks=is_tablespace):
+                pending.append(Path(entry.path))
+            elif not is_linked(Path(entry.path)):
+                total += entry.stat(follow_symlinks=False).st_blocks * 512
+    return total

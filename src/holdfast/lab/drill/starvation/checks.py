@@ -1,0 +1,66 @@
+"""Checks of the events and of the commands' JSON output while a cluster is slow but complete."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from holdfast.core.model.event import Event
+from holdfast.core.model.first_response import IncidentKind
+from holdfast.ha.health_checks import HealthCondition
+
+_INTERVENTIONS: Final = ("postgres.killed", "postgres.stopped", "walsender.ended", "walsender.killed", "violation")
+_FAILURES: Final = frozenset(HealthCondition) - {
+    HealthCondition.CHECK_FAILED,
+    HealthCondition.REPLAY_BACKLOG,
+    HealthCondition.WAL_RECEIVE_LAG,
+}
+"""Findings that call a component failed, rather than slow or unknown."""
+
+Output = Mapping[str, Any]
+
+
+def find_interventions(events: Iterable[Event]) -> Iterator[str]:
+    """Describe each event in which an agent has ended a server process."""
+    for event in events:
+        if event.kind in _INTERVENTIONS:
+            yield f"{event.source} recorded {event.kind} (rule {event.rule}) although its server was working"
+
+
+def _check_status(status: Output, primary: str) -> Iterator[str]:
+    if not status["running"]:
+        yield "the cluster is stopped"
+    if status["dcs_reachable"] and status["primary"] != primary:
+        yield f"the primary is {status['primary']}"
+    if status["primary_lost"] is not None:
+        yield f"the primary is lost: {status['primary_lost']}"
+    for node in status["nodes"]:
+        role = "primary" if node["name"] == primary else "standby"
+        if node["role"] not in (role, "unknown"):
+            yield f"{node['name']} is {node['role']}"
+        for finding in node["findings"]:
+            if finding["code"] in _FAILURES:
+                yield f"{node['name']}: {finding['message']}"
+
+
+def _check_diagnosis(diagnosis: Output, primary: str) -> Iterator[str]:
+    for problem in diagnosis["problems"]:
+        if problem["incident"] == IncidentKind.PRIMARY_OUTAGE or problem["cause"] in _FAILURES:
+            yield problem["message"]
+
+
+def _check_forecast(forecast: Output, primary: str) -> Iterator[str]:
+    if forecast["primary"] != primary:
+        yield f"the primary is {forecast['primary']}"
+    if forecast["primary_failure"] is not None:
+        yield f"the primary is {forecast['primary_failure']}"
+    if forecast["on_primary_loss"]["candidate"] is None:
+        yield f"no standby can be promoted: {forecast['on_primary_loss']['reason']}"
+
+
+COMMAND_CHECKS: Final[Mapping[str, Callable[[Output, str], Iterator[str]]]] = {
+    "status": _check_status,
+    "diagnose": _check_diagnosis,
+    "check failover": _check_forecast,
+}
+"""For each command, the function that lists the false statements in its output, given the serving primary."""

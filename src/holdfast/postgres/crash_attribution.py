@@ -1,0 +1,121 @@
+"""Attribution of a server crash to a backend, from the server log or from memory samples.
+
+Times are milliseconds of a monotonic clock.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from holdfast.core.model.crash import BackendEvidence
+from holdfast.core.sql.fingerprint import fingerprint
+
+MIB: Final = 1 << 20
+LARGE_BYTES: Final = 64 * MIB
+"""Private memory below which a backend is never held responsible."""
+GROWTH_BYTES: Final = 16 * MIB
+GROWTH_WINDOW_MS: Final = 2000
+"""A backend is growing if it gained `GROWTH_BYTES` within this time."""
+EXIT_WINDOW_MS: Final = 500
+"""A backend that disappeared this shortly before the postmaster is considered to have died with it."""
+
+# LogChildExit() in postmaster.c. PostgreSQL 18 says "client backend" instead of "server process".
+_CHILD_EXIT: Final = re.compile(
+    r"^(?!\t)(?P<prefix>(?:(?!:  ).)*)LOG:  (?:00000: )?"
+    r'(?:server process|client backend|(?P<worker>background worker "parallel worker")) \(PID (?P<pid>\d+)\) '
+    r"(?P<how>was terminated by signal (?P<signal>\d+)|exited with exit code (?![012]\n)\d+).*\n"
+    r"(?:.*?DETAIL:  Failed process was running: (?P<statement>.*(?:\n\t.*)*))?",
+    re.MULTILINE,
+)
+_PREFIX_PID: Final = re.compile(r"\[(\d+)\]")
+_STORAGE_PANIC: Final = re.compile(r"PANIC:  (?:\w{5}: )?could not ")
+_POSTMASTER_SURVIVED: Final = re.compile("shutting down because|abnormal database system shutdown")
+
+
+def find_crashed_backend(log: str, postmaster_pid: int) -> BackendEvidence | None:
+    """Return the backend whose death the postmaster logged as the cause of the crash, if any.
+
+    ``log`` is the end of the server log, written with ``lc_messages = C``.
+    """
+    # Any client can write such a line with RAISE LOG, or without a prefix by a newline in a user or database name.
+    has_prefix = f"[{postmaster_pid}]" in log
+    for match in reversed(list(_CHILD_EXIT.finditer(log))):
+        writer = _PREFIX_PID.search(match["prefix"])
+        if has_prefix if writer is None else int(writer[1]) != postmaster_pid:
+            continue
+        if match["signal"] == "6" and _STORAGE_PANIC.search(log, 0, match.start()):
+            return None  # a full or failed disk aborts the next backend that writes
+        if match["signal"] == "9" and not _POSTMASTER_SURVIVED.search(log, match.end()):
+            return None  # the whole server was killed, and this backend happened to be first
+        statement = match["statement"] if match["worker"] else None
+        return BackendEvidence(
+            int(match["pid"]),
+            "quarantine.crashed",
+            f"{'parallel worker' if match['worker'] else 'backend'} {match['pid']} {match['how']}",
+            fingerprint(statement.encode()).id if statement else None,
+        )
+    return None
+
+
+@dataclass(slots=True)
+class _MemoryUsage:
+    size_bytes: int
+    grew_ms: float
+    released_ms: float | None = None
+
+
+class MemoryHistory:
+    """Private memory of the large backends of one postmaster."""
+
+    def __init__(self) -> None:
+        self._large: dict[int, _MemoryUsage] = {}
+        self._survived_bytes = 0
+        """The most that a backend has used and released without a crash."""
+
+    def record(self, sizes_bytes: Mapping[int, int], now_ms: float) -> None:
+        """Add a sample of all backends, keyed by process ID."""
+        for pid, usage in list(self._large.items()):
+            is_small = 2 * sizes_bytes.get(pid, 0) < usage.size_bytes
+            if usage.released_ms is None:
+                usage.released_ms = now_ms if is_small else None
+            elif not is_small or now_ms - usage.released_ms > EXIT_WINDOW_MS:
+                self._survived_bytes = max(self._survived_bytes, self._large.pop(pid).size_bytes)
+        for pid, size_bytes in sizes_bytes.items():
+            previous = self._large.get(pid)
+            if size_bytes >= (LARGE_BYTES if previous is None else previous.size_bytes + GROWTH_BYTES):
+                self._large[pid] = _MemoryUsage(size_bytes, now_ms)
+
+    def find_responsible(self, crashed_ms: float, *, out_of_memory: bool) -> BackendEvidence | None:
+        """Return the largest backend if its memory use explains a crash at ``crashed_ms``.
+
+        It does if the kernel reported a shortage (``out_of_memory``). Limits that are enforced from user space leave no
+        such trace, so it also does if the backend was still growing, beyond twice the most that the server survived.
+        """
+        alive = {
+            pid: usage
+            for pid, usage in self._large.items()
+            if usage.released_ms is None or crashed_ms - usage.released_ms <= EXIT_WINDOW_MS
+        }
+        if not alive:
+            return None
+        pid, usage = max(alive.items(), key=lambda item: item[1].size_bytes)
+        is_growing = crashed_ms - usage.grew_ms <= GROWTH_WINDOW_MS and usage.size_bytes > 2 * self._survived_bytes
+        if not (out_of_memory or is_growing):
+            return None
+        context = "when memory ran out" if out_of_memory else "and was still growing"
+        detail = f"backend {pid} used {usage.size_bytes // MIB} MiB of private memory {context}"
+        # If many executions exhausted the memory together, one of them alone is harmless.
+        together = [u for u in alive.values() if u is usage or crashed_ms - u.grew_ms <= GROWTH_WINDOW_MS]
+        return BackendEvidence(pid, "quarantine.memory", detail, memory_bytes=sum(u.size_bytes for u in together))
+
+
+def combine_evidence(logged: BackendEvidence | None, by_memory: BackendEvidence | None) -> BackendEvidence | None:
+    """Return the logged evidence if there is any, with the memory use if the OOM killer ended the largest backend."""
+    if logged is None or by_memory is None:
+        return logged or by_memory
+    is_largest = logged.pid == by_memory.pid or logged.fingerprint is not None  # a worker counts toward its leader
+    is_killed = logged.detail.endswith("signal 9")
+    return replace(logged, memory_bytes=by_memory.memory_bytes) if is_largest and is_killed else logged

@@ -1,0 +1,182 @@
+"""The limit on the executions of one throttled query. Times are milliseconds of a monotonic clock.
+
+A query has a *share*: the number of runnable server processes that it may cause on average. A share below the load of
+one execution is kept by pausing between executions, with a token bucket.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from holdfast.core.model.server_activity import ThrottleRule
+from holdfast.proxy.admission.query_cost import EXPENSIVE_MS
+
+MAX_PAUSE_MS: Final = 6000.0
+"""Longest pause after an execution of up to two seconds. A longer one may be followed by three times its duration."""
+UNNEEDED_MS: Final = 5000.0
+"""Time without a waiting statement after which a limit is lifted."""
+SERIAL_MAX_MS: Final = 300_000.0
+"""Time after which a query that deadlocked may run concurrently again."""
+_BURST_MS: Final = 100.0
+_MIN_LOAD: Final = 0.25
+"""Load that is assumed for a new execution at least, which bounds the number that start between two samples."""
+_IDLE_LOAD: Final = 0.02
+_CHEAP_SHARE: Final = 0.2
+
+
+@dataclass(slots=True, eq=False)
+class ThrottlePermit:
+    """A session's permission to run a throttled query once, or its wait for that."""
+
+    holder: Any = None
+    """The owning session; opaque to the limit."""
+    limit: QueryLimit | None = None
+    has_locks: bool = False
+    is_preferred: bool = False
+    """True if the execution may well be cheap."""
+    is_trial: bool = False
+    since_ms: float = 0.0
+    load: float = 0.0
+
+
+@dataclass(slots=True, eq=False)
+class QueryLimit:
+    """The running and waiting executions of a throttled query. Those that hold locks go first, and never pause."""
+
+    rule: ThrottleRule
+    since_ms: float
+    cpus: float
+    share: float
+    cost_ms: float = 0.0
+    """Mean cost of the expensive executions."""
+    threshold_ms: float = EXPENSIVE_MS
+    load_per_execution: float = 1.0
+    running: set[ThrottlePermit] = field(default_factory=set)
+    waiting: dict[ThrottlePermit, None] = field(default_factory=dict)
+    waiting_with_locks: dict[ThrottlePermit, None] = field(default_factory=dict)
+    needed_ms: float = field(init=False)
+    """The last time at which a statement had to wait, or too many were running."""
+    completed_count: int = 0
+    """Expensive executions that have completed since the share was last set."""
+    _used_ms: float = 0.0
+    _credit_ms: float = 0.0
+    _updated_ms: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.needed_ms = self._updated_ms = self.since_ms
+
+    @property
+    def waiting_count(self) -> int:
+        return len(self.waiting) + len(self.waiting_with_locks)
+
+    @property
+    def cheap_ms(self) -> float:
+        """The cost below which an execution is not one of those that the limit is meant for."""
+        return max(self.threshold_ms / 2, _CHEAP_SHARE * self.cost_ms)
+
+    @property
+    def _load(self) -> float:
+        return sum(permit.load for permit in self.running)
+
+    def advance(self, now_ms: float) -> None:
+        """Account for the time since the last change."""
+        elapsed_ms, self._updated_ms = now_ms - self._updated_ms, now_ms
+        load = min(self._load, self.cpus)
+        self._used_ms += load * elapsed_ms
+        credit_ms = self._credit_ms + (self.share - load) * elapsed_ms
+        max_pause_ms = MAX_PAUSE_MS * min(max(1, self.cost_ms / max(1, self.load_per_execution) / 2000), 10)
+        self._credit_ms = min(max(credit_ms, -max_pause_ms * self.share), _BURST_MS * self.share)
+        if self.waiting_count or self._load > 2 * self.cpus:
+            self.needed_ms = now_ms
+
+    def take_used_ms(self) -> float:
+        """Return the load integrated over the time since the last call."""
+        used_ms, self._used_ms = self._used_ms, 0.0
+        return used_ms
+
+    def set_share(self, share: float, *, is_alone: bool) -> None:
+        """Set the share for the next second. ``is_alone`` means that there is no other work to protect.
+
+        Concurrent scans share their reads and start fewer parallel workers. A query that is alone may therefore run
+        as many executions as it has just completed, which leaves the server free within a second if it is needed.
+        """
+        self.share = max(share, self.completed_count * self.load_per_execution) if is_alone else share
+        self.completed_count = 0
+
+    def start(self, permit: ThrottlePermit, now_ms: float) -> None:
+        """Count an execution, whether or not there is capacity."""
+        self.advance(now_ms)
+        permit.limit, permit.since_ms, permit.load = self, now_ms, max(self.load_per_execution, _MIN_LOAD)
+        self.running.add(permit)
+
+    def try_start(self, permit: ThrottlePermit, now_ms: float) -> bool:
+        """Start an execution if it need not wait; otherwise queue it."""
+        self.advance(now_ms)
+        queue = self.waiting_with_locks if permit.has_locks else self.waiting
+        if not (queue or self.waiting_with_locks) and self._has_capacity(permit):
+            self.start(permit, now_ms)
+            return True
+        permit.limit, permit.since_ms, self.needed_ms = self, now_ms, now_ms
+        queue[permit] = None
+        return False
+
+    def remove(self, permit: ThrottlePermit, now_ms: float) -> None:
+        """End an execution or a wait."""
+        self.advance(now_ms)
+        self.running.discard(permit)
+        self.waiting.pop(permit, None)
+        self.waiting_with_locks.pop(permit, None)
+        permit.limit = None
+
+    def start_waiting(self, now_ms: float) -> Iterator[ThrottlePermit]:
+        """Start and yield every waiting execution for which there is capacity."""
+        self.advance(now_ms)
+        while queue := self.waiting_with_locks or self.waiting:
+            first = next(iter(queue))
+            if not self._has_capacity(first):
+                return
+            permit = next((permit for permit in queue if permit.is_preferred), first)
+            del queue[permit]
+            self.start(permit, now_ms)
+            yield permit
+
+    def _has_capacity(self, permit: ThrottlePermit) -> bool:
+        if self.rule is ThrottleRule.DEADLOCKS:
+            return not self.running
+        if permit.has_locks:
+            return self._load < max(self.share, self.cpus)
+        return self._credit_ms >= 0 and self._load < self.share
+
+    def list_excess(self, before_ms: float) -> list[ThrottlePermit]:
+        """Return the executions that began before ``before_ms`` and exceed the share. The oldest never does."""
+        is_serial = self.rule is ThrottleRule.DEADLOCKS
+        allowed = 1 if is_serial else max(1, int(self.share / max(self.load_per_execution, 1)))
+        ordered = sorted(self.running, key=lambda permit: permit.since_ms)
+        return [permit for permit in ordered[allowed:] if permit.since_ms <= before_ms]
+
+    def get_pause_ms(self) -> float | None:
+        """Return the time until a pause ends, or None if no statement waits for that."""
+        spare = self.share - self._load
+        return -self._credit_ms / spare if self.waiting and self._credit_ms < 0 < spare else None
+
+    def observe(self, permit: ThrottlePermit, load: float | None) -> None:
+        """Apply a sampled load, which is None between statements. An execution that sleeps or waits for a lock soon
+        stops counting against the share.
+        """
+        permit.load = (permit.load + (load or 0.0)) / 2
+        if load is not None:
+            self.load_per_execution += (load - self.load_per_execution) / 8
+
+    def record_cost(self, cost_ms: float) -> None:
+        """Record the cost of an expensive execution that has completed."""
+        self.cost_ms += (cost_ms - self.cost_ms) / 4
+
+    def is_obsolete(self, now_ms: float) -> bool:
+        """Return whether the limit can be removed because it has not been reached lately or causes no load."""
+        if now_ms - self.needed_ms >= UNNEEDED_MS:
+            return True
+        if self.rule is ThrottleRule.DEADLOCKS:
+            return now_ms - self.since_ms >= SERIAL_MAX_MS
+        return self.load_per_execution < _IDLE_LOAD

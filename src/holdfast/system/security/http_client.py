@@ -1,0 +1,42 @@
+"""HTTP sessions for requests to agents, witnesses and proxies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import aiohttp
+from aiohttp.connector import Connection
+
+from holdfast.core.config.settings import TlsSettings
+from holdfast.system.security.tls import PROXY_NAME, get_client_context
+
+
+class _TlsOnlyConnector(aiohttp.TCPConnector):
+    """A connector that never sends a token in clear text or to a proxy, whatever address the DCS holds."""
+
+    async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Connection:
+        if not req.is_ssl():
+            raise aiohttp.ClientConnectionError(f"{req.url.origin()} does not use TLS: add [tls] to its configuration")
+        connection = await super().connect(req, *arguments, **options)
+        if "Authorization" in req.headers:
+            refuse_proxy(connection)
+        return connection
+
+
+def refuse_proxy(connection: Connection) -> None:
+    """Close the connection and raise `aiohttp.ClientConnectionError` if the server has a proxy's certificate.
+
+    That certificate is valid for its host, where the proxy could take the port of a stopped service to obtain secrets.
+    """
+    if connection.transport is None:
+        return
+    certificate = connection.transport.get_extra_info("peercert") or {}
+    if ("DNS", PROXY_NAME) in certificate.get("subjectAltName", ()):
+        connection.close()
+        raise aiohttp.ClientConnectionError("the server has a proxy's certificate: check which process uses the port")
+
+
+def create_session(tls: TlsSettings | None, timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
+    """Return a session that, with ``tls``, uses only mutual TLS. Raises `ConfigurationError` for unusable files."""
+    connector = None if tls is None else _TlsOnlyConnector(ssl=get_client_context(tls))
+    return aiohttp.ClientSession(connector=connector, timeout=timeout)

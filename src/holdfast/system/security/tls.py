@@ -1,0 +1,182 @@
+"""The TLS contexts of a process, built from its ``[tls]`` section and reloaded when the files change."""
+
+from __future__ import annotations
+
+import contextlib
+import ssl
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final, Self
+
+from holdfast.core.config.settings import TlsSettings
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.system.security.file_cache import FileCache
+
+EXPIRY_WARNING_DAYS: Final = 30
+EXPIRY_ALARM_DAYS: Final = 7
+PROXY_NAME: Final = "proxy.holdfast.invalid"
+"""The additional DNS name that marks the certificate of a proxy. It never resolves (RFC 6761)."""
+_DAY_S: Final = 86_400
+_EXPIRY_HINTS: Final = {
+    "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast certificates renew`.",
+    "ca": "Replace the CA as described in docs/admin/security.md.",
+}
+
+
+class ReloadingContext(ssl.SSLContext):
+    """A context that creates each connection with the context that ``get_current`` returns at that time.
+
+    OpenSSL cannot remove a CA from a context, and libraries keep the context that they were given.
+    """
+
+    def __new__(cls, get_current: Callable[[], ssl.SSLContext]) -> Self:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
+
+    def __init__(self, get_current: Callable[[], ssl.SSLContext]) -> None:
+        self.get_current = get_current
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        return self.get_current().wrap_bio(*arguments, **options)
+
+    def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+        return self.get_current().wrap_socket(*arguments, **options)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Credentials:
+    """One version of the files, verified to work together."""
+
+    client_context: ssl.SSLContext
+    server_context: ssl.SSLContext
+    """Verifies a client certificate, but does not require one."""
+    ca_pem: bytes
+    identity_pem: bytes = field(repr=False)
+    """The certificate chain, followed by the key."""
+    expires_at_s: Mapping[str, float]
+    """Unix time at which the ``host`` certificate expires and, if it is in the bundle, the ``ca`` that issued it."""
+    common_name: str | None
+
+
+@cache
+def watch_credentials(settings: TlsSettings) -> FileCache[Credentials]:
+    """Return the credentials that all connections of this process share. Raises `ConfigurationError`."""
+    return FileCache((settings.ca_file, settings.cert_file, settings.key_file), partial(_load_credentials, settings))
+
+
+def get_client_context(settings: TlsSettings) -> ssl.SSLContext:
+    """Return a context that verifies the server and its name, and presents the host's certificate."""
+    credentials = watch_credentials(settings)
+    return ReloadingContext(lambda: credentials.get().client_context)
+
+
+def get_server_context(settings: TlsSettings | None) -> ssl.SSLContext | None:
+    """Return the context of an HTTP server, or None without ``settings``. Raises `ConfigurationError`."""
+    if settings is None:
+        return None
+    credentials = watch_credentials(settings)
+    return ReloadingContext(lambda: credentials.get().server_context)
+
+
+def create_verifying_context(ca_file: Path | None) -> ssl.SSLContext:
+    """Return a client context that verifies like those of ``[tls]``. None selects the system's CAs. Raises OSError."""
+    context = ssl.create_default_context(cafile=ca_file)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default since Python 3.13, which libpq and etcd do not use
+    return context
+
+
+def verify_files(settings: TlsSettings, host: str | None) -> None:
+    """Check the files as a process would, and as its clients would at ``host``. Raises `ConfigurationError`."""
+    _load_credentials(settings, host)
+
+
+def read_expiry(settings: TlsSettings | None) -> Mapping[str, float]:
+    """Return `Credentials.expires_at_s` of the certificates in use; empty without ``settings``."""
+    return {} if settings is None else watch_credentials(settings).get().expires_at_s
+
+
+def check_certificates(settings: TlsSettings | None) -> list[HealthFinding]:
+    """Return findings for certificates that expire soon, and for new files that cannot be used."""
+    if settings is None:
+        return []
+    findings = []
+    for kind, expires_at_s in read_expiry(settings).items():
+        findings += check_expiry(f"{'CA' if kind == 'ca' else 'TLS'} certificate", expires_at_s, _EXPIRY_HINTS[kind])
+    if (error := watch_credentials(settings).error) is not None:
+        message = "changed TLS files cannot be used, so the previous ones remain in effect"
+        hint = "Correct the files. Until then, this process cannot be restarted."
+        findings.append(HealthFinding("certificate_invalid", Severity.WARNING, message, f"{error}.", hint))
+    return findings
+
+
+def check_expiry(name: str, expires_at_s: float, hint: str) -> list[HealthFinding]:
+    """Return a finding if the certificate ``name`` expires soon. ``expires_at_s`` is a Unix time."""
+    days = (expires_at_s - time.time()) / _DAY_S
+    if days >= EXPIRY_WARNING_DAYS:
+        return []
+    severity, limit_days = (
+        (Severity.ALARM, EXPIRY_ALARM_DAYS) if days < EXPIRY_ALARM_DAYS else (Severity.WARNING, EXPIRY_WARNING_DAYS)
+    )
+    message = f"{name} has expired" if days < 0 else f"{name} expires within {limit_days} days"
+    end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
+    return [HealthFinding("certificate_expiring", severity, message, f"New connections fail after {end}.", hint)]
+
+
+def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credentials:
+    client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.verify_mode = ssl.CERT_OPTIONAL
+    server.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
+    server.num_tickets = 0
+    try:
+        ca_pem = settings.ca_file.read_bytes()
+        for context in (client, server):
+            context.minimum_version = ssl.TLSVersion.TLSv1_2
+            context.load_verify_locations(settings.ca_file)
+    except OSError as error:  # ssl.SSLError is one
+        raise ConfigurationError(
+            f"tls.ca_file ({settings.ca_file}) cannot be used: {error}: name a readable file of PEM certificates"
+        ) from error
+    try:
+        identity_pem = settings.cert_file.read_bytes() + b"\n" + settings.key_file.read_bytes()
+        for context in (client, server):
+            context.load_cert_chain(settings.cert_file, settings.key_file, password="")  # never prompt
+    except OSError as error:
+        raise ConfigurationError(
+            f"tls.cert_file ({settings.cert_file}) with tls.key_file ({settings.key_file}) cannot be used: {error}: "
+            "name a readable PEM certificate and its unencrypted key"
+        ) from error
+    try:
+        certificate = _verify_own_certificate(client, server, host)
+    except ssl.SSLError as error:
+        raise ConfigurationError(
+            f"tls.cert_file ({settings.cert_file}) is not valid: {getattr(error, 'verify_message', error)}: use a "
+            f"current certificate for server and client authentication from a CA in tls.ca_file ({settings.ca_file})"
+        ) from error
+    issuers = [ca for ca in client.get_ca_certs() if ca["subject"] == certificate["issuer"]]
+    expiry = {"host": _get_expiry_s(certificate)} | ({"ca": max(map(_get_expiry_s, issuers))} if issuers else {})
+    subject = dict(attribute for part in certificate["subject"] for attribute in part)
+    return Credentials(client, server, ca_pem, identity_pem, expiry, subject.get("commonName"))
+
+
+def _get_expiry_s(certificate: Mapping[str, Any]) -> float:
+    return ssl.cert_time_to_seconds(certificate["notAfter"])
+
+
+def _verify_own_certificate(
+    client_context: ssl.SSLContext, server_context: ssl.SSLContext, host: str | None
+) -> Mapping[str, Any]:
+    """Return the certificate after a handshake in memory has verified it in both roles. Raises `ssl.SSLError`."""
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client_context.check_hostname = host is not None
+    client = client_context.wrap_bio(to_client, to_server, server_hostname=host)
+    client_context.check_hostname = True
+    server = server_context.wrap_bio(to_server, to_client, server_side=True)
+    while True:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            client.do_handshake()
+        with contextlib.suppress(ssl.SSLWantReadError):
+            server.do_handshake()
+            return server.getpeercert() or {}

@@ -1,0 +1,122 @@
+"""Cutovers and rollbacks that are interrupted, on local clusters of two major versions."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.api.cluster_move import read_move
+from holdfast.change.upgrade import cutover, fence
+from holdfast.change.upgrade.context import Upgrade
+from holdfast.change.upgrade.types import UpgradePlan
+from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.lab.drill.adoption.hosts import wait_for
+from holdfast.lab.drill.cdc.scenario import wait_for_primary
+from holdfast.lab.drill.hosts.probes import fetch
+from tests.support.cli.runner import holdfast
+from tests.support.e2e.fixtures import cluster, connect, run_cluster
+from tests.support.installations import oldest_and_newest, readable
+
+__all__ = ["cluster"]
+
+VERSIONS = oldest_and_newest()
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.exclusive,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(len({found.major for found in VERSIONS}) < 2, reason="needs two major versions"),
+]
+INSERT = "INSERT INTO events DEFAULT VALUES"
+
+
+class Killed(BaseException):
+    """The end of a command, which leaves the DCS record and the fences as they are."""
+
+
+@pytest.fixture(scope="module")
+def running() -> Iterator[Path]:
+    with run_cluster(readable(VERSIONS[0]), {"wal_level": "logical"}) as root:
+        try:
+            yield root
+        finally:
+            holdfast("down", "--dir", root)
+
+
+async def run(cluster: LocalCluster, *arguments: object, status: int = 0) -> str:
+    done = await asyncio.to_thread(holdfast, "upgrade", "major", *arguments, "--dir", cluster.layout.root)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+async def interrupt(upgrade: Upgrade, new: LocalCluster, function: str) -> None:
+    """Run a switch up to its call of a function in `fence`."""
+    begin_switch = fence.begin_switch
+
+    async def kill(*_: object) -> None:
+        raise Killed
+
+    async def begin(*arguments: Any) -> object:
+        patch.setattr(fence, function, kill)
+        return await begin_switch(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(fence, "begin_switch", begin)
+        with pytest.raises(Killed):
+            await cutover.switch_clusters(upgrade, new, cutover.CutoverOptions())
+
+
+async def assert_only_writable(source: LocalCluster, active: LocalCluster, inactive: LocalCluster) -> None:
+    async def has_ended() -> bool:
+        move = await read_move(source)
+        return move is not None and not move.is_switching
+
+    await wait_for(has_ended, "the agent to end the switch")
+    active_dsn, inactive_dsn = [await c.direct_dsn(await wait_for_primary(c)) for c in (active, inactive)]
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        await fetch(inactive_dsn, INSERT)
+    ((key,),) = await fetch(active_dsn, f"{INSERT} RETURNING id")
+    await wait_for(lambda: fetch(inactive_dsn, f"SELECT 1 FROM events WHERE id = {key}"), "the row to be replicated")
+
+
+async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit(cluster: LocalCluster) -> None:
+    await fetch(cluster.write_dsn, "CREATE TABLE events (id serial PRIMARY KEY)")
+    await run(cluster, "start", "--bin-dir", readable(VERSIONS[-1]).bin_dir)
+    async with (
+        await connect(cluster.write_dsn) as client,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        target = LocalCluster.open(cluster.layout.upgrade_target.root)
+        stack.push_async_callback(target.close)
+        upgrade = Upgrade(UpgradePlan("", 0, 0, ("app", "postgres"), ""), cluster, target, print)
+
+        await interrupt(upgrade, target, "decide_switch")
+        await cluster.kill_postgres(await wait_for_primary(cluster))
+        await assert_only_writable(cluster, cluster, target)
+        await client.execute(INSERT.encode())
+
+        await interrupt(upgrade, target, "open_active")
+        await client.execute(INSERT.encode())  # waits until the agent has opened the target's fence
+        await assert_only_writable(cluster, target, cluster)
+
+        async def is_copied() -> bool:
+            return await read_move(target) == await read_move(cluster)
+
+        await wait_for(is_copied, "the target's agent to update its copy of the record")
+        for side in (cluster, target):
+            dsn = await side.direct_dsn(await wait_for_primary(side))
+            assert await fetch(dsn, "SELECT 1 FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions'")
+
+        await fetch(await target.direct_dsn(await wait_for_primary(target)), "CREATE ROLE newcomer")
+        assert "role newcomer" in await run(cluster, "rollback", "--dry-run", status=1)
+        assert "the target serves the clients" in await run(cluster, "status")
+        await run(cluster, "finish")
+        await client.execute(b"ALTER TABLE events ADD note text")
+        assert await fetch(cluster.write_dsn, "SELECT count(*) FROM events") == [(4,)]
+        with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+            await fetch(await cluster.direct_dsn(await wait_for_primary(cluster)), INSERT)

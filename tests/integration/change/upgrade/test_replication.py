@@ -1,0 +1,285 @@
+"""The replication, the fence and the row comparison of a major upgrade, between two servers without proxies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+from typing import Any, cast
+
+import psycopg
+import pytest
+
+from holdfast.api.service import AgentContext
+from holdfast.change.upgrade.queries import ReplicatedDatabases
+from holdfast.change.upgrade.replication import Link, compare_definitions, find_differing_tables
+from holdfast.change.upgrade.service import FenceService
+from holdfast.core.model.cluster_move import ClusterMove
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import PostgresError
+from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast.postgres.subscription_trigger import TriggerInstaller
+from holdfast.system.tasks import cancel_and_wait
+from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
+
+pytestmark = pytest.mark.live
+
+TIMEOUT_MS = 60_000
+SCHEMA = """
+CREATE ROLE app LOGIN;
+CREATE TABLE orders (id serial PRIMARY KEY, body json, twice int GENERATED ALWAYS AS (2 * id) STORED);
+CREATE TABLE "Key less%" (n int);
+CREATE TABLE parts (n int, note text) PARTITION BY LIST (n);
+CREATE TABLE part_1 PARTITION OF parts FOR VALUES IN (1);
+CREATE TABLE part_2 PARTITION OF parts FOR VALUES IN (2);
+CREATE TABLE secured (n int PRIMARY KEY DEFERRABLE);
+ALTER TABLE secured OWNER TO app, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CREATE SEQUENCE unused;
+CREATE TABLE measures (value float8);
+ALTER TABLE "Key less%" REPLICA IDENTITY FULL; ALTER TABLE measures REPLICA IDENTITY FULL;
+ALTER TABLE part_1 REPLICA IDENTITY FULL; ALTER TABLE part_2 REPLICA IDENTITY FULL;
+ALTER TABLE secured REPLICA IDENTITY FULL;
+ALTER DATABASE postgres SET extra_float_digits = 0;
+ALTER DATABASE postgres SET statement_timeout = '1h'
+"""
+WRITES = """
+INSERT INTO orders (body) VALUES ('{}'); UPDATE orders SET body = '[]';
+INSERT INTO "Key less%" VALUES (1), (1); UPDATE "Key less%" SET n = n + 1;
+INSERT INTO measures VALUES (pi());
+TRUNCATE parts; INSERT INTO parts VALUES (1); UPDATE parts SET n = 2;
+INSERT INTO secured SELECT max(id) FROM orders; UPDATE secured SET n = -n
+"""
+FAILING_INDEX = """
+CREATE FUNCTION planted() RETURNS int IMMUTABLE LANGUAGE sql RETURN 1;
+CREATE INDEX ON "Key less%" (planted());
+CREATE OR REPLACE FUNCTION planted() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RAISE ''was called''; END'
+"""
+STATE = """
+SELECT (SELECT array_agg(ROW(relname, relreplident)::text ORDER BY oid) FROM pg_class WHERE oid >= 16384),
+       (SELECT count(*) FROM pg_trigger), (SELECT count(*) FROM pg_event_trigger), (SELECT count(*) FROM pg_roles),
+       (SELECT count(*) FROM pg_publication), (SELECT count(*) FROM pg_replication_slots),
+       (SELECT count(*) FROM pg_subscription), has_function_privilege('app', 'lo_creat(int)', 'EXECUTE')
+"""
+
+
+async def start(lab: Lab, node: str, stack: AsyncExitStack, *, has_trigger: bool = False) -> ReplicatedDatabases:
+    parameters = {**PARAMETERS, "wal_level": "logical"}
+    server = await lab.primary(node, parameters=parameters, hba=("host all all 127.0.0.1/32 scram-sha-256",))
+    if has_trigger:
+        await TriggerInstaller(server.instance).install()
+    await lab.execute(node, SCHEMA)
+    dsn = server.instance.build_superuser_conninfo()
+    return await stack.enter_async_context(ReplicatedDatabases.open(dsn, "postgres"))
+
+
+@pytest.fixture
+async def stack(lab: Lab) -> AsyncIterator[AsyncExitStack]:
+    async with AsyncExitStack() as opened:
+        yield opened
+
+
+async def connect_both(lab: Lab, link: Link) -> None:
+    """Replicate from node a to node b, and prepare the opposite direction."""
+    for side in (link.publisher, link.subscriber):
+        await side.prepare()
+        await side.set_password(PASSWORD)
+    for node, publisher, subscriber in (("a", link.publisher, link.subscriber), ("b", link.subscriber, link.publisher)):
+        address = "127.0.0.1", str(lab.settings_of(node).port)
+        await subscriber.subscribe([address], PASSWORD, False, await publisher.create_slots())
+    await link.subscriber.settle(0, is_active=False)
+    await link.subscriber.set_synchronous(True)
+    await link.publisher.check_publishers()
+
+
+async def catch_up(link: Link) -> None:
+    assert not await link.subscriber.wait_for_markers(await link.publisher.write_markers(), TIMEOUT_MS)
+
+
+async def switch(link: Link, generation: int) -> Link:
+    markers = await link.publisher.close_fence(generation, TIMEOUT_MS)
+    assert not await link.subscriber.wait_for_markers(markers, TIMEOUT_MS)
+    position = await link.subscriber.write_sequences(generation, await link.publisher.read_sequences())
+    await link.publisher.skip_to(generation, position)
+    await link.subscriber.settle(generation + 1, is_active=True)
+    await link.publisher.settle(generation + 1, is_active=False)
+    return Link(link.subscriber, link.publisher)
+
+
+async def compare(link: Link) -> dict[str, str]:
+    await catch_up(link)
+    return await find_differing_tables(link, "postgres", None, lambda _: None)
+
+
+async def assert_fenced(lab: Lab, node: str) -> None:
+    for statement in (
+        "DELETE FROM orders",
+        "INSERT INTO part_1 VALUES (1)",
+        "UPDATE parts SET n = 1",
+        "TRUNCATE parts",
+    ):
+        with pytest.raises(psycopg.errors.ReadOnlySqlTransaction, match="fenced"):
+            await lab.execute(node, f"SET session_replication_role = replica; {statement}")
+
+
+async def test_switch_and_switch_back_keep_every_write_once_and_removal_restores_the_source(
+    lab: Lab, stack: AsyncExitStack
+) -> None:
+    link = Link(*await asyncio.gather(start(lab, "a", stack), start(lab, "b", stack)))
+    before = await lab.execute("a", STATE)
+    assert await link.publisher.find_refusals() == []
+    await connect_both(lab, link)
+    await lab.execute("a", f"SELECT setval('unused', 7, false); {WRITES}")
+    await assert_fenced(lab, "b")
+
+    old_snapshot = await lab.connect("a")
+    await old_snapshot.execute("DELETE FROM orders WHERE false")  # the session caches the open fence
+    await old_snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE secured")
+    link = await switch(link, 1)
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        await old_snapshot.execute("DELETE FROM orders")
+    await old_snapshot.close()
+    await link.subscriber.settle(0, is_active=True)  # a process that has not seen the switch
+    await assert_fenced(lab, "a")
+    await lab.execute("b", WRITES)
+    assert await lab.execute("b", "SELECT nextval('unused')") == [(7,)]
+    assert await compare(link) == {}
+
+    link = await switch(link, 3)
+    await lab.execute("a", WRITES)
+    with pytest.raises(PostgresError, match="took too long"):
+        await link.publisher.close_fence(1, TIMEOUT_MS)
+    with pytest.raises(PostgresError, match="took too long"):
+        await link.subscriber.write_sequences(1, {"postgres": {"public.unused": (1, True)}})
+    assert await compare(link) == {}
+    assert await lab.execute("b", "SELECT id, twice FROM orders ORDER BY 1") == [(1, 2), (2, 4), (3, 6)]
+    assert await lab.execute("b", 'SELECT count(*) FROM "Key less%"') == [(6,)]
+
+    for _ in range(2):
+        await link.subscriber.remove(keeps_fence=True)
+        await link.publisher.remove(keeps_fence=False)
+    assert await lab.execute("a", STATE) == before
+    await assert_fenced(lab, "b")
+
+
+async def test_comparison_under_writes_reports_only_real_differences(lab: Lab, stack: AsyncExitStack) -> None:
+    link = Link(*await asyncio.gather(start(lab, "a", stack), start(lab, "b", stack)))
+    await connect_both(lab, link)
+
+    async def write(session: psycopg.AsyncConnection[Any]) -> None:
+        while True:
+            await session.execute("INSERT INTO orders DEFAULT VALUES; SELECT pg_sleep(0.002)")
+
+    writer = asyncio.create_task(write(await lab.connect("a")))
+    try:
+        for _ in range(3):
+            assert await compare(link) == {}
+        assert await compare_definitions(link) == []
+        bypass = "SET session_replication_role = replica; ALTER TABLE part_1 DISABLE TRIGGER ALL"
+        await lab.execute("b", f"{bypass}; INSERT INTO part_1 VALUES (1)")
+        assert await compare(link) == {"public.part_1": "0 rows and 1 rows"}
+    finally:
+        await cancel_and_wait(writer)
+    await lab.execute("a", "ALTER ROLE app PASSWORD 'new'; ALTER ROLE app SET work_mem = 64; SELECT lo_creat(0)")
+    await lab.execute("a", "SET session_replication_role = replica; CREATE TABLE hidden ()")
+    assert await compare_definitions(link) == [
+        "large objects in database postgres",
+        "relation public.hidden in database postgres",
+        "role app",
+        "setting work_mem of app in all databases",
+        "table public.hidden in database postgres, which is not replicated",
+    ]
+
+
+async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    await lab.execute(
+        "a",
+        "CREATE UNLOGGED TABLE cache (n int PRIMARY KEY); CREATE TABLE documents (body json[]); CREATE TABLE bare (); "
+        "CREATE TABLE derived (n int, m int GENERATED ALWAYS AS (n) STORED); CREATE PUBLICATION whole FOR ALL TABLES;"
+        "ALTER TABLE documents REPLICA IDENTITY FULL; ALTER TABLE derived REPLICA IDENTITY FULL",
+    )
+    await lab.execute("a", FAILING_INDEX)
+    problems = [refusal.problem for refusal in await source.find_refusals()]
+    names = ("public.bare has no replica identity", "public.derived", "public.cache", "whole", "public.documents")
+    assert [name in problem for name, problem in zip(names, problems, strict=True)] == [True] * 5
+    await lab.execute(
+        "a", "DROP TABLE cache, documents, derived; DROP FUNCTION planted CASCADE; DROP PUBLICATION whole"
+    )
+    await lab.execute("a", "ALTER TABLE parts ADD FOREIGN KEY (n) REFERENCES orders")
+    with pytest.raises(PostgresError, match="bare in database postgres has no replica identity"):
+        await source.prepare()
+    await lab.execute("a", "DELETE FROM bare; SET session_replication_role = replica; DROP TABLE bare")
+    await source.prepare()
+
+    for statement in (
+        "TRUNCATE orders CASCADE",
+        *("CREATE TABLE new ()", "DROP TABLE parts", "ALTER TABLE orders ALTER body TYPE text"),
+        *("GRANT SELECT ON orders TO app", "CREATE INDEX CONCURRENTLY new ON orders (id)"),
+    ):
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="upgrade major finish"):
+            await lab.execute("a", statement)
+    assert await lab.execute("a", "SELECT to_regclass('new')") == [(None,)]
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        await lab.execute("a", "SET ROLE app; SELECT lo_creat(0)")
+    await lab.execute(
+        "a",
+        "SET ROLE app; CREATE TEMP TABLE t (id serial PRIMARY KEY, n int); CREATE INDEX ON t (n); "
+        "ALTER TABLE t ALTER n TYPE bigint; DROP TABLE t; RESET ROLE; CREATE TABLE IF NOT EXISTS orders ()",
+    )
+
+    await lab.execute("a", "GRANT pg_write_all_data TO app")
+    for statement in (
+        "INSERT INTO holdfast_upgrade.undo VALUES ('GRANT postgres TO app')",
+        "DELETE FROM holdfast_upgrade.undo",
+        "UPDATE holdfast_upgrade.marker SET number = 1000",
+        "SELECT holdfast_upgrade.write_fence(1)",
+        "SELECT holdfast_upgrade.settle(2, false)",
+    ):
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            await lab.execute(
+                "a", f"SET session_replication_role = replica; SET SESSION AUTHORIZATION app; {statement}"
+            )
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
+        await lab.execute("a", "SET session_replication_role = replica; SET ROLE app; ALTER TABLE secured ADD m int")
+
+    direct = await lab.connect("a")
+    await direct.execute("BEGIN; DELETE FROM orders")
+    with pytest.raises(PostgresError, match=f"writes are in progress by process {direct.info.backend_pid}"):
+        await source.close_fence(1, 10)
+    await direct.execute("DELETE FROM parts; COMMIT")
+
+
+async def test_removal_covers_a_database_that_was_renamed(lab: Lab) -> None:
+    server = await lab.primary("a", parameters={**PARAMETERS, "wal_level": "logical"})
+    dsn = server.instance.build_superuser_conninfo()
+    await lab.execute("a", "CREATE DATABASE shop")
+    async with ReplicatedDatabases.open(dsn, "shop") as source:
+        await source.prepare()
+        await source.create_slots()
+    await lab.execute("a", "ALTER DATABASE shop RENAME TO store")
+
+    async with ReplicatedDatabases.open(dsn) as source:
+        await source.remove(keeps_fence=False)
+
+    assert await lab.execute("a", "SELECT slot_name FROM pg_replication_slots WHERE plugin IS NOT NULL") == []
+    async with await psycopg.AsyncConnection.connect(dsn, dbname="store") as session:
+        await session.execute("CREATE TABLE allowed ()")
+
+
+@pytest.mark.extended
+async def test_agent_of_the_target_copies_each_decision_from_its_fence(lab: Lab, stack: AsyncExitStack) -> None:
+    link = Link(*await asyncio.gather(*(start(lab, node, stack, has_trigger=True) for node in "ab")))
+    await connect_both(lab, link)
+    dcs = MemoryDcs("new")
+    key = DcsKeys("new").cluster_move
+    await dcs.put(key, ClusterMove("old", "new", "old").to_json())
+    agent = SimpleNamespace(dcs=dcs, settings=SimpleNamespace(cluster=SimpleNamespace(name="new")))
+    for generation, active, node in ((1, "new", "b"), (3, "old", "a")):
+        link = await switch(link, generation)
+        await FenceService(cast(AgentContext, agent), lab.server("b").instance)._poll()
+        entry = await dcs.get(key)
+        assert entry is not None
+        assert ClusterMove.from_json(entry.value) == ClusterMove("old", "new", active, generation=generation + 1)
+        await lab.execute(node, WRITES)
+        assert await compare(link) == {}

@@ -1,0 +1,226 @@
+"""The procedure runner on the in-memory DCS."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+
+from holdfast.api.client import ClusterClient
+from holdfast.api.procedure import runner
+from holdfast.api.procedure.rules import describe_status
+from holdfast.api.procedure.runner import ProcedureConflictError, list_procedures, open_procedure, read_procedure
+from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord, ProcedureStep
+from holdfast.core.config.timeouts import ProcedureTimeouts
+from holdfast.core.model.cluster_move import ClusterMove
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.dcs.interface import DcsLease
+from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
+from tests.support.dcs.cluster_client import create_client
+
+MIGRATION = ProcedureRecord(ProcedureKind.MIGRATION, "shop", "the migration", "go on", "give up")
+
+
+class Operator:
+    """Commands that run the steps a, b and c. Actions named in ``failing`` raise an error once."""
+
+    def __init__(self) -> None:
+        self.backend = MemoryBackend(clock=lambda: 0.0)
+        self.cluster: ClusterClient = create_client(MemoryDcs("main", self.backend))
+        self.calls: list[str] = []
+        self.failing: set[str] = set()
+        self.steps = [ProcedureStep(n, f"do {n}", partial(self.act, n), partial(self.act, f"-{n}")) for n in "abc"]
+
+    async def act(self, name: str) -> None:
+        self.calls.append(name)
+        if name in self.failing:
+            self.failing.remove(name)
+            raise HoldfastError(f"{name} broke")
+
+    def open(self, record: ProcedureRecord = MIGRATION, *, dry_run: bool = False) -> Any:
+        return open_procedure(self.cluster, record, lambda line: None, dry_run=dry_run)
+
+    async def run(self) -> None:
+        async with self.open() as procedure:
+            await procedure.run(self.steps)
+            await procedure.finish()
+
+    async def abort(self) -> None:
+        async with self.open() as procedure:
+            await procedure.abort(self.steps)
+
+    async def run_until_failure(self, name: str) -> None:
+        self.failing.add(name)
+        with pytest.raises(HoldfastError, match="broke"):
+            await self.run()
+
+    async def forget(self, record: ProcedureRecord = MIGRATION, *, force: bool = False, dry_run: bool = False) -> None:
+        await runner.forget_procedure(self.cluster, record.kind, record.name, print, force=force, dry_run=dry_run)
+
+    async def status(self) -> list[str]:
+        return [describe_status(status) for status in await list_procedures(self.cluster)]
+
+
+@pytest.fixture
+def operator(monkeypatch: pytest.MonkeyPatch) -> Operator:
+    timeouts: dict[str, Any] = {"lease_s": 0.02, "poll_interval_ms": 1}
+    monkeypatch.setattr(runner, "_TIMEOUTS", ProcedureTimeouts(**timeouts))
+    return Operator()
+
+
+async def test_failed_procedure_resumes_at_the_failed_step(operator: Operator) -> None:
+    await operator.run_until_failure("b")
+    assert await operator.status() == [
+        "the migration has failed: step 2 of 3: do b (b broke). Run `go on` to continue, or `give up` to abort"
+    ]
+    await operator.run()
+    assert operator.calls == ["a", "b", "b", "c"]
+    assert await operator.status() == []
+    kinds = [event.kind for event in await operator.cluster.events()]
+    assert kinds == ["procedure.started", "procedure.failed", "procedure.finished"]
+
+
+async def test_abort_undoes_begun_steps_in_reverse_and_is_resumable(operator: Operator) -> None:
+    await operator.run_until_failure("b")
+    operator.failing.add("-a")
+    with pytest.raises(HoldfastError, match="-a broke"):
+        await operator.abort()
+    assert (await operator.status())[0].endswith(". Run `give up` to abort")
+    with pytest.raises(HoldfastError, match="partly aborted"):
+        await operator.run()
+    await operator.abort()
+    assert operator.calls == ["a", "b", "-b", "-a", "-a"]
+    assert await operator.status() == []
+
+
+async def test_abort_is_refused_once_an_irreversible_step_has_begun(operator: Operator) -> None:
+    operator.steps[1] = replace(operator.steps[1], is_irreversible=True)
+    await operator.run_until_failure("b")
+    with pytest.raises(HoldfastError, match=r"cannot be undone has begun \(do b\)"):
+        await operator.abort()
+    assert (await operator.status())[0].endswith(". Run `go on` to continue")
+
+
+async def test_check_of_a_step_overrides_the_record(operator: Operator) -> None:
+    await operator.run_until_failure("b")
+
+    async def answer(is_done: bool) -> bool:
+        return is_done
+
+    for index, is_done in enumerate((False, True)):
+        operator.steps[index] = replace(operator.steps[index], is_done=partial(answer, is_done))
+    await operator.run()
+    assert operator.calls == ["a", "b", "a", "c"]
+
+
+async def test_dry_run_shows_progress_and_changes_nothing(operator: Operator) -> None:
+    await operator.run_until_failure("b")
+    revision = operator.backend.revision
+    async with operator.open(dry_run=True) as procedure:
+        assert [step.is_done for step in await procedure.plan(operator.steps)] == [True, False, False]
+        await procedure.save(x=1)
+        await procedure.run(operator.steps)
+        await procedure.abort(operator.steps)
+    assert (operator.backend.revision, operator.calls) == (revision, ["a", "b"])
+
+
+async def test_failed_preflight_leaves_no_record(operator: Operator) -> None:
+    with pytest.raises(TimeoutError):
+        async with operator.open():
+            raise TimeoutError
+    assert await operator.status() == []
+
+
+async def test_data_and_next_command_outlive_the_command(operator: Operator) -> None:
+    async with operator.open() as procedure:
+        await procedure.save(table="t")
+        assert "is running" in (await operator.status())[0]
+        await procedure.wait_for_operator("ready", "contract")
+    assert (await operator.status())[0].startswith("the migration is waiting: ready. Run `contract` to continue")
+    async with operator.open() as procedure:
+        assert (procedure.is_new, procedure.data) == (False, {"table": "t"})
+
+
+async def test_second_command_is_refused_unless_its_procedure_differs(operator: Operator) -> None:
+    async with operator.open():
+        with pytest.raises(ProcedureConflictError, match="is running the migration"):
+            await operator.run()
+        async with operator.open(replace(MIGRATION, name="crm")):
+            pass
+    await operator.run()
+
+
+async def test_unfinished_migration_excludes_an_upgrade_but_not_a_restart(operator: Operator) -> None:
+    await operator.run_until_failure("a")
+    with pytest.raises(ProcedureConflictError, match=r"the migration is unfinished\. Run `go on`"):
+        async with operator.open(replace(MIGRATION, kind=ProcedureKind.UPGRADE)):
+            pass
+    async with operator.open(replace(MIGRATION, kind=ProcedureKind.RESTART)):
+        pass
+
+
+async def test_command_stops_if_another_takes_over_its_expired_lease(operator: Operator) -> None:
+    async def lose_lease() -> None:
+        async with operator.open():
+            prefix, dcs = DcsKeys("main").procedure_runners, operator.cluster.dcs()
+            (claim,) = (await dcs.list(prefix)).entries
+            await dcs.put(f"{prefix}other", claim.value)
+            await dcs.revoke_lease(DcsLease(int(claim.key.removeprefix(prefix), 16), 0))
+            await asyncio.Event().wait()
+
+    with pytest.raises(ProcedureConflictError, match="another command has started"):
+        await lose_lease()
+
+
+async def test_write_with_lost_response_is_repeated(operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
+    dcs, losses = operator.cluster.dcs(), iter([True, False, False, True])
+    swap = dcs.compare_and_swap
+
+    async def lose_response(*arguments: Any) -> int | None:
+        revision = await swap(*arguments)
+        if next(losses, False):
+            raise DcsUnavailableError("timed out")
+        return revision
+
+    monkeypatch.setattr(dcs, "compare_and_swap", lose_response)
+    await operator.run()
+    assert operator.calls == ["a", "b", "c"]
+    assert await read_procedure(operator.cluster, ProcedureKind.MIGRATION, "shop") is None
+    assert [event.kind for event in await operator.cluster.events()] == ["procedure.started", "procedure.finished"]
+
+
+@pytest.mark.parametrize("kind", ProcedureKind)
+async def test_procedure_is_forgotten_only_while_no_command_runs_it(operator: Operator, kind: ProcedureKind) -> None:
+    record = replace(MIGRATION, kind=kind)
+    async with operator.open(record) as procedure:
+        await procedure.run([replace(operator.steps[0], is_irreversible=True)])
+        with pytest.raises(ProcedureConflictError):
+            await operator.forget(record, force=True)
+    await operator.forget(record, dry_run=True)
+    assert len(await operator.status()) == 1
+    await operator.forget(record)
+    assert await operator.status() == []
+    assert operator.calls == ["a"]
+    with pytest.raises(HoldfastError, match="has no record"):
+        await operator.forget(record)
+
+
+async def test_unreadable_record_can_be_forgotten(operator: Operator) -> None:
+    await operator.cluster.dcs().put(DcsKeys("main").procedure(MIGRATION.kind, MIGRATION.name), b"damaged")
+    await operator.forget()
+    assert await operator.status() == []
+
+
+async def test_upgrade_that_can_still_move_clients_is_forgotten_only_by_force(operator: Operator) -> None:
+    record = replace(MIGRATION, kind=ProcedureKind.UPGRADE)
+    async with operator.open(record) as procedure:
+        await procedure.run(operator.steps)
+    await operator.cluster.dcs().put(DcsKeys("main").cluster_move, ClusterMove("main", "next", "next").to_json())
+    with pytest.raises(HoldfastError, match="is not final"):
+        await operator.forget(record)
+    await operator.forget(record, force=True)
+    assert await operator.status() == []

@@ -1,0 +1,29 @@
+"""The timeout that grows with each retry."""
+
+from holdfast.core.model.retry_timeout import RetryTimeout
+
+
+def test_each_retry_gets_twice_the_time_up_to_the_limit() -> None:
+    timeout = RetryTimeout(1.0)
+    allowed_s = []
+    for _ in range(5):
+        allowed_s.append(timeout.current_s)
+        timeout.record_timeout(timeout.current_s)
+    assert allowed_s == [1, 2, 4, 8, 8]
+
+
+def test_concurrent_timeouts_double_the_time_once() -> None:
+    timeout = RetryTimeout(1.0)
+    timeout.record_timeout(1.0)
+    timeout.record_timeout(1.0)
+    assert timeout.current_s == 2
+
+
+def test_time_stays_long_while_responses_are_slow_and_returns_when_they_are_fast() -> None:
+    timeout = RetryTimeout(1.0)
+    for _ in range(5):
+        timeout.record_response(3.0)
+    assert timeout.current_s == 6
+    for _ in range(3):
+        timeout.record_response(0.01)
+    assert timeout.current_s == 1

@@ -1,0 +1,210 @@
+"""The rules of throttling: the cost of queries, their limits, and the budget."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.server_activity import ServerActivity, ThrottleRule
+from holdfast.core.pgwire.headers import hash_statement
+from holdfast.proxy.admission.query_cost import (
+    EXPENSIVE_MS,
+    INFREQUENT,
+    PREFERRED_MS,
+    CostHistory,
+    CostMeter,
+    Execution,
+    QueryKey,
+    find_expensive,
+)
+from holdfast.proxy.admission.query_limit import MAX_PAUSE_MS, UNNEEDED_MS, QueryLimit, ThrottlePermit
+from holdfast.proxy.admission.service_level import (
+    MIN_BUDGET_SHARE,
+    QUIET_SHARE,
+    TARGET_RATIO,
+    ServiceMonitor,
+    adjust_budget,
+)
+
+SCAN, LOOKUP = QueryKey("normal", 1), QueryKey("normal", 2)
+
+
+def test_cost_is_the_cpu_time_of_the_statement_and_not_its_duration() -> None:
+    meter = CostMeter()
+    loads = {1: 1.0, 2: 1.0, 3: 1.0}
+    first = ServerActivity(1, loads, cpu_ms={1: 5000, 2: 5000, 3: 5000})
+    assert meter.add_sample(first, [(1, 0), (2, 0), (3, 0)], 1000, 1000) == {1: 0, 2: 0, 3: 0}
+    second = ServerActivity(1, loads, cpu_ms={1: 5050, 2: 5001, 3: 5040})
+    assert meter.add_sample(second, [(1, 0), (2, 0), (3, 1095)], 1100, 1100) == {1: 50, 2: 1, 3: 2}
+    third = ServerActivity(1, {1: 1.0}, cpu_ms={1: 5150})
+    assert meter.add_sample(third, [(1, 0), (2, 0)], 1200, 1200) == {1: 150, 2: 1}
+
+
+def test_wait_for_storage_has_a_cost() -> None:
+    meter = CostMeter()
+    activity = ServerActivity(1, {1: 0.25}, cpu_ms={1: 7})
+    meter.add_sample(activity, [(1, 0)], 100, 100)
+    assert meter.add_sample(activity, [(1, 0)], 500, 500) == {1: 100}
+
+
+def test_query_that_is_slow_only_because_of_others_is_not_expensive() -> None:
+    executions = [Execution(SCAN, 1, 30)] * 40 + [Execution(LOOKUP, 1, 0.5)] * 40
+    assert find_expensive(executions, 2) == {SCAN: EXPENSIVE_MS}
+
+
+def test_lone_statement_is_not_throttled_however_long_it_runs() -> None:
+    assert find_expensive([Execution(SCAN, 4, 1e6)], 2) == {}
+
+
+def test_few_expensive_executions_are_not_blamed_for_a_flood_of_cheap_ones() -> None:
+    assert find_expensive([Execution(SCAN, 1, 500)] * 2 + [Execution(LOOKUP, 1, 0.5)] * 40, 4) == {}
+
+
+def test_statements_that_all_differ_share_a_limit() -> None:
+    executions = [Execution(QueryKey("normal", number), 1, 30) for number in range(10)]
+    assert list(find_expensive(executions, 2)) == [QueryKey("normal", INFREQUENT)]
+
+
+def test_new_sessions_cannot_use_up_the_trials_of_familiar_ones() -> None:
+    history = CostHistory()
+    assert sum(history.try_take_trial(is_familiar=False) for _ in range(80)) == 1
+    for session in range(100):
+        assert history.try_take_trial(is_familiar=True)
+        history.record_cheap(session, is_familiar=True)
+    assert not history.try_take_trial(is_familiar=False)
+
+
+def test_occasional_expensive_execution_does_not_make_a_session_wait() -> None:
+    history = CostHistory()
+    history.record_cheap("session", is_familiar=True)
+    history.cheap["session"] += 20
+    history.record_expensive("session", 300)
+    assert "session" in history.cheap
+    history.record_expensive("session", 300)
+    assert (history.cheap, history.expensive_ms) == ({}, {"session": 300})
+
+
+def test_hash_ignores_literals_lists_and_comments_but_not_names() -> None:
+    first = hash_statement(b"SELECT a FROM t1 WHERE b IN (1, 2) AND c = 'it''s' /* trace=ab */", 0)
+    assert first == hash_statement(b"select a\nfrom t1 where b in ($1) and c = $2 -- other", 0)
+    assert first != hash_statement(b"SELECT a FROM t2 WHERE b IN (1, 2) AND c = 'x'", 0)
+
+
+def run_saturated(limit: QueryLimit, duration_ms: int) -> int:
+    """Return the executions that ten clients complete in 100 s."""
+    completed = 0
+    for _ in range(10):
+        limit.try_start(ThrottlePermit(), 0)
+    for now_ms in range(0, 100_000, 10):
+        for permit in [permit for permit in limit.running if now_ms - permit.since_ms >= duration_ms]:
+            limit.remove(permit, now_ms)
+            limit.try_start(permit, now_ms)
+            completed += 1
+        list(limit.start_waiting(now_ms))
+    return completed
+
+
+@pytest.mark.parametrize("share", [0.1, 0.5, 1.5, 3.0])
+def test_query_uses_its_share(share: float) -> None:
+    completed = run_saturated(QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=4, share=share), 200)
+    assert completed * 200 / 100_000 == pytest.approx(share, rel=0.1)
+
+
+def test_long_query_progresses_with_the_smallest_share() -> None:
+    completed = run_saturated(QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=2, share=0.01), 5000)
+    assert completed >= 100_000 // (5000 + MAX_PAUSE_MS + 10)
+
+
+def test_execution_that_waits_for_a_lock_lets_the_lock_holder_run() -> None:
+    limit, blocked, holder = (
+        QueryLimit(ThrottleRule.EXPENSIVE, 0, 1, 1),
+        ThrottlePermit(),
+        ThrottlePermit(has_locks=True),
+    )
+    assert limit.try_start(blocked, 0)
+    assert not limit.try_start(ThrottlePermit(), 0)
+    assert not limit.try_start(holder, 0)
+    limit.observe(blocked, 0.0)
+    assert list(limit.start_waiting(150)) == [holder]
+
+
+def test_limit_is_lifted_when_nothing_waits_or_the_query_causes_no_load() -> None:
+    limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, 1, 1)
+    assert [limit.is_obsolete(now_ms) for now_ms in (UNNEEDED_MS - 1, UNNEEDED_MS)] == [False, True]
+    for _ in range(30):
+        limit.observe(ThrottlePermit(), 0.0)
+    assert limit.is_obsolete(0)
+
+
+def settle(*, loss_per_cpu: float, is_open_loop: bool, changed_per_s: float = 200) -> tuple[float, float]:
+    """Return the mean budget and relative throughput of the last 30 s of 120, on a noisy server with two CPUs."""
+    monitor, noise, budget, history = ServiceMonitor(), random.Random(1), 2.0, []
+    for _ in range(7):
+        monitor.add(200, 400, 1, is_quiet=True, is_blocked=False)
+    for _ in range(120):
+        slowdown = 1 + loss_per_cpu * budget
+        count = round(changed_per_s * noise.gauss(1, 0.04) / (1 if is_open_loop else slowdown))
+        monitor.add(
+            count, count * 2 * slowdown * 200 / changed_per_s, 1, is_quiet=budget <= 2 * QUIET_SHARE, is_blocked=False
+        )
+        budget = adjust_budget(budget, monitor.ratio, 2 * MIN_BUDGET_SHARE, 4)
+        history.append((budget, count / changed_per_s))
+    budgets, throughputs = zip(*history[-30:], strict=True)
+    return sum(budgets) / 30, sum(throughputs) / 30
+
+
+def test_budget_shrinks_until_closed_loop_clients_keep_their_throughput() -> None:
+    assert settle(loss_per_cpu=0.5, is_open_loop=False)[1] >= 0.9
+
+
+def test_budget_uses_the_capacity_that_open_loop_clients_leave() -> None:
+    assert 1.5 < settle(loss_per_cpu=0.5, is_open_loop=True)[0] < 2.5
+
+
+def test_unreachable_baseline_replaces_itself() -> None:
+    assert settle(loss_per_cpu=0.2, is_open_loop=True, changed_per_s=100)[0] > 0.5
+
+
+@pytest.mark.parametrize(("is_blocked", "ratio"), [(True, 0.0), (False, TARGET_RATIO)])
+def test_class_without_completions_suffers_only_if_transactions_are_waiting(is_blocked: bool, ratio: float) -> None:
+    monitor = ServiceMonitor()
+    for _ in range(3):
+        monitor.add(200, 400, 1, is_quiet=True, is_blocked=False)
+    monitor.add(0, 0, 1, is_quiet=False, is_blocked=is_blocked)
+    assert monitor.ratio == ratio
+
+
+def test_stored_policy_with_replaced_settings_is_read() -> None:
+    policy = DEFAULT_POLICY.with_changes({"classes": {"critical": {"weight": 70}}})
+    raw = policy.to_json().replace(b',"throttling":"on"', b',"adaptive_concurrency":true')
+    assert Policy.from_json(raw.replace(b'"weight":70', b'"weight":70,"max_yield_ms":1000')) == policy
+
+
+def test_many_expensive_queries_with_small_shares_are_all_found() -> None:
+    keys = [QueryKey("normal", number) for number in range(20)]
+    assert list(find_expensive([Execution(key, 1, 30) for key in keys * 4], 2)) == keys
+
+
+def test_class_of_higher_weight_is_limited_only_at_a_higher_cost() -> None:
+    assert find_expensive([Execution(SCAN, 1, 20)] * 80, 2, ["normal"]) == {}
+    assert find_expensive([Execution(SCAN, 1, 60)] * 80, 2, ["normal"]) == {SCAN: PREFERRED_MS}
+
+
+def test_seconds_before_an_overload_was_noticed_do_not_become_the_baseline() -> None:
+    monitor = ServiceMonitor()
+    for count in (600, 600, 600, 100, 50, 50, 50):
+        monitor.add(count, 3000, 1, is_quiet=True, is_blocked=False)
+    monitor.on_overload()
+    monitor.add(300, 3000, 1, is_quiet=False, is_blocked=False)
+    assert monitor.ratio == 0.5
+
+
+@pytest.mark.parametrize(("completed", "is_alone", "running"), [(30, True, 30), (1, True, 4), (30, False, 4)])
+def test_lone_query_runs_as_many_executions_as_complete_in_a_second(
+    completed: int, is_alone: bool, running: int
+) -> None:
+    limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=2, share=2, completed_count=completed)
+    limit.set_share(4, is_alone=is_alone)
+    assert sum(limit.try_start(ThrottlePermit(), 0) for _ in range(80)) == running
