@@ -79,7 +79,8 @@ async def run_interleaved(
         for variant in random.sample(list(variants), len(variants)):
             await send_request(pooler_env.cluster, "/policy", variants[variant])
             await asyncio.sleep(SETTLE_S)
-            begin_s, cpu_s = time.time(), proxy.main_thread_cpu_s()
+            begin_s = time.time()
+            cpu_s = proxy.main_thread_cpu_s()
             await asyncio.sleep(SLICE_S)
             slices[variant].append(TimeSlice(begin_s, time.time(), proxy.main_thread_cpu_s() - cpu_s))
     await asyncio.sleep(WARM_UP_S)  # pgbench buffers its log
@@ -95,7 +96,8 @@ async def measure(
     script: str = "-S",
 ) -> dict[str, Any]:
     """Return the statistics of each policy. Raises SystemExit if pgbench fails."""
-    pgbench, log = Pgbench(pooler_env.cluster), pooler_env.scratch / f"log-{proxy.name}"
+    pgbench = Pgbench(pooler_env.cluster)
+    log = pooler_env.scratch / f"log-{proxy.name}"
     load = "-n", script, f"-M{arguments.mode}", f"-c{arguments.clients}", "-T86400", "-l", f"--log-prefix={log}"
     command = pgbench.command(proxy.port, *load)
     process = await asyncio.create_subprocess_exec(*command, env=pgbench.environment(), stdout=subprocess.DEVNULL)
@@ -113,7 +115,8 @@ def compute_stats(slices: dict[str, list[TimeSlice]], log: Path) -> dict[str, An
     """Compare each time slice with the baseline's slice in the same round."""
     lines = log.read_text().split("\n")[:-1]
     ends_s = sorted(int(fields[4]) + int(fields[5]) / 1e6 for fields in map(str.split, lines))
-    tps, cpu_us = {}, {}
+    tps = {}
+    cpu_us = {}
     for variant, variant_slices in slices.items():
         counted = [
             (time_slice, max(1, bisect(ends_s, time_slice.end_s) - bisect(ends_s, time_slice.begin_s)))
@@ -151,7 +154,8 @@ def print_results(results: dict[str, dict[str, Any]]) -> None:
 
 def measure_speed(workload: str, pooler_env: PoolerEnvironment, port: int, arguments: argparse.Namespace) -> float:
     """Run a workload to completion, and return its transactions or runs per second. Raises SystemExit on any error."""
-    pgbench, script = Pgbench(pooler_env.cluster), pooler_env.scratch / "scan.sql"
+    pgbench = Pgbench(pooler_env.cluster)
+    script = pooler_env.scratch / "scan.sql"
     script.write_text(SCAN_SQL)
     if option := {"tpcb": "-btpcb-like", "select-only": "-S", "scan": f"-f{script}"}.get(workload):
         output = pgbench.run(
@@ -209,7 +213,9 @@ def parse_arguments() -> argparse.Namespace:
 
 
 async def main() -> None:
-    arguments, console, results = parse_arguments(), Console(stderr=True), {}
+    arguments = parse_arguments()
+    console = Console(stderr=True)
+    results = {}
     is_overhead = arguments.benchmark == "overhead"
     with tempfile.TemporaryDirectory(prefix="holdfast-bench-") as directory:
         console.print("  compiling")
@@ -217,7 +223,8 @@ async def main() -> None:
         sources = {name: copy for name in builds if (copy := copy_sources(name, Path(directory)))}
         sources = sources or {INTERPRETED: SOURCES}
         async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
-            port, limit = cluster.file.ports.write, arguments.clients + 100
+            port = cluster.file.ports.write
+            limit = arguments.clients + 100
             Pgbench(cluster).run(port, "-i", "-q", "-s", "5")
             pooler_env = PoolerEnvironment(cluster, port, Path(directory), POOL_SIZE, limit, limit)
             launcher = PoolerLauncher(pooler_env, {}, sources)

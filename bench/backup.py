@@ -96,7 +96,8 @@ class BareEngine:
         state = await self.cluster.read_cluster_state()
         assert state is not None
         node = build_node_settings(self.cluster.layout, self.cluster.file, self.primary).postgres
-        size, directory = node.wal_segment_mib << 20, f"{state.cluster}-{state.cluster_id}"
+        size = node.wal_segment_mib << 20
+        directory = f"{state.cluster}-{state.cluster_id}"
         starts = range(backup.start_lsn // size * size, backup.stop_lsn, size)
         names = [format_history_name(backup.timeline)] * (backup.timeline > 1)
         names += [format_segment_name(backup.timeline, lsn, size) for lsn in starts]
@@ -111,7 +112,8 @@ class BareEngine:
         settings = f"listen_addresses = ''\nunix_socket_directories = '{data_dir}'\nwal_level = logical\n"
         for name in ("postgresql.conf", "postgresql.auto.conf"):
             (data_dir / name).write_text(settings)
-        user, pg_ctl = resolve_os_user(None), Path(self.cluster.file.postgresql.path) / "pg_ctl"
+        user = resolve_os_user(None)
+        pg_ctl = Path(self.cluster.file.postgresql.path) / "pg_ctl"
         await asyncio.to_thread(data_dir.chmod, 0o700)
         change_owner(data_dir, user)
         log_file = data_dir / "startup.log"
@@ -135,7 +137,8 @@ async def back_up(cluster: LocalCluster, peaks_mib: list[int]) -> BackupRecord:
     """Take a full backup, and append the peak resident memory of the primary's agent."""
     handle = cluster.read_supervisor_state().processes[str(await cluster.find_serving_primary())].process
     assert handle is not None
-    agent, peak_bytes = psutil.Process(handle.pid), 0
+    agent = psutil.Process(handle.pid)
+    peak_bytes = 0
     command = asyncio.create_task(holdfast("backup", "create", "--type=full", "--dir", cluster.layout.root))
     while not (await asyncio.wait([command], timeout=0.1))[0]:
         peak_bytes = max(peak_bytes, agent.memory_info().rss)
@@ -168,7 +171,8 @@ async def compare_stalls(plain: LocalCluster, archiving: LocalCluster, rounds: i
 
 
 async def compare_engine(cluster: LocalCluster, scratch_dir: Path, rounds: int) -> dict[str, Any]:
-    bare, target = BareEngine(cluster, await find_primary(cluster), scratch_dir), scratch_dir / "restored"
+    bare = BareEngine(cluster, await find_primary(cluster), scratch_dir)
+    target = scratch_dir / "restored"
     times: dict[str, list[float]] = {"backup": [], "bare_backup": [], "restore": [], "bare_restore": []}
     peaks_mib: list[int] = []
     for _ in range(rounds):

@@ -90,7 +90,9 @@ class StallWriter:
         self.stall_ms = self.max_later_wait_ms = 0.0
 
     def record_kill(self) -> None:
-        self._killed_s, self.stall_ms, self.max_later_wait_ms = time.monotonic(), 0.0, 0.0
+        self._killed_s = time.monotonic()
+        self.stall_ms = 0.0
+        self.max_later_wait_ms = 0.0
 
     async def run(self) -> None:
         """Write until canceled. Time spent reconnecting counts as waiting."""
@@ -169,7 +171,8 @@ async def kill_diverged_primary(
     postmaster = find_postmaster(cluster.layout.data_dir(old_primary))
     if postmaster is None:
         sys.exit(f"PostgreSQL is not running on {old_primary}")
-    server, agent = psutil.Process(postmaster.pid), find_agents(cluster)[old_primary]
+    server = psutil.Process(postmaster.pid)
+    agent = find_agents(cluster)[old_primary]
     async with await psycopg.AsyncConnection.connect(
         cluster.superuser_dsn(old_primary, "app"), autocommit=True
     ) as session:

@@ -48,7 +48,8 @@ async def record_commits(output: asyncio.StreamReader, received: Times) -> None:
         if match := ROW.match(line):
             number = int(match[1])
         elif line.startswith(b"COMMIT") and number is not None:
-            received[number], number = time.monotonic(), None
+            received[number] = time.monotonic()
+            number = None
 
 
 @contextlib.asynccontextmanager
@@ -77,7 +78,8 @@ async def write(writer: psycopg.AsyncConnection, rate: int, seconds: float, cons
     """Commit rows at random intervals, wait until the consumers have them, and return the acknowledgement times."""
     acknowledged: Times = {}
     due_s = time.monotonic()
-    number, until_s = max(consumers[0], default=0), due_s + seconds
+    number = max(consumers[0], default=0)
+    until_s = due_s + seconds
     while time.monotonic() < until_s or len(acknowledged) < 2:
         number += 1
         due_s += random.expovariate(rate)
@@ -98,7 +100,8 @@ def summarize(later: Times, earlier: Times, numbers: Times) -> dict[str, float]:
 async def measure(cluster: LocalCluster, rates: list[int], seconds: float) -> list[dict[str, Any]]:
     state = await cluster.read_cluster_state()
     assert state is not None
-    direct_dsn, results = cluster.superuser_dsn(state.committed.leader.node, "app"), []
+    direct_dsn = cluster.superuser_dsn(state.committed.leader.node, "app")
+    results = []
     proxy_dsn = cluster.dsn(cluster.file.ports.write, "postgres", "superuser", "app")
     async with await psycopg.AsyncConnection.connect(direct_dsn, autocommit=True) as writer:
         await writer.execute("CREATE TABLE changes (n int)")

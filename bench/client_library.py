@@ -96,7 +96,8 @@ def build_calls(driver: str, source: Any, begin: Callable[[], Any], statements: 
 async def measure_tps(
     call: Callable[[], Any], threads: ThreadPoolExecutor | None, clients: int, seconds: float
 ) -> float:
-    start_s, counts = time.monotonic(), [0] * clients
+    start_s = time.monotonic()
+    counts = [0] * clients
 
     def repeat(client: int) -> None:
         while time.monotonic() < start_s + seconds:
@@ -124,7 +125,8 @@ async def compare(driver: str, dsn: str, arguments: argparse.Namespace) -> dict[
             for number in range(2 * arguments.rounds + 2):
                 side = int(number % 4 in (1, 2))
                 rates[side].append(await measure_tps(calls[side], threads, arguments.clients, arguments.seconds))
-    bare, keyed = rates[0][1:], rates[1][1:]
+    bare = rates[0][1:]
+    keyed = rates[1][1:]
     return {
         "bare_tps": round(statistics.mean(bare)),
         "keyed_tps": round(statistics.mean(keyed)),

@@ -90,7 +90,8 @@ async def alternate(cluster: LocalCluster, proxy: Pooler, rounds: int, seconds: 
         if not intervals or intervals[-1].is_tracked is not is_tracked:
             await set_commit_tracking(cluster, is_tracked)
             await asyncio.sleep(SETTLE_S)
-        start_s, cpu_s = time.time(), proxy.main_thread_cpu_s()
+        start_s = time.time()
+        cpu_s = proxy.main_thread_cpu_s()
         await asyncio.sleep(seconds)
         intervals.append(Interval(is_tracked, start_s, time.time(), proxy.main_thread_cpu_s() - cpu_s))
     return intervals
@@ -190,7 +191,8 @@ async def run_crashes(
     await set_commit_tracking(cluster, True)
     checker = CommitOutcomeChecker(cluster.write_dsn, clients)
     await checker.start()
-    started, done = time.monotonic(), 0
+    started = time.monotonic()
+    done = 0
     while done < count and time.monotonic() - started < limit_s:
         await crash_primary(cluster, checker)
         done += 1

@@ -106,7 +106,10 @@ class _PgbenchProcess:
     """A pgbench process that is suspended outside its time slices."""
 
     def __init__(self, name: str, pooler: Pooler | None, process: subprocess.Popen[bytes], directory: Path) -> None:
-        self._name, self._pooler, self._process, self._directory = name, pooler, process, directory
+        self._name = name
+        self._pooler = pooler
+        self._process = process
+        self._directory = directory
         self._slices: list[tuple[float, float]] = []
         self._cpu_s = 0.0
 
@@ -125,7 +128,8 @@ class _PgbenchProcess:
         time.sleep(_DRAIN_S)
 
     def run_slice(self, duration_s: float) -> None:
-        cpu_s, begin_s = self._pooler_cpu_s(), time.time()
+        cpu_s = self._pooler_cpu_s()
+        begin_s = time.time()
         self._process.send_signal(signal.SIGCONT)
         time.sleep(duration_s)
         self._process.send_signal(signal.SIGSTOP)

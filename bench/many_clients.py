@@ -37,7 +37,8 @@ from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.deploy.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
 from holdfast.deploy.sandbox.startup import temporary_cluster
 
-FAILOVER, SWITCHOVER = "failover", "switchover"
+FAILOVER = "failover"
+SWITCHOVER = "switchover"
 WARM_CLIENTS = 50
 """Clients that connect before the first memory sample, so that one-time allocations are not counted."""
 TIMEOUT_S = 60.0

@@ -194,7 +194,8 @@ class PoolerLauncher:
         if owner is not None:
             for path in (directory, *directory.iterdir()):
                 os.chown(path, *owner)
-        log, command = directory / "log", [*wrapper, *command]
+        log = directory / "log"
+        command = [*wrapper, *command]
         with log.open("wb") as output:
             # Use a new session, because the kernel divides CPU time by session (sched_autogroup).
             process = subprocess.Popen(command, env=environ, stdout=output, stderr=output, start_new_session=True)
@@ -232,7 +233,8 @@ class PoolerLauncher:
 
     def _configure_pgbouncer(self, directory: Path, pooling: str, port: int) -> list[str]:
         pooler_env = self._pooler_env
-        users, config = directory / "users.txt", directory / "pgbouncer.ini"
+        users = directory / "users.txt"
+        config = directory / "pgbouncer.ini"
         users.touch(0o600)
         users.write_text(f'"{APP_USER}" "{pooler_env.cluster.layout.read_secret("app")}"\n')
         host = LOOPBACK if pooler_env.primary_socket is None else pooler_env.primary_socket[1]

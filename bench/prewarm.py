@@ -74,7 +74,8 @@ async def switch_over_and_read(cluster: LocalCluster, node: str) -> dict[str, An
     """Switch over to ``node`` and immediately scan the table there."""
     await switch_over(cluster, node)
     plan = (await query_value(cluster, node, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {READ_QUERY}"))[0]
-    hit, read = plan["Plan"]["Shared Hit Blocks"], plan["Plan"]["Shared Read Blocks"]
+    hit = plan["Plan"]["Shared Hit Blocks"]
+    read = plan["Plan"]["Shared Read Blocks"]
     return {"from_cache": hit, "from_files": read, "duration_ms": round(plan["Execution Time"])}
 
 

@@ -104,7 +104,8 @@ def find_poolers(arguments: argparse.Namespace, scratch: Path) -> tuple[dict[str
     """Return the available programs and Holdfast source trees, and report those that are missing."""
     if arguments.fetch:
         peers.fetch(arguments.cache)
-    programs, sources = {}, {}
+    programs = {}
+    sources = {}
     for name in arguments.poolers:
         if name in peers.PROGRAMS:
             program = peers.find(name, arguments.cache)

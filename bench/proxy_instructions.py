@@ -34,7 +34,8 @@ CASES = {
     "transaction": (("select-only", "prepared", 1),),
 }
 """By pool mode: the script, the protocol mode and the statements per transaction."""
-_WARM_UP, _SHORT_RUN = 300, 20
+_WARM_UP = 300
+_SHORT_RUN = 20
 _REPETITIONS = 3
 _STOP_CLOCK = Path(__file__).with_name("stop_clock.c")
 
@@ -63,7 +64,8 @@ def measure(
     for script, mode, size in CASES[pooling]:
         run = partial(pgbench.run, pooler.port, "-n", *SCRIPTS[script], "-M", mode, "-t")
         run(str(_WARM_UP))
-        transactions, case = statements // size, f"{script} {mode} ({pooling})"
+        transactions = statements // size
+        case = f"{script} {mode} ({pooling})"
         short = count(pooler, profiles, partial(run, str(_SHORT_RUN)))
         totals = [count(pooler, profiles, partial(run, str(_SHORT_RUN + transactions))) for _ in range(_REPETITIONS)]
         samples = [round((total - short) / transactions) for total in totals]
@@ -94,7 +96,8 @@ async def main() -> None:
             pooler_env = PoolerEnvironment(cluster, port, scratch, 4, 4, 100)
             await asyncio.to_thread(PgbenchLoad(pooler_env, 0).prepare, 1)
             launchers = {(name, mode): PoolerLauncher(pooler_env, {}, sources) for mode in CASES for name in sources}
-            pgbench, profiles = Pgbench(cluster, scratch), arguments.profiles or scratch
+            pgbench = Pgbench(cluster, scratch)
+            profiles = arguments.profiles or scratch
             try:
                 runs = (
                     asyncio.to_thread(measure, name, mode, launcher, pgbench, arguments.statements, profiles, clock)

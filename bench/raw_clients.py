@@ -168,7 +168,8 @@ class ClientSwarm:
         """
         by_descriptor = {}
         for number, client in enumerate(self._clients):
-            client.row, client.error = (), None
+            client.row = ()
+            client.error = None
             by_descriptor[client.sock.fileno()] = number
             client.sock.send(m.query(text(number)))
         responses: list[ClientResponse] = []
@@ -182,7 +183,8 @@ class ClientSwarm:
                 except ssl.SSLWantReadError:  # part of a record
                     continue
                 except OSError as error:
-                    data, client.error = b"", os.strerror(error.errno or 0)
+                    data = b""
+                    client.error = os.strerror(error.errno or 0)
                 if not data:
                     client.error = client.error or "the connection was closed"
                     self._epoll.unregister(descriptor)

@@ -203,7 +203,8 @@ def sample_usage(pid: int) -> AgentUsage:
 
 def check_growth(rounds: Sequence[RejoinRound]) -> list[str]:
     """Report agents whose resource usage grew significantly after the first quarter of the run."""
-    settled, last = rounds[: max(1, len(rounds) // 4)], rounds[-1]
+    settled = rounds[: max(1, len(rounds) // 4)]
+    last = rounds[-1]
     problems = []
     for node, agent in last.agents.items():
         resident_bytes = max(r.agents[node].resident_bytes for r in settled)

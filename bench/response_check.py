@@ -193,7 +193,11 @@ class NonceClient:
 
     def _check(self, sock: socket.socket, received: bytes, groups: list[NonceGroup]) -> None:
         """Check the responses message by message. An empty group stands for a request that returns no row."""
-        decoder, data, answered, rows, failed = FrameDecoder(), received, 0, [], False
+        decoder = FrameDecoder()
+        data = received
+        answered = 0
+        rows = []
+        failed = False
         while True:
             buffer, frames = decoder.feed(data)
             for kind, start, end in frames:
@@ -212,7 +216,9 @@ class NonceClient:
                     if rows != (expected[: len(rows)] if failed else expected):
                         self._stats.mismatches.append(f"{expected}: {rows}")
                     self._stats.statements += len(rows)
-                    answered, rows, failed = answered + 1, [], False
+                    answered = answered + 1
+                    rows = []
+                    failed = False
             if answered == len(groups):
                 break
             data = self._receive(sock)
@@ -231,7 +237,8 @@ def main() -> None:
     arguments = parser.parse_args()
     addresses = [(host, int(port)) for host, _, port in (proxy.rpartition(":") for proxy in arguments.proxy)]
     login = ScramLogin(APP_USER, sys.stdin.readline().strip(), APP_DATABASE, "response_check", arguments.ca_file)
-    stopping, stats = threading.Event(), [NonceStats() for _ in range(arguments.clients)]
+    stopping = threading.Event()
+    stats = [NonceStats() for _ in range(arguments.clients)]
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     threading.Thread(target=stop_at_end_of_input, args=(stopping,), daemon=True).start()
     threads = []

@@ -9,9 +9,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-COMPILED, INTERPRETED, PGBOUNCER, HAPROXY, DIRECT = "compiled", "plain", "pgbouncer", "haproxy", "direct"
+COMPILED = "compiled"
+INTERPRETED = "plain"
+PGBOUNCER = "pgbouncer"
+HAPROXY = "haproxy"
+DIRECT = "direct"
 """Names of the measured targets. "plain" is the uncompiled proxy; "direct" connects without a proxy."""
-RELAY, RELAY_URING = "relay", "relay-uring"
+RELAY = "relay"
+RELAY_URING = "relay-uring"
 """The minimal TCP relay `relay.c`, with epoll and with io_uring."""
 PREVIOUS = "previous"
 """The proxy of another revision. If it is measured, it replaces `BASELINE` in the ratios of each case."""
@@ -91,11 +96,13 @@ def parse_pgbench_log(log: Iterable[str], slices: Sequence[tuple[float, float]])
     its latency is used if it also began in that slice. Failed transactions and a truncated last line are ignored.
     """
     begins_s = [begin_s for begin_s, _ in slices]
-    count, latencies_ms = 0, []
+    count = 0
+    latencies_ms = []
     for fields in map(str.split, log):
         if len(fields) < _FIELDS or not fields[2].isdigit():
             continue
-        latency_us, ended_s = int(fields[2]), int(fields[4]) + int(fields[5]) / 1e6
+        latency_us = int(fields[2])
+        ended_s = int(fields[4]) + int(fields[5]) / 1e6
         begin_s, end_s = slices[max(bisect(begins_s, ended_s) - 1, 0)]
         if begin_s < ended_s <= end_s:
             count += 1

@@ -309,10 +309,13 @@ class Soak:
             for name, memory_kb, fds in await asyncio.to_thread(lambda: list(self._processes())):
                 usage = self.results.processes.setdefault(name, ProcessUsage(first_kb=memory_kb, first_fds=fds))
                 usage.samples += 1
-                usage.last_kb, usage.last_fds = memory_kb, fds
-                usage.max_kb, usage.max_fds = max(usage.max_kb, memory_kb), max(usage.max_fds, fds)
+                usage.last_kb = memory_kb
+                usage.last_fds = fds
+                usage.max_kb = max(usage.max_kb, memory_kb)
+                usage.max_fds = max(usage.max_fds, fds)
                 if time.monotonic() < self._deadline - self._options.minutes * 45:
-                    usage.settled_kb, usage.settled_fds = usage.max_kb, usage.max_fds
+                    usage.settled_kb = usage.max_kb
+                    usage.settled_fds = usage.max_fds
             await asyncio.sleep(SAMPLE_INTERVAL_S)
 
     def _processes(self) -> Iterator[tuple[str, int, int]]:

@@ -111,7 +111,8 @@ def compare(direct: SuiteResults, proxied: SuiteResults, known: Mapping[str, Ite
     """Classify each test. ``known`` maps each reason to glob patterns of the tests that fail behind a pooler."""
     comparison = SuiteComparison()
     for name in sorted(direct.keys() | proxied.keys()):
-        before, test = direct.get(name), proxied.get(name)
+        before = direct.get(name)
+        test = proxied.get(name)
         if test is None:
             test = CaseResult(CaseOutcome.FAILED, "the test did not run")
         if test.outcome is CaseOutcome.PASSED:

@@ -59,8 +59,10 @@ class PythonSuite(ClientSuite):
 class Psycopg(PythonSuite):
     """The tests of psycopg 3 and its pool."""
 
-    name, version = "psycopg", "3.3.4"
-    repository, tag = "psycopg/psycopg", "3.3.4"
+    name = "psycopg"
+    version = "3.3.4"
+    repository = "psycopg/psycopg"
+    tag = "3.3.4"
     packages = ("psycopg[binary]==3.3.4", "psycopg-pool", "anyio", "dnspython", "pytest", "pytest-timeout")
 
     def options(self, server: SuiteTarget) -> list[str]:
@@ -75,8 +77,10 @@ class Psycopg(PythonSuite):
 class Asyncpg(PythonSuite):
     """The tests of asyncpg."""
 
-    name, version = "asyncpg", "0.31.0"
-    repository, tag = "MagicStack/asyncpg", "v0.31.0"
+    name = "asyncpg"
+    version = "0.31.0"
+    repository = "MagicStack/asyncpg"
+    tag = "v0.31.0"
     packages = ("asyncpg==0.31.0", "distro", "pytest", "pytest-timeout")
 
 
@@ -84,7 +88,8 @@ class Sqlalchemy(PythonSuite):
     """SQLAlchemy's PostgreSQL dialect tests and its generic dialect compliance tests."""
 
     version = "2.0.52"
-    repository, tag = "sqlalchemy/sqlalchemy", "rel_2_0_52"
+    repository = "sqlalchemy/sqlalchemy"
+    tag = "rel_2_0_52"
     packages = (
         "psycopg[binary]==3.3.4",
         "asyncpg==0.31.0",
@@ -123,7 +128,8 @@ class Sqlalchemy(PythonSuite):
 class Django(PythonSuite):
     """Django's PostgreSQL backend tests and its most database-dependent model tests."""
 
-    name, version = "django", "5.2.20"
+    name = "django"
+    version = "5.2.20"
     packages = ("Django==5.2.20", "psycopg[binary]==3.3.4", "psycopg-pool", "unittest-xml-reporting")
     labels = (
         *("async", "backends", "basic", "bulk_create", "constraints", "custom_pk", "delete", "get_or_create"),
@@ -147,7 +153,8 @@ class Django(PythonSuite):
         settings = paths.scratch / f"settings_{server.database}.py"
         settings.write_text(self._settings(server, reports))
         command = [str(self.python(paths)), "runtests.py", f"--settings={settings.stem}", "--noinput", "--parallel=1"]
-        directory, log = self.fetch_source(paths) / "tests", paths.scratch / f"{server.database}.log"
+        directory = self.fetch_source(paths) / "tests"
+        log = paths.scratch / f"{server.database}.log"
         self.execute([*command, *(arguments or self.labels)], directory, {"PYTHONPATH": str(paths.scratch)}, log)
         return parse_junit(sorted(reports.glob("*.xml")), log)
 
@@ -208,8 +215,11 @@ class GoSuite(ClientSuite):
 class Pgx(GoSuite):
     """The tests of the Go driver pgx."""
 
-    name, version = "pgx", "5.5.5"
-    repository, tag, module = "jackc/pgx", "v5.5.5", "github.com/jackc/pgx/v5"
+    name = "pgx"
+    version = "5.5.5"
+    repository = "jackc/pgx"
+    tag = "v5.5.5"
+    module = "github.com/jackc/pgx/v5"
     setup = ("CREATE EXTENSION hstore", "CREATE EXTENSION ltree", "CREATE DOMAIN uint64 AS numeric(20,0)")
 
     def environment(self, server: SuiteTarget) -> dict[str, str]:
@@ -221,16 +231,21 @@ class Pgx(GoSuite):
 class Pq(GoSuite):
     """The tests of the Go driver lib/pq."""
 
-    name, version = "pq", "1.10.9"
-    repository, tag, module = "lib/pq", "v1.10.9", "github.com/lib/pq"
+    name = "pq"
+    version = "1.10.9"
+    repository = "lib/pq"
+    tag = "v1.10.9"
+    module = "github.com/lib/pq"
     default_tests = "."
 
 
 class Pgjdbc(ClientSuite):
     """The JDBC driver's tests, compiled with javac against Debian's libraries instead of with Gradle."""
 
-    name, version = "pgjdbc", "42.7.3"
-    repository, tag = "pgjdbc/pgjdbc", "REL42.7.3"
+    name = "pgjdbc"
+    version = "42.7.3"
+    repository = "pgjdbc/pgjdbc"
+    tag = "REL42.7.3"
     jars = Path("/usr/share/java")
     jar_patterns = (
         *("checker-qual", "scram-client", "scram-common", "saslprep", "stringprep"),
@@ -292,7 +307,8 @@ class Pgjdbc(ClientSuite):
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         source = self.fetch_source(paths)
-        reports, log = paths.scratch / f"{server.database}-reports", paths.scratch / f"{server.database}.log"
+        reports = paths.scratch / f"{server.database}-reports"
+        log = paths.scratch / f"{server.database}.log"
         values = {
             "server": server.host,
             "port": str(server.port),
@@ -315,7 +331,8 @@ class Pgjdbc(ClientSuite):
 class PgbenchSuite(ClientSuite):
     """A suite with one test per pgbench script and protocol mode, which passes if no transaction fails."""
 
-    name, version = "pgbench", "(bundled)"
+    name = "pgbench"
+    version = "(bundled)"
     modes = ("simple", "extended", "prepared")
     scripts = ("select-only", "simple-update", "tpcb-like")
 

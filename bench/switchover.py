@@ -91,7 +91,8 @@ class Load:
     """TPC-B clients, each in a pgbench process of its own that is restarted if it aborts."""
 
     def __init__(self, cluster: LocalCluster, clients: int) -> None:
-        self._cluster, self._clients = cluster, clients
+        self._cluster = cluster
+        self._clients = clients
         self._processes: list[asyncio.subprocess.Process] = []
         self._is_stopping = False
         self.errors: list[str] = []
@@ -135,10 +136,12 @@ def read_completion_times(logs: Path) -> list[float]:
 
 def compute_phases(fault: str, events: Sequence[Event], began_ms: float, healthy_ms: float) -> dict[str, float]:
     """Return the milliseconds spent in each phase; 0 if its event is missing."""
-    reached_ms, phases = began_ms, {}
+    reached_ms = began_ms
+    phases = {}
     for phase, kind in PHASE_END_EVENTS[fault].items():
         ended_ms = max(reached_ms, min((e.at_ms for e in events if e.kind == kind), default=reached_ms))
-        phases[phase], reached_ms = ended_ms - reached_ms, ended_ms
+        phases[phase] = ended_ms - reached_ms
+        reached_ms = ended_ms
     return phases | {LAST_PHASE: healthy_ms - reached_ms}
 
 

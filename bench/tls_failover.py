@@ -51,7 +51,8 @@ class FailoverSample:
 def kill_agent(cluster: LocalCluster, node: str) -> Iterator[None]:
     """Kill an agent, and keep the supervisor from restarting it until the block ends."""
     state = cluster.read_supervisor_state()
-    supervisor, agent = state.supervisor, state.processes[node].process
+    supervisor = state.supervisor
+    agent = state.processes[node].process
     if supervisor is None or agent is None:
         raise SystemExit(f"the agent of {node} is not running")
     supervisor.send_signal(signal.SIGSTOP)
@@ -123,7 +124,8 @@ def print_results(samples: Sequence[Sequence[FailoverSample]]) -> None:
 
 async def measure(rounds: int, minutes: float, fault: str) -> list[list[FailoverSample]]:
     """Return the samples in the order of `LABELS`."""
-    console, deadline = Console(stderr=True), time.monotonic() + 60 * minutes
+    console = Console(stderr=True)
+    deadline = time.monotonic() + 60 * minutes
     samples: list[list[FailoverSample]] = [[], []]
     async with contextlib.AsyncExitStack() as stack:
         clusters = []

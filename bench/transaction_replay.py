@@ -31,7 +31,8 @@ async def run(arguments: argparse.Namespace, scratch: Path, console: Console) ->
     if sources is None:
         raise SystemExit(1)
     async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
-        port, limit = cluster.file.ports.write, arguments.clients + 100
+        port = cluster.file.ports.write
+        limit = arguments.clients + 100
         Pgbench(cluster).run(port, "-i", "-q", "-s", "5")
         pooler_env = PoolerEnvironment(cluster, port, scratch, POOL_SIZE, limit, limit)
         launcher = PoolerLauncher(pooler_env, {}, {COMPILED: sources})
@@ -39,7 +40,8 @@ async def run(arguments: argparse.Namespace, scratch: Path, console: Console) ->
             proxy = launcher.start(COMPILED, arguments.pool_mode)
             for script in ("tpcb-like", "select-only"):
                 results = await measure(pooler_env, proxy, arguments, console, VARIANTS, f"-b{script}")
-                tps, cpu = results["on"]["tps_ratio"], results["on"]["cpu_ratio"]
+                tps = results["on"]["tps_ratio"]
+                cpu = results["on"]["cpu_ratio"]
                 print(
                     f"{script:12} throughput {tps['mean']:.3f} ± {tps['error']:.3f}, proxy CPU {cpu['mean']:.3f} ± "
                     f"{cpu['error']:.3f} ({results[BASELINE]['cpu_us']} µs per transaction without replay)"

@@ -102,7 +102,8 @@ def compile_modules(root: Path, modules: Sequence[str] = MODULES, options: Seque
 
 def _compile(root: Path, scratch: Path, compiler_flags: Sequence[str], module: str) -> Path:
     options = [flag for name, value in DIRECTIVES.items() for flag in ("-X", f"{name}={value}")]
-    code, target = scratch / (module.replace("/", ".") + ".c"), root / compiled_name(module)
+    code = scratch / (module.replace("/", ".") + ".c")
+    target = root / compiled_name(module)
     _run([sys.executable, "-m", "cython", *options, f"{module}.py", "-o", str(code)], root, "Cython")
     _run(
         [*compiler_command(), *compiler_flags, str(code), "-o", str(target.absolute())],

@@ -36,7 +36,8 @@ def format_standalone_table(drills: Iterable[StandaloneDrill | ShopDrill]) -> st
 
 
 def replace_block(page: str, name: str, text: str) -> str:
-    begin, end = f"<!-- {name} -->\n", f"\n<!-- /{name} -->\n"
+    begin = f"<!-- {name} -->\n"
+    end = f"\n<!-- /{name} -->\n"
     return page[: page.index(begin)] + begin + text + page[page.index(end) :]
 
 

@@ -131,7 +131,8 @@ class SessionFuzzer:
         for backend in harness.backends:
             backend.connection.connection_lost(None)
         await asyncio.sleep(0)
-        limiter, pool = harness.endpoint.admission.limiter, harness.session.pool
+        limiter = harness.endpoint.admission.limiter
+        pool = harness.session.pool
         leaks = {"in_flight": limiter.in_flight, "waiting": limiter.waiting, "orphans": len(harness.endpoint.orphans)}
         leaks["pool queue"] = 0 if pool is None else pool.waiting_count
         leaks["on probation"] = int(harness.session._admission_control.quarantine_permit.entry is not None)
@@ -180,7 +181,8 @@ class FuzzMonitor:
             self._report()
 
     def _report(self) -> None:
-        now_bytes, elapsed_s = psutil.Process().memory_info().rss, time.monotonic() - self._started_s
+        now_bytes = psutil.Process().memory_info().rss
+        elapsed_s = time.monotonic() - self._started_s
         growth = now_bytes / self._baseline_bytes if self._baseline_bytes else 1.0
         print(
             f"{self._done:,} inputs in {elapsed_s:,.0f} s ({self._done / elapsed_s:,.0f} per second), none failed; "
@@ -192,7 +194,8 @@ class FuzzMonitor:
 
 def write_seed_corpus(directory: Path, side: str) -> None:
     """Write initial inputs that represent valid sessions."""
-    query_step, response_step = (130, b""), (200, b"")
+    query_step = (130, b"")
+    response_step = (200, b"")
     login = b"\0\3\0\2user\0app\0database\0app\0\0"
     inputs = {
         "startup": [(len(login) + 4).to_bytes(4, "big") + login, b"\0\0\0\x08\x04\xd2\x16\x2f"],

@@ -74,12 +74,14 @@ def find_definition(source: str, name: str, file: str) -> str:
     for node, following in zip(body, [*body[1:], None], strict=True):
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef() if node.name == name:
-                first, last = min(part.lineno for part in (node, *node.decorator_list)), node.end_lineno
+                first = min(part.lineno for part in (node, *node.decorator_list))
+                last = node.end_lineno
             case ast.Assign(targets=[ast.Name(id=target)]) | ast.AnnAssign(target=ast.Name(id=target)) if (
                 target == name
             ):
                 has_docstring = isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant)
-                first, last = node.lineno, (following if following and has_docstring else node).end_lineno
+                first = node.lineno
+                last = (following if following and has_docstring else node).end_lineno
             case _:
                 continue
         return "\n".join(source.splitlines()[first - 1 : last])

@@ -148,7 +148,8 @@ def type_name(annotation: Any) -> str:
         return TYPE_NAMES[annotation]
     if isinstance(annotation, type) and issubclass(annotation, Enum):
         return " or ".join(f"`{member.value}`" for member in annotation)
-    origin, args = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    args = get_args(annotation)
     if origin in (types.UnionType, Union):
         return " or ".join(type_name(a) for a in args if a is not type(None))
     if origin is Literal:

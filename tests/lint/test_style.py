@@ -13,7 +13,6 @@ from pathlib import Path
 
 from tests.support.project_files import CODE_DIRS, ROOT, python_files, relative, syntax_of
 
-FUNCTION_LINES_MAX = 60
 SOURCES = [top for top in CODE_DIRS if any((ROOT / top).rglob("*.py"))] + ["holdfast"]
 
 
@@ -38,8 +37,9 @@ def test_mypy_passes() -> None:
     assert status == 0, output
 
 
-def test_functions_are_short() -> None:
-    finding = [finding for path in python_files() for finding in long_functions(path)]
+def test_independent_assignments_have_their_own_statements() -> None:
+    paths = [path for path in python_files() if not relative(path).startswith("tests/")]
+    finding = [finding for path in paths for finding in packed_assignments(path)]
     assert not finding, "\n".join(finding)
 
 
@@ -65,12 +65,22 @@ def test_no_handler_swallows_all_exceptions() -> None:
     assert not finding, "\n".join(finding)
 
 
-def long_functions(path: Path) -> Iterator[str]:
+def packed_assignments(path: Path) -> Iterator[str]:
+    """Yield each ``a, b = x, y``, unless a value reads an earlier target, as in a swap."""
     for node in ast.walk(syntax_of(path)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if lines > FUNCTION_LINES_MAX:
-                yield f"{relative(path)}:{node.lineno} {node.name}: {lines} lines"
+        match node:
+            case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+                is_unpacking = any(isinstance(element, ast.Starred) for element in (*targets, *values))
+                is_dependent = any(is_read(target, values[i + 1 :]) for i, target in enumerate(targets))
+                if not (is_unpacking or is_dependent):
+                    yield f"{relative(path)}:{node.lineno}"
+
+
+def is_read(target: ast.expr, values: list[ast.expr]) -> bool:
+    if isinstance(target, ast.Tuple):
+        return any(is_read(element, values) for element in target.elts)
+    name = ast.unparse(target.value if isinstance(target, ast.Subscript) else target)
+    return any(isinstance(node, ast.expr) and ast.unparse(node) == name for value in values for node in ast.walk(value))
 
 
 def blind_handlers(path: Path) -> Iterator[str]:

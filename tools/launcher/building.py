@@ -58,7 +58,8 @@ def build(env: str) -> None:
     from tools.launcher.installing import make_environment
 
     directory = find_build_dir(env)
-    cache, scratch = os.path.dirname(directory), directory + ".new"
+    cache = os.path.dirname(directory)
+    scratch = directory + ".new"
     os.makedirs(cache, exist_ok=True)
     lock_fd = os.open(cache, os.O_RDONLY)
     try:

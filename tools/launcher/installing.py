@@ -169,7 +169,9 @@ def run_step(step: str, command: "list[str]", lock_fd: int, cwd: str = ROOT) -> 
         start_new_session=True,  # pip starts a second pip; a process group lets one signal end both
     )
     assert child.stdout is not None
-    output, started, reported_at = b"", time.monotonic(), time.monotonic()
+    output = b""
+    started = time.monotonic()
+    reported_at = time.monotonic()
     try:
         while True:
             if select.select([child.stdout], [], [], 1.0)[0]:

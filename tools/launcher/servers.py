@@ -62,7 +62,8 @@ def provide_pip() -> None:
     if not (which("apt-get") and which("dpkg-deb")):
         return
     env_root = choose_env_root()
-    target, lock_fd = os.path.join(env_root, PROGRAMS_DIR, "pip"), acquire_lock(env_root)
+    target = os.path.join(env_root, PROGRAMS_DIR, "pip")
+    lock_fd = acquire_lock(env_root)
     try:
         if not find_installers(python):  # a concurrent launcher may have fetched it
             print_status("fetching pip with apt-get")

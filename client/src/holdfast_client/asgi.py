@@ -23,12 +23,14 @@ class ASGIMiddleware(Middleware[Application]):
             return await self.app(scope, receive, send)
         headers: dict[str, str] = {}
         for raw_name, raw_value in scope["headers"]:
-            name, value = raw_name.decode("latin-1").lower(), raw_value.decode("latin-1")
+            name = raw_name.decode("latin-1").lower()
+            value = raw_value.decode("latin-1")
             headers[name] = f"{headers[name]},{value}" if name in headers else value
         checked = self._rules.check(scope["method"], headers, scope.get("scheme") == "https")
         if isinstance(checked, Problem):
             return await _send_problem(send, checked, [])
-        body, more = bytearray(), True
+        body = bytearray()
+        more = True
         while more:
             message = await receive()
             if message["type"] == "http.disconnect":

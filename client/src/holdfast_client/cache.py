@@ -199,9 +199,14 @@ class Cache:
         self.stats = CacheStats()
         self._shared = _SharedCache(url, shared_timeout, self.stats)
         self._namespace = namespace
-        self._ttl, self._stale_ttl, self._negative_ttl, self._local_ttl = ttl, stale_ttl, negative_ttl, local_ttl
+        self._ttl = ttl
+        self._stale_ttl = stale_ttl
+        self._negative_ttl = negative_ttl
+        self._local_ttl = local_ttl
         self._retention = max(ttl + stale_ttl, negative_ttl)
-        self._local_max_bytes, self._max_pending, self._load_timeout = local_max_bytes, max_pending, load_timeout
+        self._local_max_bytes = local_max_bytes
+        self._max_pending = max_pending
+        self._load_timeout = load_timeout
         self._loads = asyncio.Semaphore(max_loads)
         self._local: OrderedDict[str, tuple[_Entry, float]] = OrderedDict()
         self._pending: dict[str, asyncio.Future[_Entry]] = {}
@@ -301,7 +306,8 @@ class Cache:
 
     async def _refresh(self, key: str, loader: Loader, entry: _Entry) -> _Entry:
         """Load a key under its lock, or wait for the process that holds the lock."""
-        lock, token = f"{self._namespace}:lock:{key}", uuid.uuid4().hex
+        lock = f"{self._namespace}:lock:{key}"
+        token = uuid.uuid4().hex
         lock_ttl = self._load_timeout + LOCK_MARGIN_S
         deadline = time.monotonic() + lock_ttl + LOCK_MARGIN_S
         while (locked := await self._shared.call(lambda server: server.set_lock(lock, token, lock_ttl))) is False:
@@ -348,7 +354,8 @@ class Cache:
             raise
         finally:
             slot.suspend()
-        text, now = json.dumps(value, separators=(",", ":")), time.time()
+        text = json.dumps(value, separators=(",", ":"))
+        now = time.time()
         if value is None:
             return _Entry(text, now + self._negative_ttl, now + self._negative_ttl)
         return _Entry(text, now + self._draw_lifetime(), now + self._ttl + self._stale_ttl)
@@ -368,7 +375,8 @@ class Cache:
         return await self._shared.call(read)
 
     async def _publish(self, key: str, entry: _Entry, ttl: float, token: str = "") -> bool | None:
-        lock, name = f"{self._namespace}:lock:{key}", f"{self._namespace}:value:{key}"
+        lock = f"{self._namespace}:lock:{key}"
+        name = f"{self._namespace}:value:{key}"
         return await self._shared.call(lambda server: server.publish(lock, token, name, entry, ttl))
 
     async def _resend_invalidations(self) -> None:

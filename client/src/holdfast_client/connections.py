@@ -177,7 +177,9 @@ class Connection:
         with self._lock:
             if self._socket is not None:
                 self._socket.close()
-            raw, self.raw, self._socket = self.raw, None, None
+            raw = self.raw
+            self.raw = None
+            self._socket = None
             is_reusable = self.is_reusable and not self.is_interrupted
             self.is_reusable = False
         if raw is not None:
@@ -408,14 +410,16 @@ def adapt(source: Any, *, is_async: bool) -> Callable[[], Connection]:
     """Return a factory of connections for a pool, a sessionmaker or a Django alias. Raise TypeError otherwise."""
     kind: type[Connection]
     if isinstance(source, str):
-        kind, is_source_async = _DjangoConnection, False
+        kind = _DjangoConnection
+        is_source_async = False
         if not source or any(mark in source for mark in "=:"):
             raise TypeError("a string must be an alias in Django's DATABASES. For a DSN, pass ConnectionPool(dsn).")
         from django.db.backends.signals import connection_created
 
         connection_created.connect(partial(_watch_session, source), weak=False, dispatch_uid=(__name__, source))
     elif hasattr(source, "getconn") and hasattr(source, "timeout"):
-        kind, is_source_async = Connection, inspect.iscoroutinefunction(source.getconn)
+        kind = Connection
+        is_source_async = inspect.iscoroutinefunction(source.getconn)
     elif hasattr(source, "class_") and hasattr(source, "kw"):
         engine = source.kw.get("bind")
         if not hasattr(engine, "pool") or source.kw.get("binds") or engine.dialect.driver != "psycopg":
@@ -427,7 +431,8 @@ def adapt(source: Any, *, is_async: bool) -> Callable[[], Connection]:
         for name in ("after_begin", "before_commit", "after_commit"):
             if not event.contains(orm.Session, name, getattr(_SqlAlchemyConnection, name)):
                 event.listen(orm.Session, name, getattr(_SqlAlchemyConnection, name), insert=True)
-        kind, is_source_async = _SqlAlchemyConnection, hasattr(engine, "sync_engine")
+        kind = _SqlAlchemyConnection
+        is_source_async = hasattr(engine, "sync_engine")
     else:
         raise TypeError(f"cannot use {type(source).__name__}. Pass a psycopg pool, a sessionmaker or a Django alias.")
     if is_source_async != is_async:

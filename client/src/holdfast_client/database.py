@@ -115,7 +115,8 @@ class _Operations:
     ) -> None:
         self._is_async = self._runner_class is AsyncRunner
         self._runner = self._runner_class(adapt(source, is_async=self._is_async), retry or rules.RetryPolicy())
-        self._key_ttl_s, self._outcome_api = validate_duration("key_ttl", key_ttl), outcome_api
+        self._key_ttl_s = validate_duration("key_ttl", key_ttl)
+        self._outcome_api = outcome_api
 
     @property
     def stats(self) -> Stats:
@@ -241,7 +242,8 @@ class Database(_Operations):
     @contextmanager
     def lease(self, name: str, *, ttl: float = 10.0, wait: float | None = None) -> Iterator[Lease]:
         """Hold a lease, which a thread renews. Raise `LeaseHeld` if it is not free within `wait`."""
-        lease, is_released = Lease(self._runner, name, ttl), threading.Event()
+        lease = Lease(self._runner, name, ttl)
+        is_released = threading.Event()
         complete(lease.acquire(wait))
 
         async def sleep(seconds: float) -> None:

@@ -35,7 +35,8 @@ class OutcomeUnknown(ClientError):
 
     def __init__(self, key: str | None = None, retry_after: float = 1.0) -> None:
         super().__init__(key, retry_after)
-        self.key, self.retry_after = key, retry_after
+        self.key = key
+        self.retry_after = retry_after
 
     def __str__(self) -> str:
         hint = f"Run it again with key={self.key!r} and the same scope and step."

@@ -35,7 +35,8 @@ class Lease:
     token: FencingToken
 
     def __init__(self, runner: Runner, name: str, ttl_s: float) -> None:
-        self.name, self.ttl = rules.validate_key(name, "lease name"), validate_duration("ttl", ttl_s)
+        self.name = rules.validate_key(name, "lease name")
+        self.ttl = validate_duration("ttl", ttl_s)
         self.parameters: dict[str, Any] = {
             "name": name,
             "holder": uuid.uuid4().hex,
@@ -69,7 +70,8 @@ class Lease:
             sent_s = time.monotonic()
             row = await self._runner.run_statement(queries.ACQUIRE, self.parameters, DEFAULT_DEADLINE_S)
             if row is not None:
-                self.token, self._end_s = FencingToken(*row), sent_s + self.ttl
+                self.token = FencingToken(*row)
+                self._end_s = sent_s + self.ttl
                 if was_slow or time.monotonic() < sent_s + self.ttl / 2:
                     return
                 was_slow = True  # a failover may have delayed the response, so start a full term

@@ -112,7 +112,8 @@ class Progress:
 
 def classify(failure: Failure) -> Cause:
     """Return the meaning of a driver error."""
-    state, is_commit = failure.sqlstate or "", failure.phase is Phase.COMMIT
+    state = failure.sqlstate or ""
+    is_commit = failure.phase is Phase.COMMIT
     if failure.phase is Phase.CONNECT and not state:
         if _LOGIN_REFUSED.search(failure.text):
             return Cause.OTHER
@@ -172,7 +173,9 @@ class RetryBudget:
 
     def has_allowance(self, now_s: float) -> bool:
         if now_s >= self._period_end_s:
-            self._period_end_s, self.calls, self.retries = now_s + BUDGET_PERIOD_S, 1, 0
+            self._period_end_s = now_s + BUDGET_PERIOD_S
+            self.calls = 1
+            self.retries = 0
         if self._ratio is None:
             return True
         return self._ratio > 0 and self.retries + 1 <= max(BUDGET_RETRIES_MIN, self._ratio * self.calls)

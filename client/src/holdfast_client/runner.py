@@ -50,7 +50,9 @@ class Call:
     """The state of one call across its attempts."""
 
     def __init__(self, deadline_s: float, key: str | None = None, *, is_internal: bool = False) -> None:
-        self.deadline_s, self.key, self.is_internal = deadline_s, key, is_internal
+        self.deadline_s = deadline_s
+        self.key = key
+        self.is_internal = is_internal
         self.end_s = time.monotonic() + deadline_s
         self.attempts = 0
         self.phase = Phase.CONNECT
@@ -97,7 +99,8 @@ class Runner:
     """The executor of attempts. Subclasses supply sleeping and timeouts."""
 
     def __init__(self, connect: Callable[[], Connection], policy: rules.RetryPolicy) -> None:
-        self.connect, self.policy = connect, policy
+        self.connect = connect
+        self.policy = policy
         self.stats = Stats()
         self.lock = threading.Lock()
         self._budget = rules.RetryBudget(policy.budget_ratio)
@@ -152,10 +155,13 @@ class Runner:
             await self.release(connection)
 
     async def _attempt(self, call: Call, work: Callable[[Connection], Awaitable[Any]], keep: bool) -> None:
-        connection, call.phase, call.failure = self.connect(), Phase.CONNECT, (Cause.DEADLINE, None)
+        connection = self.connect()
+        call.phase = Phase.CONNECT
+        call.failure = (Cause.DEADLINE, None)
         call.origin = call.origin or connection.origin
         connection.origin = call.origin
-        is_kept, first_error = False, None
+        is_kept = False
+        first_error = None
         try:
             async with self.limit(connection, call.remaining_s):
                 try:
@@ -163,7 +169,8 @@ class Runner:
                     call.phase = Phase.WORK
                     call.result = await work(connection)
                 except Exception as error:
-                    call.failure, first_error = self._explain(call, connection, error), error
+                    call.failure = self._explain(call, connection, error)
+                    first_error = error
                     await connection.reset()
                     connection.is_reusable &= call.failure[0] is not Cause.STALE_SESSION
                     raise

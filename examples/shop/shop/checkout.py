@@ -66,7 +66,8 @@ def customer_of(request: Request) -> str:
 
 async def check_out(request: Request) -> Response:
     context = current_request.get()  # The middleware has validated the key and removed its quotation marks.
-    customer, key = customer_of(request), context and context.key
+    customer = customer_of(request)
+    key = context and context.key
     if not key:
         raise HTTPException(400, "idempotency_key_required")
     try:

@@ -69,12 +69,14 @@ async def render(image_id: str, size: int) -> None:
         if enabled("staged_pipeline") and rendition.attempts >= MAX_ATTEMPTS:
             rendition.status = "set_aside"
             return
-        rendition.status, rendition.attempts = "running", rendition.attempts + 1
+        rendition.status = "running"
+        rendition.attempts = rendition.attempts + 1
         original = await session.get_one(Image, key[0])
     data = await asyncio.to_thread(resize, original.data, size)
     async with background_sessions.begin() as session:
         session.add(rendition)
-        rendition.status, rendition.data = "done", data
+        rendition.status = "done"
+        rendition.data = data
 
 
 @browsing_db.transaction(deadline=20)

@@ -21,7 +21,8 @@ TIMEOUT = aiohttp.ClientTimeout(total=10)
 @queue.task(queue="bulk", retry=RetryStrategy(max_attempts=10, exponential_wait=2))
 async def send_invoice(invoice_id: str, customer: str) -> None:
     """Send an invoice. A job can run twice, so the provider receives the invoice's id as an idempotency key."""
-    url, headers = f"{settings.provider_urls[0]}/invoices", {"Idempotency-Key": invoice_id}
+    url = f"{settings.provider_urls[0]}/invoices"
+    headers = {"Idempotency-Key": invoice_id}
     async with http().post(url, json={"customer": customer}, headers=headers, timeout=TIMEOUT) as response:
         response.raise_for_status()
 

@@ -73,7 +73,8 @@ async def send_events(socket: WebSocket, order_id: uuid.UUID, after: int) -> Non
 
 
 async def stream_events(socket: WebSocket) -> None:
-    order_id, after = socket.path_params["id"], parse_cursor(socket)
+    order_id = socket.path_params["id"]
+    after = parse_cursor(socket)
     if not enabled("stream_resume"):
         async with browsing_db.read(after=PRIMARY) as session:
             after = await session.scalar(select(func.max(OrderEvent.sequence)).filter_by(order_id=order_id)) or 0

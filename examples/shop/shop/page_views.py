@@ -20,7 +20,9 @@ from shop.polling import Poller
 from shop.settings import enabled
 
 FLUSH_INTERVAL_S = 0.5
-PENDING, BATCH, BATCH_KEY = "{views}:pending", "{views}:batch", "{views}:batch-key"
+PENDING = "{views}:pending"
+BATCH = "{views}:batch"
+BATCH_KEY = "{views}:batch-key"
 
 
 class PageViews(Base):

@@ -87,7 +87,8 @@ async def charge_once(order_id: str, amount_cents: int, providers: list[str]) ->
 
 
 async def charge(provider: str, order_id: str, amount_cents: int, timeout: aiohttp.ClientTimeout) -> bool:
-    body, headers = {"order_id": order_id, "amount_cents": amount_cents}, {"Idempotency-Key": order_id}
+    body = {"order_id": order_id, "amount_cents": amount_cents}
+    headers = {"Idempotency-Key": order_id}
     async with http().post(f"{provider}/charges", json=body, headers=headers, timeout=timeout) as response:
         if response.status != 402:
             response.raise_for_status()
@@ -106,7 +107,8 @@ async def charge_during_checkout(session: AsyncSession, order: Order) -> None:
     for provider in settings.provider_urls:
         try:
             if await charge(provider, str(order.id), order.total_cents, aiohttp.ClientTimeout(total=10)):
-                payment.status, payment.provider = "paid", provider
+                payment.status = "paid"
+                payment.provider = provider
                 return
         except (aiohttp.ClientError, TimeoutError):
             continue

@@ -12,7 +12,8 @@ class Poller:
     """A task that calls `step` every `interval_s`, from a call of `wake` until `step` returns false."""
 
     def __init__(self, step: Callable[[], Awaitable[bool]], interval_s: float) -> None:
-        self._step, self._interval_s = step, interval_s
+        self._step = step
+        self._interval_s = interval_s
         self._awake = asyncio.Event()
 
     def wake(self) -> None:

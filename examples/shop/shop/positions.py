@@ -68,7 +68,8 @@ async def flush() -> bool:
 
 
 async def report_position(request: Request) -> Response:
-    courier, position = courier_of(request), await parse_body(request, Position)
+    courier = courier_of(request)
+    position = await parse_body(request, Position)
     if enabled("coalesced_positions"):
         coalesce(courier, position)
         flusher.wake()

@@ -9,7 +9,8 @@ from shop.settings import enabled
 HEARTBEAT_INTERVAL_S = 1
 TIMEOUT_S = 3 * HEARTBEAT_INTERVAL_S
 SWEEP_INTERVAL_S = 2
-ONLINE, SWEEP_LOCK = "couriers:online", "couriers:sweep-lock"
+ONLINE = "couriers:online"
+SWEEP_LOCK = "couriers:sweep-lock"
 
 # Valkey's own clock dates and evaluates heartbeats, so the clocks of couriers and web processes do not matter.
 _NOW = "local time = redis.call('TIME'); local now = time[1] + time[2] / 1e6; "

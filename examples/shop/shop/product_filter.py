@@ -67,7 +67,8 @@ class ProductFilter:
     async def _update(self) -> None:
         async with self._lock:
             await asyncio.sleep(self._next_at - time.monotonic())
-            self._next, self._next_at = None, time.monotonic() + UPDATE_INTERVAL_S
+            self._next = None
+            self._next_at = time.monotonic() + UPDATE_INTERVAL_S
             ids, self._cursor = await read_new_ids(self._cursor, after=PRIMARY)
             self._bloom.update(map(str, ids))
             if ids or not self.version:

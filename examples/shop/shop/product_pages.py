@@ -51,7 +51,8 @@ async def show_page(request: Request) -> Response:
     """Return a page that is the same for all customers, so that a shared cache may keep it."""
     counters["page_requests"] += 1
     product = await _require_product(request)
-    name, price = html.escape(product["name"]), product["price_cents"] / 100
+    name = html.escape(product["name"])
+    price = product["price_cents"] / 100
     lifetime = f"public, max-age={PAGE_MAX_AGE_S}" + (", stale-while-revalidate=30" if enabled("stale_pages") else "")
     page = f"<!doctype html><title>{name}</title><h1>{name}</h1><p>{price:.2f}</p>"
     return HTMLResponse(page, headers={"Cache-Control": lifetime})

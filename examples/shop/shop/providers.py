@@ -115,8 +115,10 @@ class Provider:
         body = await request.json()
         if body.get("fault") not in FAULTS:
             raise web.HTTPBadRequest(text=f"unknown fault; use one of: {', '.join(FAULTS)}")
-        self.fault, self.delay_s = body["fault"], float(body.get("delay_s", 30))
-        self.calls, self.max_in_flight = 0, self.in_flight
+        self.fault = body["fault"]
+        self.delay_s = float(body.get("delay_s", 30))
+        self.calls = 0
+        self.max_in_flight = self.in_flight
         return await self.show_status(request)
 
 

@@ -62,7 +62,8 @@ def compare(orders: Mapping[str, OrderPayment], ledgers: Mapping[str, Sequence[M
                 charges[entry["order_id"]].append((provider, entry["amount_cents"]))
     result = Reconciliation()
     for order_id in sorted(orders.keys() | charges.keys()):
-        order, charged = orders.get(order_id), charges[order_id]
+        order = orders.get(order_id)
+        charged = charges[order_id]
         if len(charged) > 1:
             result.double_charged.append(order_id)
         elif order is None:

@@ -20,7 +20,8 @@ from shop.models import Base
 from shop.polling import Poller
 from shop.settings import enabled, settings
 
-BATCH_SIZE, BATCH_INTERVAL_S = 5, 0.5
+BATCH_SIZE = 5
+BATCH_INTERVAL_S = 0.5
 """The admission rate, for all processes together."""
 MAX_AGE_S = {"ticket": 6 * 3600, "pass": 600}
 

@@ -105,7 +105,9 @@ async def _expire_hot_key(trial: Trial) -> None:
 
 async def _expire_many_keys(trial: Trial) -> None:
     """Load many keys in one pass, keep requesting them, and measure the reads when their lifetimes end."""
-    keys, pass_s, step_s = trial.scale(1000), 4, 0.25
+    keys = trial.scale(1000)
+    pass_s = 4
+    step_s = 0.25
     await _put_product(trial, 1, 2, "app1")
     _, before = await _read_counter(trial, "product_loads")
     samples = [(time.monotonic(), before)]
@@ -114,7 +116,8 @@ async def _expire_many_keys(trial: Trial) -> None:
         await asyncio.sleep(step_s)
         samples.append(await _read_counter(trial, "product_loads"))
     times = [at for (_, old), (at, new) in itertools.pairwise(samples) for _ in range(int(new - old))]
-    first, second = times[:keys], times[keys : 2 * keys]
+    first = times[:keys]
+    second = times[keys : 2 * keys]
     trial.confirm(len(second) >= keys / 2, "most of the keys have expired")
     # The rate at which the same keys would be loaded if their lifetimes were evenly staggered.
     normal = keys / (statistics.fmean(second) - statistics.fmean(first))
@@ -132,7 +135,8 @@ async def _stampede(trial: Trial) -> None:
 
 async def _create_and_read(trial: Trial, number: int) -> Reply:
     """Ask one process for a product before and after the other one creates it."""
-    reader, writer = APPS[number % 2], APPS[1 - number % 2]
+    reader = APPS[number % 2]
+    writer = APPS[1 - number % 2]
     product = trial.random.randrange(10**12, 10**13)
     before = await trial.get(f"/products/{product}", via=reader)
     trial.confirm(not before.ok, "a new product did not exist before")
@@ -142,7 +146,8 @@ async def _create_and_read(trial: Trial, number: int) -> Reply:
 
 async def _request_unknown_keys(trial: Trial) -> None:
     # The control needs no more than a sample to show that every ID reaches the database.
-    rate, duration_s = 50 * trial.factor, 20 if trial.protected else 2
+    rate = 50 * trial.factor
+    duration_s = 20 if trial.protected else 2
     unknown = trial.random.sample(range(PRODUCTS + 1, 10**12), rate * duration_s)
     for app in APPS:
         await trial.get(f"/products/{10**14}", via=app)
@@ -150,7 +155,8 @@ async def _request_unknown_keys(trial: Trial) -> None:
         await trial.shop.pause_replay(node)
     before = await trial.shop.counters()
     created = trial.load(lambda number: _create_and_read(trial, number), 1, duration_s)
-    replies, new = await trial.load(_browse(trial, unknown.__getitem__), rate, duration_s), await created
+    replies = await trial.load(_browse(trial, unknown.__getitem__), rate, duration_s)
+    new = await created
     after = await trial.shop.counters()
     loads, updates = (after[name] - before[name] for name in ("product_loads", "product_filter_updates"))
     trial.require("false 404s for new products", sum(reply.status == 404 for reply in new))
@@ -172,7 +178,9 @@ async def _watch_hot_key(trial: Trial, ready: asyncio.Event, reads: list[str]) -
 
 
 async def _read_hot_key(trial: Trial) -> None:
-    duration_s, price_cents, ready = 6, 1, asyncio.Event()
+    duration_s = 6
+    price_cents = 1
+    ready = asyncio.Event()
     reads: list[str] = []
     for app in APPS:
         await trial.get("/products/1", via=app)
@@ -195,7 +203,8 @@ async def _read_hot_key(trial: Trial) -> None:
 
 
 async def _lose_edge(trial: Trial) -> None:
-    caches, period_s = ("nginx1", "nginx2"), PAGE_MAX_AGE_S + 1
+    caches = ("nginx1", "nginx2")
+    period_s = PAGE_MAX_AGE_S + 1
     pages = [f"/pages/products/{product}" for product in range(1, trial.scale(50) + 1)]
 
     async def fetch(number: int) -> Reply:
@@ -236,8 +245,10 @@ class _MemoryCap:
     """The kernel's out-of-memory killer and a supervisor, which need privileges, imitated for one process."""
 
     def __init__(self, trial: Trial, name: str) -> None:
-        self.kills, self.peak_mib = 0, 0.0
-        self._shop, self._name = trial.shop, name
+        self.kills = 0
+        self.peak_mib = 0.0
+        self._shop = trial.shop
+        self._name = name
 
     async def enforce(self, until: asyncio.Event) -> None:
         last = False
@@ -260,7 +271,8 @@ async def _stream_large_cart() -> AsyncIterator[bytes]:
 
 async def _exhaust_memory(trial: Trial) -> None:
     async def upload(number: int) -> Reply:
-        via, headers = ("app1", "nginx1")[number % 2], {"Idempotency-Key": f"large-{number}"}
+        via = ("app1", "nginx1")[number % 2]
+        headers = {"Idempotency-Key": f"large-{number}"}
         return await trial.request("POST", "/checkout", via=via, data=_stream_large_cart(), headers=headers)
 
     products = trial.scale(400)
@@ -269,7 +281,8 @@ async def _exhaust_memory(trial: Trial) -> None:
         "SELECT id, 'Large', repeat('x', 500000), 100, 0 FROM generate_series(%s::int, %s::int) id",
         (PRODUCTS + 1, PRODUCTS + products),
     )
-    cap, done = _MemoryCap(trial, "app1"), asyncio.Event()
+    cap = _MemoryCap(trial, "app1")
+    done = asyncio.Event()
     enforcement = trial.start(cap.enforce(done))
 
     async def browse(number: int) -> Reply:

@@ -26,7 +26,8 @@ async def _repeat(trial: Trial, group: Callable[[int], Awaitable[None]], count: 
     These drills count wrong results and must not measure overload, so only a few groups are in progress at a time.
     Only the protected tenfold trial needs the full count; the others end after a few seconds.
     """
-    slots, start_s = asyncio.Semaphore(_MAX_GROUPS), time.monotonic()
+    slots = asyncio.Semaphore(_MAX_GROUPS)
+    start_s = time.monotonic()
     end_s = math.inf if trial.protected and trial.factor == 10 else start_s + _SHORT_TRIAL_S
     started = 0
 
@@ -44,10 +45,13 @@ async def _repeat(trial: Trial, group: Callable[[int], Awaitable[None]], count: 
 
 
 async def _send_duplicates(trial: Trial) -> None:
-    replies, changed, differing = Replies(), Replies(), set()
+    replies = Replies()
+    changed = Replies()
+    differing = set()
 
     async def order(number: int) -> None:
-        key, product = f"order-{number}", 1 + number % 1000
+        key = f"order-{number}"
+        product = 1 + number % 1000
         copies = await asyncio.gather(*(trial.checkout({product: 1}, key=key) for _ in range(_COPIES)))
         replies.extend(copies)
         if len({(reply.status, reply.body) for reply in copies}) > 1:
@@ -67,7 +71,8 @@ async def _send_duplicates(trial: Trial) -> None:
 
 async def _add_unit(trial: Trial, product: int) -> tuple[Reply, int]:
     """Correct the stock by reading and then setting it. Return the last reply and the number of conflicts."""
-    path, conflicts = f"/internal/stock/{product}", 0
+    path = f"/internal/stock/{product}"
+    conflicts = 0
     while (reply := await trial.get(path)).ok:
         stock = reply.json()
         reply = await trial.request("PUT", path, json={**stock, "stock": stock["stock"] + 1})
@@ -84,7 +89,8 @@ async def _count_deadlocks(trial: Trial) -> int:
 
 
 async def _lock_in_opposite_order(trial: Trial) -> None:
-    replies, conflicts = Replies(), []
+    replies = Replies()
+    conflicts = []
 
     async def deliver(products: list[int]) -> Reply:
         items = [{"product_id": product, "quantity": 3} for product in products]
@@ -119,7 +125,8 @@ async def _lock_in_opposite_order(trial: Trial) -> None:
 
 
 async def _count_standby_reads(trial: Trial) -> int:
-    shop, total = trial.shop, 0
+    shop = trial.shop
+    total = 0
     for port in (shop.cluster.file.ports.proxy_api, shop.ports[f"{PROXIES[1]}-api"]):
         async with shop.http.get(f"http://127.0.0.1:{port}/v1/status", raise_for_status=True) as response:
             total += (await response.json())["reads"]["on_standbys"]
@@ -127,11 +134,15 @@ async def _count_standby_reads(trial: Trial) -> int:
 
 
 async def _read_after_writing(trial: Trial) -> None:
-    shop, replies, stale = trial.shop, Replies(), []
+    shop = trial.shop
+    replies = Replies()
+    stale = []
     standby = (await shop.standbys())[0]
 
     async def order_and_read(number: int) -> None:
-        customer, writer, reader = f"customer-{number}", APPS[number % 2], APPS[1 - number % 2]
+        customer = f"customer-{number}"
+        writer = APPS[number % 2]
+        reader = APPS[1 - number % 2]
         replies.append(order := await trial.checkout(customer=customer, via=writer))
         headers = {"X-Customer": customer, "Cookie": order.headers.get("Set-Cookie", "").partition(";")[0]}
         for _ in range(_READS_PER_ORDER if order.ok else 0):

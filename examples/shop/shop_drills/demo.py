@@ -35,7 +35,9 @@ _HANG_S: Final = 1.5
 
 class _Incident:
     def __init__(self, trial: Trial, report: Callable[[str], None]) -> None:
-        self._trial, self._shop, self._report = trial, trial.shop, report
+        self._trial = trial
+        self._shop = trial.shop
+        self._report = report
         self._responses = Replies()
         """Every response to a checkout request, including those that the customer repeated."""
         self._views = Replies()
@@ -53,7 +55,8 @@ class _Incident:
 
     def _summarize(self) -> None:
         """Print the service since the last summary."""
-        since_s, self._summarized_s = self._summarized_s, time.monotonic()
+        since_s = self._summarized_s
+        self._summarized_s = time.monotonic()
         elapsed_s = self._summarized_s - since_s
         checkouts, views = (all_.where(lambda r: r.ended_s >= since_s) for all_ in (self._responses, self._views))
         self._explain(
@@ -105,7 +108,8 @@ class _Incident:
 
     async def saturate_primary(self) -> list[asyncio.Task[None]]:
         """Start the sessions of an expensive report, and return them once the proxy throttles it."""
-        shop, primary = self._shop, await self._shop.primary()
+        shop = self._shop
+        primary = await self._shop.primary()
         # With two CPUs, the same number of sessions saturates the server on any machine.
         if postmaster := find_postmaster(shop.cluster.layout.data_dir(primary)):
             for pid in (postmaster.pid, *find_descendants(postmaster.pid)):
@@ -125,7 +129,8 @@ class _Incident:
         return sessions
 
     async def fail_primary(self) -> None:
-        shop, trial = self._shop, self._trial
+        shop = self._shop
+        trial = self._trial
         failed = await shop.freeze_primary()
         frozen_s = time.monotonic()
         self._announce(f"{failed} hangs (SIGSTOP), with checkouts in progress.")
@@ -160,7 +165,8 @@ class _Incident:
         self._summarize()
 
     async def reconcile(self) -> None:
-        shop, trial = self._shop, self._trial
+        shop = self._shop
+        trial = self._trial
         self._closing.set()
         purchases = Replies(itertools.chain(*await asyncio.gather(*self._purchases)))
         await asyncio.gather(*self._loads)

@@ -69,7 +69,8 @@ class Deployment:
     """
 
     def __init__(self, cluster: LocalCluster, spawner: Spawner, http: aiohttp.ClientSession) -> None:
-        self.cluster, self.http = cluster, http
+        self.cluster = cluster
+        self.http = http
         self.directory = cluster.layout.root / "shop"
         """Files of the processes, which `reset` removes."""
         self.components: tuple[str, ...] = ()
@@ -130,7 +131,8 @@ class Deployment:
         from shop.schema import reset
 
         await self.stop()
-        self.components, self.disabled = tuple(components), frozenset(disabled)
+        self.components = tuple(components)
+        self.disabled = frozenset(disabled)
         shutil.rmtree(self.directory, ignore_errors=True)
         self.directory.mkdir()
         self.directory.chmod(0o711)  # if root starts nginx, its workers run as another user
@@ -190,7 +192,8 @@ class Deployment:
         return [_find_server("nginx"), "-p", str(directory), "-c", "nginx.conf", "-e", "stderr", "-g", directives]
 
     def _configure_proxy(self, name: str) -> Path:
-        layout, file = self.cluster.layout, self.cluster.file
+        layout = self.cluster.layout
+        file = self.cluster.file
         if name == "proxy2":
             write, read, api = (self.ports[name + suffix] for suffix in ("", "-read", "-api"))
             file = replace(file, ports=replace(file.ports, write=write, read=read, proxy_api=api))

@@ -55,13 +55,16 @@ class _Reader:
     """A client that polls one web process for the events after the last one that it has."""
 
     def __init__(self, trial: Trial, order: str, via: str) -> None:
-        self.trial, self.order, self.via = trial, order, via
+        self.trial = trial
+        self.order = order
+        self.via = via
         self.events: list[dict[str, Any]] = []
 
     async def poll(self, until: asyncio.Event) -> None:
         """Read until a request that began after ``until`` was set returns nothing."""
         while True:
-            is_last, after = until.is_set(), self.events[-1]["sequence"] if self.events else 0
+            is_last = until.is_set()
+            after = self.events[-1]["sequence"] if self.events else 0
             reply = await self.trial.get(f"/orders/{self.order}/events?after={after}", via=self.via)
             if reply.ok:
                 self.events += reply.json()
@@ -78,7 +81,8 @@ async def _run_message_order(trial: Trial) -> None:
     polls = [trial.start(reader.poll(ended)) for reader in readers]
 
     async def send(number: int) -> Reply:
-        order, messages = orders[number % len(orders)], [f"{number}.{i}" for i in range(_EVENTS_PER_UPLOAD)]
+        order = orders[number % len(orders)]
+        messages = [f"{number}.{i}" for i in range(_EVENTS_PER_UPLOAD)]
         upload = _build_upload(messages, trial.random.choice((0, -_SKEW_S)))
         await asyncio.sleep(trial.random.uniform(0, 0.5))  # Later uploads overtake this one.
         copies = APPS if number % 4 == 0 else (None,)
@@ -151,7 +155,9 @@ async def _run_websocket_loss(trial: Trial) -> None:
     sockets = trial.scale(1000)
     orders = await create_orders(trial, sockets // _SOCKETS_PER_ORDER)
     sent: dict[str, list[str]] = {order: [] for order in orders}
-    clients, reconnected, listeners = _Subscribers(trial, orders * _SOCKETS_PER_ORDER), asyncio.Event(), []
+    clients = _Subscribers(trial, orders * _SOCKETS_PER_ORDER)
+    reconnected = asyncio.Event()
+    listeners = []
 
     async def publish(number: int) -> Reply:
         order = orders[number % len(orders)]

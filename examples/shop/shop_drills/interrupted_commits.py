@@ -60,7 +60,10 @@ class _Interruption:
     """The commits that one fault interrupts. ``session`` is a superuser's, directly on the primary."""
 
     def __init__(self, trial: Trial, primary: str, session: psycopg.AsyncConnection[Any]) -> None:
-        self._trial, self._shop, self._primary, self._session = trial, trial.shop, primary, session
+        self._trial = trial
+        self._shop = trial.shop
+        self._primary = primary
+        self._session = session
         self._backends: dict[int, int] = {}
         """The lock for which each interrupted commit waits, by process ID."""
         self._writer_restarted = asyncio.Event()
@@ -155,7 +158,8 @@ async def _start_writer(trial: Trial) -> None:
 
 
 async def _run(trial: Trial) -> None:
-    shop, primary = trial.shop, await trial.shop.primary()
+    shop = trial.shop
+    primary = await trial.shop.primary()
     await shop.query(_SCHEMA)
     await _start_writer(trial)
     orders: list[_Order] = []

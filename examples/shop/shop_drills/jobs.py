@@ -65,13 +65,15 @@ async def _wait_for_workers(trial: Trial, count: int) -> None:
 async def _drain(trial: Trial) -> None:
     """Wait until all jobs have finished, or no worker is left, or jobs have stopped succeeding."""
     async with await psycopg.AsyncConnection.connect(trial.shop.dsn, autocommit=True) as session:
-        most, deadline = -1, math.inf
+        most = -1
+        deadline = math.inf
         while time.monotonic() < deadline and any(name.startswith("worker") for name in trial.shop.running):
             succeeded, unfinished, _ = await _count_jobs(session)
             if not unfinished:
                 return
             if succeeded > most:
-                most, deadline = succeeded, time.monotonic() + _NO_PROGRESS_S
+                most = succeeded
+                deadline = time.monotonic() + _NO_PROGRESS_S
             await asyncio.sleep(0.25)
 
 
@@ -199,9 +201,11 @@ async def _kill_busy_worker(trial: Trial, after_jobs: int) -> None:
 
 
 async def _run_pipeline(trial: Trial) -> None:
-    total, bad = trial.scale(200), trial.scale(5)
+    total = trial.scale(200)
+    bad = trial.scale(5)
     PIL.Image.linear_gradient("L").resize((1200, 800)).save(file := io.BytesIO(), "JPEG")
-    photo, corrupt = file.getvalue(), set(trial.random.sample(range(total), bad))
+    photo = file.getvalue()
+    corrupt = set(trial.random.sample(range(total), bad))
 
     uploading = asyncio.Semaphore(4)
 

@@ -56,7 +56,8 @@ async def _suspend_holder(trial: Trial, days: list[date]) -> tuple[Tokens, Token
 
 async def _lose_acquisitions(trial: Trial, days: list[date]) -> tuple[Tokens, Tokens]:
     """Fail over to a standby that has not received the holder's leases, and so grants them again."""
-    shop, primary = trial.shop, await trial.shop.primary()
+    shop = trial.shop
+    primary = await trial.shop.primary()
     await shop.set_policy(durability="asynchronous")
 
     async def is_asynchronous() -> bool:
@@ -97,7 +98,8 @@ async def _count_stale_writes(trial: Trial, days: list[date]) -> int:
 async def _run(trial: Trial) -> None:
     await start_server(trial.shop, _HOLDER, "shop_drills.lease_holder")
     await asyncio.gather(*(trial.checkout() for _ in range(trial.factor)))
-    count, decreases = trial.scale(_LEASES_PER_FAULT), 0
+    count = trial.scale(_LEASES_PER_FAULT)
+    decreases = 0
     trial.note("stale writes attempted", 4 * count)
     for year, name, fault in ((2024, "suspension", _suspend_holder), (2025, "failover", _lose_acquisitions)):
         days = [date(year, 1, 1) + timedelta(number) for number in range(count)]

@@ -18,7 +18,8 @@ _paused: dict[date, tuple[contextlib.AsyncExitStack, Lease, settlement.Report]] 
 
 @_routes.post("/prepare/{day}")
 async def _prepare(request: web.Request) -> web.Response:
-    day, stack = date.fromisoformat(request.match_info["day"]), contextlib.AsyncExitStack()
+    day = date.fromisoformat(request.match_info["day"])
+    stack = contextlib.AsyncExitStack()
     lease = await stack.enter_async_context(settlement.lease_day(day))
     _paused[day] = stack, lease, await settlement.prepare_report(day, after=PRIMARY)
     return web.json_response({"token": tuple(lease.token)})

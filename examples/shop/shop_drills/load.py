@@ -107,7 +107,8 @@ async def generate(
         reply.started_s = min(reply.started_s, due_s)
         return reply
 
-    start_s, tasks = time.monotonic(), []
+    start_s = time.monotonic()
+    tasks = []
     async with asyncio.TaskGroup() as group:
         for number in range(round(rate * duration_s)):
             due_s = start_s + number / rate

@@ -58,7 +58,8 @@ async def _record_commits(trial: Trial, commits_s: list[float]) -> None:
 
 
 async def _pool_recovery(trial: Trial) -> None:
-    shop, ended = trial.shop, asyncio.Event()
+    shop = trial.shop
+    ended = asyncio.Event()
     commits_s: list[float] = []
     trial.start(_record_commits(trial, commits_s))
     orders = trial.load(lambda _: trial.checkout(timeout_s=30), 2 * trial.factor, 120, until=ended)
@@ -73,7 +74,8 @@ async def _pool_recovery(trial: Trial) -> None:
     ended.set()
     end_s = time.monotonic()
 
-    checkouts, pages = await orders, await views
+    checkouts = await orders
+    pages = await views
     database_stall_ms = _find_longest_stall_ms(commits_s, start_s, end_s)
     stall_ms = _find_longest_stall_ms((reply.ended_s for reply in checkouts.ok), start_s, end_s)
     trial.note("requests", len(checkouts) + len(pages))
@@ -106,7 +108,9 @@ async def _pool_exhaustion(trial: Trial) -> None:
     await asyncio.sleep(1)
     await _contend_for_product(trial)
 
-    checkouts, pages, counters = await orders, await views, await shop.counters()
+    checkouts = await orders
+    pages = await views
+    counters = await shop.counters()
     trial.target("longest wait for a connection", counters["pool_wait_max_ms"], "ms", at_most=3000)
     trial.target("browsing succeeded", pages.ok_percent, "%", at_least=99.9)
     trial.require("alerts at 70 % of a pool", counters["pool_alerts"], at_least=1)
@@ -116,7 +120,8 @@ async def _pool_exhaustion(trial: Trial) -> None:
 
 async def _traffic_spike(trial: Trial) -> None:
     (capacity,) = map(int, re.findall(r"zone=checkout:\S+ rate=(\d+)r/s", TEMPLATE.read_text()))
-    rate, duration_s = 20 * trial.factor, 5
+    rate = 20 * trial.factor
+    duration_s = 5
 
     async def offer(rate: float, duration_s: float) -> tuple[Replies, Replies]:
         orders = trial.load(lambda _: trial.checkout(timeout_s=5), rate, duration_s)
@@ -142,14 +147,17 @@ async def _traffic_spike(trial: Trial) -> None:
 
 
 async def _retry_storm(trial: Trial) -> None:
-    shop, ended = trial.shop, asyncio.Event()
+    shop = trial.shop
+    ended = asyncio.Event()
     orders = trial.load(lambda _: trial.checkout(timeout_s=30), 4 * trial.factor, 120, until=ended)
     await asyncio.sleep(1)
     await shop.set_policy(classes={"critical": {"max_statements_per_s": 0.5, "max_queue_length": 0}})
     try:
-        before, start_s = await shop.counters(), time.monotonic()
+        before = await shop.counters()
+        start_s = time.monotonic()
         await asyncio.sleep(10)
-        after, end_s = await shop.counters(), time.monotonic()
+        after = await shop.counters()
+        end_s = time.monotonic()
     finally:
         await shop.set_policy(classes={"critical": None})
     await asyncio.sleep(6)

@@ -31,7 +31,8 @@ class _Couriers:
     """Couriers that send heartbeats and accept every offer. Times are those of the system clock."""
 
     def __init__(self, trial: Trial, count: int) -> None:
-        self.trial, self.count = trial, count
+        self.trial = trial
+        self.count = count
         self.vanished: set[int] = set()
         self.last_beat_s: dict[int, float] = {}
         self.accepted: list[tuple[str, float]] = []
@@ -55,7 +56,8 @@ class _Couriers:
 async def _run(trial: Trial) -> None:
     from shop.presence import HEARTBEAT_INTERVAL_S, ONLINE, SWEEP_LOCK
 
-    couriers, ended = _Couriers(trial, trial.scale(100)), asyncio.Event()
+    couriers = _Couriers(trial, trial.scale(100))
+    ended = asyncio.Event()
     orders = await create_orders(trial, 3 * trial.factor * _LOAD_S)
     await trial.shop.query(f"{_DROP_AUDIT}; {_AUDIT}")
     beats = trial.load(couriers.beat, couriers.count / HEARTBEAT_INTERVAL_S, 60, until=ended)

@@ -133,7 +133,8 @@ async def _observe(
     shop: Deployment, drill: str, name: str, work: Coroutine[Any, Any, TrialResult], options: StandaloneOptions
 ) -> TrialResult:
     """Run a trial and print its result. Keep the logs if it fails or was selected alone."""
-    started_s, details = time.monotonic(), ""
+    started_s = time.monotonic()
+    details = ""
     try:
         async with asyncio.timeout(_TRIAL_TIMEOUT_S) as timeout:
             result = await work

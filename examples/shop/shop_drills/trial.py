@@ -184,7 +184,8 @@ class Trial:
         )
         # A unit that was sold but is still in stock will be sold again.
         oversold = sum(max(sold + max(stock, 0) - self.supplied[product], 0) for product, stock, sold in products)
-        self.result.acknowledged, self.result.lost = len(self.acknowledged), len(self.acknowledged - purchases.keys())
+        self.result.acknowledged = len(self.acknowledged)
+        self.result.lost = len(self.acknowledged - purchases.keys())
         self._record("acknowledged orders lost", "invariant", self.result.lost, "", 0)
         self._record("double charges", "invariant", charges.total() - len(charges), "", 0)
         self._record("units oversold", "invariant", oversold, "", 0)

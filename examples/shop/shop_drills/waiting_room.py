@@ -56,7 +56,8 @@ class _Customers:
 
     async def has_kept_place(self, customer: str, first_newcomer: int) -> bool:
         """Return whether the ticket is valid, is ahead of all newcomers, and has not moved back in the queue."""
-        before, reply = self.places[customer], await self.poll(customer)
+        before = self.places[customer]
+        reply = await self.poll(customer)
         if not reply.ok or before["number"] >= first_newcomer or reply.json()["admitted"] < before["admitted"]:
             return False
         if before["number"] % 10:
@@ -75,11 +76,13 @@ class _Customers:
 async def _run(trial: Trial) -> None:
     from shop.waiting_room import BATCH_INTERVAL_S, BATCH_SIZE
 
-    customers, set_rate = _Customers(trial), BATCH_SIZE / BATCH_INTERVAL_S
+    customers = _Customers(trial)
+    set_rate = BATCH_SIZE / BATCH_INTERVAL_S
     async with asyncio.timeout(120):
         await customers.fill(trial.scale(2000))
     waiting = sorted(customers.places, key=lambda customer: customers.places[customer]["number"])
-    first, last = waiting[0], waiting[-1]
+    first = waiting[0]
+    last = waiting[-1]
     ended = asyncio.Event()
     polls = trial.load(lambda _: customers.poll(last), 20, 90, until=ended)
     await asyncio.sleep(1)

@@ -62,7 +62,8 @@ class _Fleet:
         self.ages_ms: list[int] = []
 
     async def report(self, number: int, recorded_at_ms: int | None = None) -> Reply:
-        courier, recorded_at_ms = number % _COURIERS, recorded_at_ms or _now_ms()
+        courier = number % _COURIERS
+        recorded_at_ms = recorded_at_ms or _now_ms()
         region = _REGIONS[courier % len(_REGIONS)]
         position = {"region": region, "latitude": 50, "longitude": 8, "recorded_at_ms": recorded_at_ms}
         reply = await self.trial.request("PUT", f"/couriers/{courier}/position", json=position)

@@ -149,7 +149,8 @@ class ActionExecutor(Coordinator):
         return self._start_job(action, work(), rebuilding=False)
 
     async def _rewind(self, action: a.Rewind, rule: str, o: Observation) -> bool:
-        source, wal_end = self._find_upstream(action.source), o.stopped_end_of_wal
+        source = self._find_upstream(action.source)
+        wal_end = o.stopped_end_of_wal
         if source is None or wal_end is None or not await self._ensure_captured(action, CaptureTrigger.REWIND, rule, o):
             return False
 
@@ -355,7 +356,8 @@ class ActionExecutor(Coordinator):
         participant = ElectionParticipant(
             o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified
         )
-        timestamp, key = self._event_log.take_timestamp(), self._keys.participant(action.epoch, self._node)
+        timestamp = self._event_log.take_timestamp()
+        key = self._keys.participant(action.epoch, self._node)
         await self._dcs.put(key, participant.to_json())
         self._dcs_cache.add_participant(key, participant)
         self._event_log.record(
@@ -444,7 +446,9 @@ class ActionExecutor(Coordinator):
         witnesses = self._settings.cluster.witnesses
         voters = (*(self._settings.cluster.nodes or (self._node,)), *witnesses)
         initial = LeaderConfiguration(o.member, 0, NO_QUORUM)
-        name, cluster_id, epoch = self._settings.cluster.name, saved.cluster_id, saved.first_epoch
+        name = self._settings.cluster.name
+        cluster_id = saved.cluster_id
+        epoch = saved.first_epoch
         new_state = ClusterState(
             name, cluster_id, system_id, epoch, EpochPhase.PROMOTING, o.member, voters, initial, witnesses=witnesses
         )

@@ -28,7 +28,8 @@ class CertificateMonitor:
 
     async def run(self) -> None:
         """Check until cancelled; return at once without ``[tls]``."""
-        tls, installed = self._settings.tls, None
+        tls = self._settings.tls
+        installed = None
         while tls is not None:
             self._findings.replace("certificates", check_certificates(tls))
             current = watch_credentials(tls).get()

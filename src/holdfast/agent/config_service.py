@@ -76,7 +76,8 @@ class ConfigService:
         return self._status.pending_restart if self._status_pid == self._instance.postmaster_pid else ()
 
     async def run(self) -> None:
-        changed, instance = self._agent.dcs_cache.config_changed, self._instance
+        changed = self._agent.dcs_cache.config_changed
+        instance = self._instance
         while True:
             changed.clear()
             with contextlib.suppress(
@@ -93,7 +94,8 @@ class ConfigService:
 
     async def read_status(self) -> NodeConfigStatus:
         """Return the current status, with the fields of the server if it responds."""
-        instance, pid = self._instance, self._instance.postmaster_pid
+        instance = self._instance
+        pid = self._instance.postmaster_pid
         entry = self._agent.dcs_cache.config_entry  # the rejection of a previous value is obsolete
         error = self._error if entry is None or self._rejected[0] in (entry.value, b"") else None
         status = NodeConfigStatus(self.config, not self._needs_reload, error)
@@ -131,9 +133,11 @@ class ConfigService:
             await self._check(settings, self.config, installation)
             if dry_run:
                 return
-            instance.settings, instance.installation = settings, installation
+            instance.settings = settings
+            instance.installation = installation
             instance.configuration.configure(settings, self.config)
-            self._needs_reload, self._rejected = True, (b"", 0)
+            self._needs_reload = True
+            self._rejected = (b"", 0)
         self._agent.dcs_cache.config_changed.set()
 
     async def _check(self, settings: PostgresSettings, config: ClusterConfig, installation: Installation) -> None:
@@ -173,11 +177,13 @@ class ConfigService:
         # In any other state, the HA loop is about to write the files itself.
         if self._needs_reload and self._is_serving():
             await self._instance.apply_config()
-            self._needs_reload, self._status_expires_ms = False, 0
+            self._needs_reload = False
+            self._status_expires_ms = 0
             log.info("config.applied", version=self.config.version)
 
     def _report_error(self, error: str | None) -> None:
-        self._error, findings = error, []
+        self._error = error
+        findings = []
         if error is not None:
             message = "the node cannot use the cluster-wide configuration"
             detail = f"It keeps version {self.config.version}: {error}."

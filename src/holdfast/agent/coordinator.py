@@ -78,7 +78,8 @@ class Coordinator:
     async def _choose_switchover_target(self, action: a.OpenSwitchoverEpoch, rule: str, o: Observation) -> bool:
         if o.cluster_state is None:
             return False
-        node, quorum = action.candidate.node, str(o.cluster_state.committed.quorum)
+        node = action.candidate.node
+        quorum = str(o.cluster_state.committed.quorum)
         new = o.cluster_state.open_switchover_epoch(action.candidate)
         reason = f"switchover to {node}"
         if not await self._swap_cluster_state(o, new, "epoch.opened", rule, reason=reason, quorum=quorum):
@@ -91,7 +92,8 @@ class Coordinator:
     async def _choose_candidate(self, action: a.ChooseCandidate, rule: str, o: Observation) -> bool:
         if o.cluster_state is None:
             return False
-        new, detail = o.cluster_state.with_candidate(action.candidate), {"candidate": action.candidate.node}
+        new = o.cluster_state.with_candidate(action.candidate)
+        detail = {"candidate": action.candidate.node}
         return await self._swap_cluster_state(o, new, "candidate.chosen", rule, **detail, reason=action.reason.value)
 
     async def _cancel_switchover(self, action: a.CancelSwitchover, rule: str, o: Observation) -> bool:
@@ -111,7 +113,8 @@ class Coordinator:
         lease = o.lease or LeaseRecord(o.cluster_state.committed.leader, 0, None)
         if lease != (self._dcs_cache.lease or lease):
             return True  # renewed meanwhile: decide again
-        new, timestamp = lease.revoke(o.cluster_state.epoch, revision), self._event_log.take_timestamp()
+        new = lease.revoke(o.cluster_state.epoch, revision)
+        timestamp = self._event_log.take_timestamp()
         new_revision = await self._dcs.compare_and_swap(self._keys.lease, new.to_json(), revision)
         entry = await self._dcs.get(self._keys.lease) if new_revision is None else None
         if new_revision is not None:

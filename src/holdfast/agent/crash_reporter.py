@@ -25,7 +25,8 @@ class CrashReporter:
 
     async def run(self) -> None:
         """Publish a `CrashReport` for each crash that can be attributed to a backend, until cancelled."""
-        agent, node = self.agent, self.agent.settings.node.name
+        agent = self.agent
+        node = self.agent.settings.node.name
         key = DcsKeys(agent.settings.cluster.name).crashes + node
         while True:
             backend = await self.monitor.wait_for_evidence()

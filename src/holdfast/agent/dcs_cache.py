@@ -128,7 +128,9 @@ class DcsCache:
     def update_cluster_state(self, cluster_state: ClusterState, revision: int) -> None:
         """Apply a cluster state that was just read or written, ahead of the watch."""
         if revision > self.cluster_state_revision:
-            self.cluster_state, self.cluster_state_revision, self.parse_error = cluster_state, revision, None
+            self.cluster_state = cluster_state
+            self.cluster_state_revision = revision
+            self.parse_error = None
             self._on_change()
 
     def add_participant(self, key: str, participant: ElectionParticipant) -> None:
@@ -149,10 +151,12 @@ class DcsCache:
         renewed_ms = self.lease_renewed_ms or monotonic_ms()
         self._lease_expires_ms = max(self._lease_expires_ms, renewed_ms + lease.duration_ms)
         remaining_ms = self._lease_expires_ms - renewed_ms
-        self.lease, self.lease_revision = replace(lease, duration_ms=remaining_ms), entry.revision
+        self.lease = replace(lease, duration_ms=remaining_ms)
+        self.lease_revision = entry.revision
 
     def clear_lease(self) -> None:
-        self.lease, self.lease_revision = None, ABSENT_REVISION
+        self.lease = None
+        self.lease_revision = ABSENT_REVISION
 
     def update_policy(self, entry: DcsEntry) -> None:
         """Apply a policy unless a newer one is cached. An unreadable one raises StoredStateError and is not applied."""
@@ -162,8 +166,11 @@ class DcsCache:
         self.policy = Policy.from_json(entry.value)
 
     def _reset(self, entries: tuple[DcsEntry, ...]) -> None:
-        self.cluster_state, self.cluster_state_revision, self.parse_error = None, ABSENT_REVISION, None
-        self.policy_revision, self.approved_epoch = ABSENT_REVISION, None
+        self.cluster_state = None
+        self.cluster_state_revision = ABSENT_REVISION
+        self.parse_error = None
+        self.policy_revision = ABSENT_REVISION
+        self.approved_epoch = None
         # an unreadable policy leaves the previous one in force
         if not any(entry.key == self._keys.policy for entry in entries):
             self.policy = DEFAULT_POLICY
@@ -187,7 +194,8 @@ class DcsCache:
 
         Needless iterations delay a failover. An agent that waits for proxies to apply an epoch already polls quickly.
         """
-        key, keys = entry.key, self._keys
+        key = entry.key
+        keys = self._keys
         if key.startswith(keys.backed_up):
             self.backed_up_changes += 1
         try:
@@ -237,7 +245,8 @@ class DcsCache:
         except (StoredStateError, ValueError) as error:
             log.error("dcs.unreadable", key=key, error=str(error))
             if key == keys.cluster_state:
-                self.cluster_state, self.parse_error = None, str(error)
+                self.cluster_state = None
+                self.parse_error = str(error)
         return not key.startswith((keys.event_log_prefix, keys.clocks, keys.archive, keys.error_budget))
 
     def _forget_removed_nodes(self) -> None:
@@ -252,9 +261,11 @@ class DcsCache:
         if key.startswith(self._keys.backed_up):
             self.backed_up_changes += 1
         if key == self._keys.cluster_state:
-            self.cluster_state, self.cluster_state_revision = None, ABSENT_REVISION
+            self.cluster_state = None
+            self.cluster_state_revision = ABSENT_REVISION
         elif key == self._keys.policy:
-            self.policy, self.policy_revision = DEFAULT_POLICY, ABSENT_REVISION
+            self.policy = DEFAULT_POLICY
+            self.policy_revision = ABSENT_REVISION
         elif key == self._keys.config:
             self.config_entry = None
         elif key == self._keys.approval:

@@ -48,7 +48,8 @@ class DurabilityMonitor:
                 continue
             self._agent.findings.replace("durability", findings)
             if epoch != self._agent.control.epoch:
-                epoch, first_number = self._agent.control.epoch, number
+                epoch = self._agent.control.epoch
+                first_number = number
             current = {(epoch, f.code, f.message) for f in findings if f.code in WEAKENING_CODES}
             if epoch > 1 and number - first_number < _CHECKS_AFTER_PROMOTION:
                 state = self._agent.control.cluster_state

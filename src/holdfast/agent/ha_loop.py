@@ -64,8 +64,11 @@ class Agent:
     """The agent of one data node. It implements `AgentContext` and `ApiBackend`, which document its queries."""
 
     def __init__(self, settings: NodeSettings, dependencies: AgentDependencies, *, bootstrap: bool) -> None:
-        name, timeouts = settings.node.name, settings.timeouts
-        server, dcs, event_log = dependencies.server, dependencies.dcs, dependencies.event_log
+        name = settings.node.name
+        timeouts = settings.timeouts
+        server = dependencies.server
+        dcs = dependencies.dcs
+        event_log = dependencies.event_log
         self.settings = settings
         self._timeouts = timeouts
         self._server = server
@@ -177,7 +180,8 @@ class Agent:
     def stop(self) -> None:
         """Make `run` stop PostgreSQL, unless the cluster is paused, and return."""
         systemd.notify_stopping()
-        self._stopping, self._is_leaving = True, False
+        self._stopping = True
+        self._is_leaving = False
         self._wake.set()
 
     def leave(self) -> None:
@@ -188,7 +192,8 @@ class Agent:
     def reconfigure(self, settings: NodeSettings | WitnessSettings) -> None:
         """Use the fencing command and the hooks of ``settings`` from now on."""
         assert isinstance(settings, NodeSettings)
-        self._fencing.settings, self._hooks.settings = settings.fencing, settings.hooks
+        self._fencing.settings = settings.fencing
+        self._hooks.settings = settings.hooks
 
     @contextlib.asynccontextmanager
     async def prolong_lease(self) -> AsyncIterator[None]:
@@ -206,7 +211,8 @@ class Agent:
 
         Raises `TimeoutError` when the voters would cancel it.
         """
-        o, interval_s = self._last_observation, self._timeouts.busy_loop_interval_ms / 1000
+        o = self._last_observation
+        interval_s = self._timeouts.busy_loop_interval_ms / 1000
         if o is None or o.cluster_state is None or o.cluster_state.committed.leader != o.member:
             return
         if o.cluster_state.phase is EpochPhase.STANDBY:
@@ -402,7 +408,8 @@ class Agent:
             )
 
     def _collect_job_results(self) -> None:
-        finished, self._executor.finished_jobs = self._executor.finished_jobs, []
+        finished = self._executor.finished_jobs
+        self._executor.finished_jobs = []
         for kind, failure in finished:
             if failure is None:
                 self._backoff.record_success(kind)
@@ -537,7 +544,8 @@ class Agent:
 
     def _leased_until_ms(self) -> int | None:
         """Return the lease expiry. This must work before the first poll, or the agent would kill an adopted primary."""
-        cluster_state, persistent_state = self._dcs_cache.cluster_state, self._state_store.current
+        cluster_state = self._dcs_cache.cluster_state
+        persistent_state = self._state_store.current
         if cluster_state is None or persistent_state is None or persistent_state.incarnation is None:
             return None
         return self._lease_keeper.expires_at_ms(
@@ -653,7 +661,8 @@ class Agent:
         )
 
     def serves_reads(self) -> bool:
-        o, decision = self._last_observation, self._decision
+        o = self._last_observation
+        decision = self._decision
         if o is None or o.retiring_since_ms is not None or self.is_draining() or self._isolation.blocks_clients:
             return False
         if decision is not None and o.cluster_state is not None and o.cluster_state.phase is EpochPhase.STANDBY:
@@ -699,7 +708,8 @@ class Agent:
         return decision is not None and decision.observed_state is observed and decision.goal_state is goal
 
     def build_report(self) -> NodeReport:
-        health, identifier = self._health_monitor.get_health(), self._server.get_system_identifier()
+        health = self._health_monitor.get_health()
+        identifier = self._server.get_system_identifier()
         report = build_node_report(
             self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health,
             identifier, self._isolation.description, self.findings.current,

@@ -82,7 +82,8 @@ class HealthChecker:
 
     def _read_clock_ms(self) -> int:
         """Return the time that this process has been running: while it was suspended it has observed nothing."""
-        before_ms, self._read_at_ms = self._read_at_ms, monotonic_ms()
+        before_ms = self._read_at_ms
+        self._read_at_ms = monotonic_ms()
         self._running_ms += min(self._read_at_ms - before_ms, 2 * self._timeouts.heartbeat_interval_ms)
         return self._running_ms
 
@@ -100,7 +101,8 @@ class HealthChecker:
 
     async def _check_server(self, o: Observation) -> None:
         running = o.server.status in (ServerStatus.PRIMARY, ServerStatus.STANDBY, ServerStatus.UNRESPONSIVE)
-        findings, failure = self._voter.findings, None
+        findings = self._voter.findings
+        failure = None
         try:
             sample = await self._sample() if running and self._sample is not None else ServerSample()
         except HoldfastError as error:

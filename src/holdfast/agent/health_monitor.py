@@ -54,7 +54,8 @@ class TimedOperation:
             self._error = str(error)
             log.debug("health_probe.failed", error=str(error))
         else:
-            self._done_ms, self._error = monotonic_ms(), None
+            self._done_ms = monotonic_ms()
+            self._error = None
             self._latency_ms = self._done_ms - started_ms
         finally:
             self._started_ms = None
@@ -96,7 +97,8 @@ class StallTracker:
         if count is None:
             self._last = self.stalled_ms = None
             return
-        previous, self._last = self._last, (count, now_ms)
+        previous = self._last
+        self._last = (count, now_ms)
         if previous is None or previous[0] != count:
             self.stalled_ms = 0
         else:
@@ -112,7 +114,8 @@ class CpuBusyTracker:
 
     def observe(self, runnable_ms: float | None, now_ms: int) -> None:
         """Record the process's cumulative runnable time; None if unavailable."""
-        previous, self._last = self._last, None if runnable_ms is None else (runnable_ms, now_ms)
+        previous = self._last
+        self._last = None if runnable_ms is None else (runnable_ms, now_ms)
         if previous is not None and runnable_ms is not None and 2 * (runnable_ms - previous[0]) > now_ms - previous[1]:
             self._last_busy_ms = now_ms
 
@@ -203,7 +206,8 @@ class HealthMonitor:
             self._refresh_activity(view, self._view)
         self._view = view
         if view.position is not None and view.position != self._position:  # a failed poll is not WAL progress
-            self._position, self._wal_advanced_ms = view.position, monotonic_ms()
+            self._position = view.position
+            self._wal_advanced_ms = monotonic_ms()
 
     def _refresh_activity(self, view: ServerView, previous: ServerView) -> None:
         """Keep a standby's evidence of replication current between the rare samples of an idle cluster."""
@@ -215,13 +219,16 @@ class HealthMonitor:
             self._heartbeats_seen = [(text, self._activity_sampled_ms) for text, _ in self._heartbeats_seen]
 
     def get_health(self) -> NodeHealth:
-        now_ms, activity, resources = monotonic_ms(), self._activity, self._resources
+        now_ms = monotonic_ms()
+        activity = self._activity
+        resources = self._resources
         standby = self._view is not None and self._view.status is ServerStatus.STANDBY
         ages = [now_ms - at_ms if text is not None and standby else None for text, at_ms in self._heartbeats_seen]
         receive_age_ms = activity.last_receive_age_ms if activity is not None and standby else None
         if receive_age_ms is not None:
             receive_age_ms += now_ms - self._activity_sampled_ms
-        local, quorum = self._local_commit.get_timing(), self._quorum_commit.get_timing()
+        local = self._local_commit.get_timing()
+        quorum = self._quorum_commit.get_timing()
         return NodeHealth(
             local_heartbeat=local,
             quorum_heartbeat=quorum,
@@ -282,7 +289,8 @@ class HealthMonitor:
             except PostgresError as error:
                 log.debug("activity_sample.failed", error=str(error))
                 continue
-            self._activity, self._activity_sampled_ms = activity, monotonic_ms()
+            self._activity = activity
+            self._activity_sampled_ms = monotonic_ms()
             self._load.observe(activity)
             if activity is not None:
                 self._track_heartbeats(activity)

@@ -87,7 +87,8 @@ class RoleChangeHooks:
 
     def set_role(self, role: str, epoch: int) -> None:
         """Queue a notification if the role has changed. That includes the first role after the agent starts."""
-        previous, self._role = self._role, role
+        previous = self._role
+        self._role = role
         if previous == role or not (self.settings.on_role_change or self.settings.webhooks):
             return
         if self._pending.full():
@@ -117,7 +118,8 @@ class RoleChangeHooks:
             timeout.record_timeout(timeout.current_s)
 
     async def _post(self, webhook: WebhookSettings, change: RoleChange) -> None:
-        message, delay_s = "", self.settings.retry_delay_s
+        message = ""
+        delay_s = self.settings.retry_delay_s
         for attempt in range(1, self.settings.max_attempts + 1):
             try:
                 message = await self._post_once(webhook, change)

@@ -149,7 +149,9 @@ class AgentApi:
         }
 
     def _list_routes(self) -> list[HttpRoute]:
-        control, read_tokens, operator_tokens = self._backend.control, self._read_tokens, self._operator_tokens
+        control = self._backend.control
+        read_tokens = self._read_tokens
+        operator_tokens = self._operator_tokens
         return [
             HttpRoute("GET", "/events", self._handle_events, read_tokens),
             HttpRoute("GET", "/replication", self._handle_replication, read_tokens),
@@ -267,9 +269,12 @@ class AgentApi:
         return handler
 
     async def _handle_switchover(self, body: dict[str, Any]) -> ControlResult:
-        to, at_ms, control = body.get("target"), body.get("at_ms"), self._backend.control
+        to = body.get("target")
+        at_ms = body.get("at_ms")
+        control = self._backend.control
         field_types = {"target": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
-        field_types["force"], force = (bool,), bool(body.get("force"))
+        field_types["force"] = (bool,)
+        force = bool(body.get("force"))
         if any(name not in field_types or not isinstance(value, field_types[name]) for name, value in body.items()):
             raise ConfigurationError(
                 'the body must be JSON such as {"target": "n2"}, optionally with "dry_run": true, "force": true, '
@@ -287,7 +292,8 @@ class AgentApi:
         return await self._backend.control.approve()
 
     async def _handle_lease_grant(self, body: dict[str, Any]) -> ControlResult:
-        leader, epoch = Member.parse(str(body.get("leader"))), body.get("epoch")
+        leader = Member.parse(str(body.get("leader")))
+        epoch = body.get("epoch")
         duration_ms = body.get("duration_ms", 0)
         if leader is None or not isinstance(epoch, int) or not isinstance(duration_ms, int):
             raise ConfigurationError(

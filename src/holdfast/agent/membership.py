@@ -66,7 +66,8 @@ async def request_node_change(
     record = dcs_cache.nodes.get(node)
     try:
         plan = plan_node_change(o, state, operation, node, is_witness=record is not None and not record.postgres_port)
-        change, is_new = plan.change, plan.change != state.node_change
+        change = plan.change
+        is_new = plan.change != state.node_change
         if is_new and change is not None and change.operation is NodeOperation.ADD and not change.is_witness:
             check_replication_capacity(o.node, await count_free_replication())
         if is_new and not dry_run:
@@ -89,8 +90,10 @@ async def request_node_change(
 
 
 def _parse_request(body: dict[str, Any]) -> tuple[NodeOperation, str, bool, bool]:
-    operation, node = body.get("operation"), body.get("node")
-    dry_run, if_exists = body.get("dry_run", False), body.get("if_exists", False)
+    operation = body.get("operation")
+    node = body.get("node")
+    dry_run = body.get("dry_run", False)
+    if_exists = body.get("if_exists", False)
     is_known = operation in list(NodeOperation) and set(body) <= {"operation", "node", "dry_run", "if_exists"}
     if not (is_known and isinstance(node, str) and isinstance(dry_run, bool) and isinstance(if_exists, bool)):
         raise ConfigurationError(

@@ -134,7 +134,8 @@ class Observer:
         self.barrier_lsn = None
         self._settled_lsn = None
         if self._not_streaming_since_ms is not None:
-            self._restarted_for_streaming, self._not_streaming_since_ms = True, None
+            self._restarted_for_streaming = True
+            self._not_streaming_since_ms = None
 
     def on_cloned(self) -> None:
         self.wal_verifier.trust()
@@ -158,7 +159,8 @@ class Observer:
         upstream = self._find_region_upstream(poll)
         self._track_streaming(poll, upstream)
         streaming_overdue = self._is_rejoin_overdue(self._not_streaming_since_ms, poll.now_ms)
-        member, saved = self._local_member(poll), poll.persistent_state
+        member = self._local_member(poll)
+        saved = poll.persistent_state
         state_problem = self._validate_cluster_state(poll)
         self._track_retirement(poll, member)
         o = Observation(
@@ -255,7 +257,8 @@ class Observer:
             self._unresponsive_stops = 0
 
     def _track_server(self, poll: PollResult) -> None:
-        status, now_ms = poll.server.status, poll.now_ms
+        status = poll.server.status
+        now_ms = poll.now_ms
         stopped = status is ServerStatus.STOPPED
         self._stopped_ms = (self._stopped_ms or now_ms) if stopped else None
         if poll.server.is_exiting:  # a switchover's target can still receive WAL
@@ -266,7 +269,8 @@ class Observer:
         self._seen_alive |= status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
         if status is not ServerStatus.PRIMARY:
             if status is not ServerStatus.UNRESPONSIVE:
-                self.barrier_lsn, self._settled_lsn = None, None
+                self.barrier_lsn = None
+                self._settled_lsn = None
             self._last_streamed_ms.clear()
             return
         for replica in poll.server.replicas:
@@ -293,9 +297,11 @@ class Observer:
         if phase != self._phase:
             if cluster_state is not None and self._phase is not None and cluster_state.phase is EpochPhase.SERVING:
                 self._last_failover_ms = poll.now_ms
-            self._phase, self._phase_since_ms = phase, poll.now_ms
+            self._phase = phase
+            self._phase_since_ms = poll.now_ms
             self._electable_since_ms = self._suspected_since_ms = None
-            self._candidate_states, self._candidate_replay_lsn = set(), 0
+            self._candidate_states = set()
+            self._candidate_replay_lsn = 0
         if (progress := _candidate_progress(poll)) is not None:
             # Only new states and new WAL are progress, or a candidate in a crash loop would never time out.
             self._candidate_states.add(progress[0])
@@ -312,7 +318,8 @@ class Observer:
             self._candidate_replay_lsn,
         )
         if progress_key != self._progress_key:
-            self._progress_key, self._progress_ms = progress_key, poll.now_ms
+            self._progress_key = progress_key
+            self._progress_ms = poll.now_ms
 
     def _find_region_upstream(self, poll: PollResult) -> Upstream | None:
         state = poll.cluster_state
@@ -328,7 +335,8 @@ class Observer:
         """Return whether the upstream has WAL for this node. Only a request makes a relay give up its own data."""
         if state.relay == self.node:
             return bool(state.region and state.region.may_rewind and find_remote_primary(state.region, poll.remote))
-        peer, position = poll.peers.get(state.relay or ""), poll.server.position
+        peer = poll.peers.get(state.relay or "")
+        position = poll.server.position
         report = peer.report if peer is not None and self._is_peer_responsive(peer, poll.now_ms) else None
         return bool(report and report.streaming and report.position and position and report.position >= position)
 
@@ -477,7 +485,8 @@ def _candidate_progress(poll: PollResult) -> tuple[str, Lsn | None] | None:
 
 def _check_cluster_state(poll: PollResult, newest: ClusterStateVersion) -> ClusterStateProblem | None:
     """Return why the cluster state cannot be trusted, if so. ``newest`` is the highest version accepted so far."""
-    persistent_state, cluster_state = poll.persistent_state, poll.cluster_state
+    persistent_state = poll.persistent_state
+    cluster_state = poll.cluster_state
     if poll.unreadable:
         return ClusterStateProblem.UNREADABLE
     if cluster_state is None:

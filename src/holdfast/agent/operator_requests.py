@@ -107,7 +107,8 @@ class ClusterControl:
 
     def is_awaiting_clone(self) -> bool:
         """Return whether this is a data node without a complete data directory."""
-        o, state = self._last_observation(), self.cluster_state
+        o = self._last_observation()
+        state = self.cluster_state
         return o is not None and o.member is None and state is not None and o.node in state.data_nodes
 
     @property
@@ -151,7 +152,8 @@ class ClusterControl:
             return False, refusal
         try:
             await self._prepare_stop(o.cluster_state.epoch)
-            cluster_state, revision = self._dcs_cache.cluster_state, self._dcs_cache.cluster_state_revision
+            cluster_state = self._dcs_cache.cluster_state
+            revision = self._dcs_cache.cluster_state_revision
             if cluster_state is None or cluster_state != o.cluster_state:
                 return False, CONCURRENT_CHANGE_MESSAGE
             confirmed_target, message = select_target(self._last_observation() or o, target)
@@ -159,7 +161,8 @@ class ClusterControl:
                 return False, message
             new_state = cluster_state.with_switchover_target(target)
             if region is not None:
-                new_state, target = cluster_state.start_region_switchover(region), region.peer
+                new_state = cluster_state.start_region_switchover(region)
+                target = region.peer
             timestamp = self._event_log.take_timestamp()
             new_revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), revision)
         except (PostgresError, DcsUnavailableError) as error:
@@ -278,7 +281,8 @@ class ClusterControl:
     async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
         """Start to add, remove or reinitialize a node. Only the primary's or the relay's agent accepts this."""
         record = partial(self._record, "membership.requested", self.epoch, self._event_log.take_timestamp())
-        o, count_free = self._last_observation(), self._server.count_free_replication
+        o = self._last_observation()
+        count_free = self._server.count_free_replication
         return await request_node_change(body, o, self._dcs, self._dcs_cache, self._keys, record, count_free)
 
     async def change_region(self, body: dict[str, Any]) -> tuple[bool, str]:
@@ -306,7 +310,8 @@ class ClusterControl:
             change, message = region_requests.plan_request(o, state, request)
             if change is None or request.dry_run:
                 return True, message
-            timestamp, value = self._event_log.take_timestamp(), change.state.to_json()
+            timestamp = self._event_log.take_timestamp()
+            value = change.state.to_json()
             revision = await self._dcs.compare_and_swap(self._keys.cluster_state, value, o.cluster_state_revision)
         except HoldfastError as error:
             return False, str(error)
@@ -398,7 +403,8 @@ class ClusterControl:
             decision = QuarantineDecision(str(body.get("decision")))
         except ValueError:
             raise ConfigurationError(f"invalid decision {body.get('decision')!r}: use release or keep") from None
-        name, timestamp = self._keys.quarantined_query(key), self._event_log.take_timestamp()
+        name = self._keys.quarantined_query(key)
+        timestamp = self._event_log.take_timestamp()
         try:
             entry = await self._dcs.get(name)
             if entry is None:

@@ -54,7 +54,8 @@ class PeerAccessService:
         resolve_at_s = 0.0
         await self._dcs_cache.synced.wait()
         while True:
-            previous, peers = peers, self._list_peers()
+            previous = peers
+            peers = self._list_peers()
             if peers != previous or time.monotonic() >= resolve_at_s:
                 try:
                     await self._admit(*peers)
@@ -66,7 +67,8 @@ class PeerAccessService:
 
     def _list_peers(self) -> tuple[set[str], bool]:
         """Return the hosts to admit, and whether they are certain to include those of all members."""
-        o, records = self._last_observation(), self._dcs_cache.nodes
+        o = self._last_observation()
+        records = self._dcs_cache.nodes
         if o is None or o.cluster_state is None or o.state_problem is not None:
             return _list_hosts(records.values()), False
         members = o.cluster_state.lease_grantors

@@ -138,12 +138,14 @@ class PrimaryProbe:
             record = find_leader()
             if record is None:
                 self._cancel_attempts()
-                self.target, self.result = None, SqlProbeState()
+                self.target = None
+                self.result = SqlProbeState()
                 await self._sql_probe.close()
             else:
                 if record.member != self.target:
                     self._cancel_attempts()
-                    self.target, self.result = record.member, SqlProbeState()
+                    self.target = record.member
+                    self.result = SqlProbeState()
                 self._reap()
                 if not is_requested and self._may_omit_login():
                     self.result = replace(self.result, omitted_ms=monotonic_ms())
@@ -167,12 +169,14 @@ class PrimaryProbe:
 
     def _reap(self) -> None:
         """Drop finished attempts, and raise any unexpected exception from them."""
-        finished, self._attempts = [t for t in self._attempts if t.done()], [t for t in self._attempts if not t.done()]
+        finished = [t for t in self._attempts if t.done()]
+        self._attempts = [t for t in self._attempts if not t.done()]
         for task in finished:
             task.result()
 
     def _cancel_attempts(self) -> None:
-        attempts, self._attempts = self._attempts, []
+        attempts = self._attempts
+        self._attempts = []
         for task in attempts:
             task.cancel()
 

@@ -43,8 +43,10 @@ class ProbationMemoryLimiter:
                     log.warning("quarantine.memory_limit_failed", error=str(error))
 
     async def _enforce(self, sizes_bytes: Mapping[int, int], refusals: asyncio.TaskGroup) -> None:
-        agent, largest_bytes = self.agent, max(sizes_bytes.values())
-        now_ms, duration_ms = time.time() * 1000, 1000 * agent.policy.quarantine_duration_s
+        agent = self.agent
+        largest_bytes = max(sizes_bytes.values())
+        now_ms = time.time() * 1000
+        duration_ms = 1000 * agent.policy.quarantine_duration_s
         limited = {
             key: query
             for key, query in self.queries.items()

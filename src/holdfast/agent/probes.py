@@ -176,7 +176,8 @@ class HttpPeerClient:
 
     async def close(self) -> None:
         if self._session is not None:
-            session, self._session = self._session, None
+            session = self._session
+            self._session = None
             await session.close()
 
 
@@ -229,7 +230,8 @@ class SqlProbe:
         return True
 
     async def close(self) -> None:
-        kept, self._kept_connection = self._kept_connection, None
+        kept = self._kept_connection
+        self._kept_connection = None
         if kept is not None:
             await kept[1].close()
 
@@ -260,7 +262,8 @@ class SqlProbe:
                 with contextlib.suppress(psycopg.ProgrammingError):  # fill the catalog caches while no lock is held
                     await connection.execute(_LOGIN_WAITS_FOR_LOCK.encode())
             if self._kept_connection is None:
-                self._kept_connection, connection = (record, connection), None
+                self._kept_connection = (record, connection)
+                connection = None
         except psycopg.Error as error:
             # libpq gives no SQLSTATE for a failed login. All messages of 57P03 (cannot_connect_now) begin like this.
             is_closed = "the database system is" in str(error)

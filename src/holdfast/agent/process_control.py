@@ -73,12 +73,14 @@ class ProcessControl:
         task.add_done_callback(self._tasks.discard)
 
     def _stop(self) -> None:
-        self._is_stopping, self.should_reexecute = True, False
+        self._is_stopping = True
+        self.should_reexecute = False
         self.voter.stop()
 
     async def _switch_over_and_stop(self) -> None:
         """Hand the primary role over, if this node has it, and stop. A second SIGTERM ends the wait."""
-        is_repeated, self._is_stopping = self._is_stopping, True
+        is_repeated = self._is_stopping
+        self._is_stopping = True
         systemd.notify_stopping()
         try:
             if isinstance(self.voter, Agent) and not (is_repeated or self.should_reexecute):
@@ -151,7 +153,8 @@ class ProcessControl:
                 await self._configuration.reconfigure(settings.postgres, dry_run=True)
             except ConfigurationError as error:
                 return f"the [postgres] section of its configuration file is invalid: {error}"
-        timeouts, command = self.settings.timeouts, [*daemon.get_own_command(), "--check"]
+        timeouts = self.settings.timeouts
+        command = [*daemon.get_own_command(), "--check"]
         result = await run_command(command, {}, timeouts.config_check_timeout_ms / 1000, timeouts.kill_timeout_ms)
         return None if result.ok else f"the installed version of Holdfast would not start: {result.message}"
 

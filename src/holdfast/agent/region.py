@@ -46,7 +46,10 @@ class RegionMonitor:
         client: RegionClient | None,
         on_change: Callable[[], None],
     ) -> None:
-        self._dcs, self._dcs_cache, self._keys, self._timeouts = dcs, dcs_cache, keys, timeouts
+        self._dcs = dcs
+        self._dcs_cache = dcs_cache
+        self._keys = keys
+        self._timeouts = timeouts
         self._client = client
         self._on_change = on_change
         self._observation: Observation | None = None
@@ -103,7 +106,8 @@ class RegionMonitor:
     def _update_pollers(self, region: Region | None) -> None:
         urls, peer_id = ((), None) if region is None else (region.peer_urls, region.peer_id)
         if peer_id != self._peer_id:
-            self._peer_id, self.view = peer_id, None
+            self._peer_id = peer_id
+            self.view = None
         for url in self._pollers.keys() - set(urls):
             self._pollers.pop(url).cancel()
             self.errors.pop(url, None)
@@ -118,7 +122,8 @@ class RegionMonitor:
     async def _publish(self, remote: RemoteRegion) -> None:
         with contextlib.suppress(DcsUnavailableError):
             await self._dcs.put(self._keys.remote_region, remote.to_json())
-            self._published, self._publisher = remote, None
+            self._published = remote
+            self._publisher = None
             self._wake_waiting_polls()
             self._update_published()  # the view may have changed meanwhile
 
@@ -149,7 +154,8 @@ class RegionMonitor:
             return None
         self.errors.pop(url, None)
         self._nodes[url] = report.node
-        before, self.view = self.view, merge_report(self.view, report, monotonic_ms())
+        before = self.view
+        self.view = merge_report(self.view, report, monotonic_ms())
         if before is None or before.region != self.view.region or previous is None or previous.tag != report.tag:
             self._update_published()
             self._on_change()
@@ -161,7 +167,8 @@ class RegionMonitor:
 
     def build_report(self) -> RegionReport | None:
         """Return this node's report, or None without a valid cluster state."""
-        o, cache = self._observation, self._dcs_cache
+        o = self._observation
+        cache = self._dcs_cache
         if o is None or o.cluster_state is None or o.state_problem is not None:
             return None
         state = o.cluster_state
@@ -200,7 +207,8 @@ def build_region_route(monitor: RegionMonitor | None) -> ServiceRoute:
 def merge_report(view: RemoteView | None, report: RegionReport, now_ms: int) -> RemoteView:
     """Add a report to the view. An agent that is cut off from its etcd reports an old version, which is ignored."""
     view = view or RemoteView(report.region, now_ms)
-    region, state = view.region, report.region.state
+    region = view.region
+    state = report.region.state
     # Within one version, the addresses come from a single agent while it responds, so that they do not alternate.
     preferred = region.state.committed.leader.node
     is_preferred = report.node == preferred or preferred not in view.reports

@@ -33,7 +33,8 @@ class RegionConfigCopier:
     token: Tokens
 
     async def run(self) -> None:
-        agent, failures = self.agent, 0
+        agent = self.agent
+        failures = 0
         timeouts = agent.settings.timeouts
         timeout = ClientTimeout(total=timeouts.agent_statement_timeout_ms / 1000)
         async with create_session(agent.settings.tls, timeout) as session:
@@ -50,7 +51,8 @@ class RegionConfigCopier:
                 agent.findings.replace("region configuration", findings)
 
     async def _copy(self, primary: AgentClient) -> None:
-        agent, o = self.agent, self.agent.observation
+        agent = self.agent
+        o = self.agent.observation
         if o is None or o.cluster_state is None or o.region is None or not acts_for_relay(o, o.cluster_state):
             return
         timeout_ms = o.timeouts.agent_statement_timeout_ms
@@ -58,7 +60,8 @@ class RegionConfigCopier:
         # A primary without any version may only have lost it, and the agents restore a key that etcd has lost.
         if not remote.history or agent.find_remote_primary() is None:
             return
-        entry, copy = agent.dcs_cache.config_entry, self.instance.configuration.cluster_config
+        entry = agent.dcs_cache.config_entry
+        copy = self.instance.configuration.cluster_config
         stored = ClusterConfig() if entry is None else ClusterConfig.from_json(entry.value)
         local = max(stored, copy, key=lambda config: config.changed_at_ms)
         author = f"{remote.history[-1].author}, in region {o.region.peer}"

@@ -48,7 +48,8 @@ class RegionLagMonitor:
     """The source of `NodeReport.region`. It runs no SQL in a cluster without another region."""
 
     def __init__(self, agent: Agent, instance: Instance) -> None:
-        self._agent, self._instance = agent, instance
+        self._agent = agent
+        self._instance = instance
         self._tracker = RegionTracker()
         self._measured_ms = 0
         self._was_standby = False
@@ -56,7 +57,8 @@ class RegionLagMonitor:
 
     def _extend_report(self, report: NodeReport) -> NodeReport:
         """Add the last measurement, without its figures if it is outdated."""
-        o, measured = self._agent.observation, self._agent.region.health
+        o = self._agent.observation
+        measured = self._agent.region.health
         if o is None or (health := describe_role(o, report.goal_state)) is None:
             return report
         is_recent = monotonic_ms() - self._measured_ms < 2 * o.timeouts.unreachable_timeout_ms
@@ -69,7 +71,8 @@ class RegionLagMonitor:
             self._measure(await self._sample())
 
     async def _sample(self) -> RegionSample:
-        agent, o = self._agent, self._agent.observation
+        agent = self._agent
+        o = self._agent.observation
         if o is not None and self._agent.region.health is not None:
             is_standby = (
                 self._agent.region.health.role is RegionRole.STANDBY and o.server.status is ServerStatus.STANDBY
@@ -82,7 +85,9 @@ class RegionLagMonitor:
         return RegionSample()
 
     def _measure(self, sample: RegionSample) -> None:
-        agent, o, now_ms = self._agent, self._agent.observation, monotonic_ms()
+        agent = self._agent
+        o = self._agent.observation
+        now_ms = monotonic_ms()
         goal_state = agent.build_report().goal_state if o is not None and describe_role(o, "") else ""
         if o is None or (health := describe_role(o, goal_state)) is None:
             self._agent.region.health = None
@@ -92,7 +97,8 @@ class RegionLagMonitor:
             self._tracker = RegionTracker()
         if goal_state != RegionCondition.DIVERGED:  # its last commit is not one of the primary's
             health = self._tracker.measure(health, o, sample, now_ms, round(time.time() * 1000))
-        self._agent.region.health, self._measured_ms = health, now_ms
+        self._agent.region.health = health
+        self._measured_ms = now_ms
         agent.findings.replace(
             "region", self._tracker.check(health, o, goal_state, now_ms, agent.region.errors.values())
         )

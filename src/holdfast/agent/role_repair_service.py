@@ -26,7 +26,8 @@ class RoleRepairService:
 
     async def run(self) -> None:
         """Check until cancelled."""
-        agent, last_error = self._agent, ""
+        agent = self._agent
+        last_error = ""
         while True:
             is_leader = agent.control.is_leader()
             try:

@@ -120,7 +120,8 @@ async def run_node(
     backups = _create_backup_services(agent, instance, token)
     server.seed = Seeder(agent, instance, backups.archiver).seed
     slots = _create_slot_service(agent, instance, token, configuration)
-    statistics, trials = StatisticsService(instance), _create_trial_service(agent, instance, configuration)
+    statistics = StatisticsService(instance)
+    trials = _create_trial_service(agent, instance, configuration)
     responder = _create_responder(agent, instance, backups.service, warmer)
     services = (
         *(advisor, configuration, responder, slots, statistics, trials, warmer, *backups),
@@ -359,10 +360,12 @@ def build_service_routes(
 def _follow_topology(settings: NodeSettings | WitnessSettings, voter: Agent | Witness) -> Callable[[], ClusterTopology]:
     """Return a function that gives the cluster's processes from the voter's cache."""
     if isinstance(settings, NodeSettings):
-        name, address = settings.node.name, AgentAddress(settings.api.url, settings.postgres.port)
+        name = settings.node.name
+        address = AgentAddress(settings.api.url, settings.postgres.port)
         itself = ClusterTopology(settings.cluster.name, nodes=(name,), addresses={name: address})
     else:
-        name, address = settings.witness.name, AgentAddress(settings.api.url)
+        name = settings.witness.name
+        address = AgentAddress(settings.api.url)
         itself = ClusterTopology(settings.cluster.name, witnesses=(name,), addresses={name: address})
     configured = settings.cluster.to_topology().merge(itself)
     return lambda: voter.control.build_topology(configured)
@@ -376,7 +379,9 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
         raise ConfigurationError(
             f"node.state_dir: could not create {settings.node.state_dir} ({error.strerror}): choose another directory"
         ) from error
-    name, state_dir, postgres = settings.node.name, settings.node.state_dir, settings.postgres
+    name = settings.node.name
+    state_dir = settings.node.state_dir
+    postgres = settings.postgres
     _require_adopted(postgres.data_dir, state_dir)
     major = InstanceLayout(postgres.data_dir, postgres.socket_dir, None).read_major_version()
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)

@@ -71,7 +71,8 @@ class SlotManager:
     async def _create_slots(self, nodes: tuple[str, ...]) -> None:
         try:
             await self._server.ensure_slots(nodes)
-            self._slot_nodes, self._last_check_ms = nodes, monotonic_ms()
+            self._slot_nodes = nodes
+            self._last_check_ms = monotonic_ms()
         except PostgresError as error:
             log.warning("slots.failed", error=str(error))
 

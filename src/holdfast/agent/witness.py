@@ -45,7 +45,8 @@ class Witness:
     def __init__(
         self, settings: WitnessSettings, dcs: Dcs, peer_client: PeerClient, sql_probe: SessionProbe, event_log: EventLog
     ) -> None:
-        name, timeouts = settings.witness.name, settings.timeouts
+        name = settings.witness.name
+        timeouts = settings.timeouts
         keys = DcsKeys(settings.cluster.name)
         self._name = name
         self._settings = settings
@@ -185,7 +186,8 @@ class Witness:
         return self._dcs_cache.nodes.get(leader.node)
 
     def build_report(self) -> NodeReport:
-        o, findings = self._last_observation, self.findings.current
+        o = self._last_observation
+        findings = self.findings.current
         return build_node_report(self._name, o, None, self._dcs_cache, self._coordinator, None, None, findings=findings)
 
     def recent_events(self) -> tuple[Event, ...]:

@@ -88,7 +88,8 @@ class WorkerChannel:
             if not isinstance(message.data, bytes):
                 raise AgentUnavailableError("the agent or its worker process has exited")
             self._received += message.data
-        line, self._received = self._received[:end], self._received[end + 1 :]
+        line = self._received[:end]
+        self._received = self._received[end + 1 :]
         return line
 
     async def close(self) -> None:
@@ -153,7 +154,8 @@ class AgentClient:
 
         timeout = ClientTimeout(connect=self.session.timeout.total, sock_read=STREAM_IDLE_TIMEOUT_S)
         with _translate_errors():
-            url, query = self._build_url(path), {"name": name}
+            url = self._build_url(path)
+            query = {"name": name}
             async with self.session.get(url, headers=self.headers, params=query, timeout=timeout) as response:
                 self._check_version(response.status, response.headers)
                 if response.status == HTTPStatus.NOT_FOUND:

@@ -107,7 +107,9 @@ class ClusterClient:
         )
 
     async def _read_topology(self) -> ClusterTopology:
-        state, agents, proxies = None, list[NodeRecord](), list[ProxyRecord]()
+        state = None
+        agents = list[NodeRecord]()
+        proxies = list[ProxyRecord]()
         # An unreadable value must not prevent the commands that report or replace it.
         with contextlib.suppress(StoredStateError):
             state = await self.read_cluster_state()
@@ -348,7 +350,8 @@ class ClusterClient:
         if cluster_state is None or cluster_state.phase is not EpochPhase.SERVING:
             return False
         leader = cluster_state.committed.leader
-        quorum, policy = cluster_state.committed.quorum, await self.read_policy()
+        quorum = cluster_state.committed.quorum
+        policy = await self.read_policy()
         zones = ZoneRule(policy, cluster_state.data_nodes)
         expected = {node for node in self.nodes if node != leader.node and not zones.excludes(leader.node, node)}
         if {m.node for m in quorum.members} != expected:

@@ -84,7 +84,8 @@ class Worker:
 
     async def _call(self, target: _RemoteObject, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         assert target is self._current, "the object has been closed"
-        types, values = get_method_types(method), inspect.signature(method).bind(None, *args, **kwargs).arguments
+        types = get_method_types(method)
+        values = inspect.signature(method).bind(None, *args, **kwargs).arguments
         arguments = {n: t.dump_python(values[n], mode="json") for n, t in types.arguments.items() if n in values}
         result = await self._exchange({"call": method.__name__, "arguments": arguments})
         return types.result.validate_python(result)

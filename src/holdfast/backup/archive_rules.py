@@ -59,10 +59,13 @@ def find_final_lsn(state: ArchiveState, timeline: int, history: TimelineHistory,
 
 def advance_state(state: ArchiveState, size_bytes: int, *, is_lost: bool) -> ArchiveState:
     """Return the state after the next segments, of ``size_bytes`` in all, have been archived or given up."""
-    start_lsn, end_lsn, gaps = state.archived_lsn, Lsn(state.archived_lsn + size_bytes), state.gaps
+    start_lsn = state.archived_lsn
+    end_lsn = Lsn(state.archived_lsn + size_bytes)
+    gaps = state.gaps
     if is_lost:
         if gaps and gaps[-1].end_lsn == start_lsn:
-            start_lsn, gaps = gaps[-1].start_lsn, gaps[:-1]
+            start_lsn = gaps[-1].start_lsn
+            gaps = gaps[:-1]
         gaps = (*gaps, WalGap(start_lsn, end_lsn))
     return replace(state, archived_lsn=end_lsn, gaps=gaps)
 

@@ -89,7 +89,8 @@ class ArchiveWriter:
 
     async def run_once(self) -> bool:
         """Archive one batch or switch segments if that is due, and return whether to continue without a pause."""
-        flush_lsn, segment_bytes = await self._sample(), self._wal.segment_bytes
+        flush_lsn = await self._sample()
+        segment_bytes = self._wal.segment_bytes
         if self.state is None:
             self.state = await self._begin(flush_lsn, is_relay=False)
         lsn = self.state.archived_lsn
@@ -135,7 +136,8 @@ class ArchiveWriter:
 
     async def _begin(self, flush_lsn: int, *, is_relay: bool) -> ArchiveState:
         """Write the epoch's history, and return the state from which archiving continues."""
-        wal, epoch = self._wal, self.epoch
+        wal = self._wal
+        epoch = self.epoch
         stored = await self.repository.read_history()
         newest = 1 if stored is None else stored.superseded or stored.timeline
         if newest > epoch and not is_relay:
@@ -147,14 +149,16 @@ class ArchiveWriter:
         text = await run_on_disk_thread(path.read_text) if epoch > 1 else ""
         await self.repository.write_history(CommittedHistory(epoch, text, newest if is_relay else 0))
         state = await self.repository.read_archive_state({epoch, *(switch.timeline for switch in wal.history)})
-        previous_timeline, final_lsn = epoch - 1, None
+        previous_timeline = epoch - 1
+        final_lsn = None
         if state is None:
             lsn = rules.round_down(flush_lsn, wal.segment_bytes)
             state = ArchiveState(
                 epoch, lsn, gaps=(WalGap(Lsn(0), lsn),) if await self.repository.list_backups() else ()
             )
         else:
-            previous_timeline, final_lsn = state.timeline, rules.find_final_lsn(state, epoch, wal.history, self._region)
+            previous_timeline = state.timeline
+            final_lsn = rules.find_final_lsn(state, epoch, wal.history, self._region)
             state = rules.rebase_state(state, epoch, wal.history, wal.segment_bytes) or state
         files = {**derive_ancestors(text.encode()), epoch: text.encode()}
         for timeline in range(max(previous_timeline + 1, 2), epoch + 1):
@@ -179,7 +183,8 @@ class ArchiveWriter:
     async def _push_history(self, timeline: int, content: bytes) -> None:
         """Push a history file. PostgreSQL finds the latest timeline only if the skipped ones have a file too."""
         name = format_history_name(timeline)
-        engine, path = self.repository.engine, self._spool_dir / name
+        engine = self.repository.engine
+        path = self._spool_dir / name
         try:
             if await engine.fetch_wal(name, path):  # after a forced promotion, it can differ from this node's file
                 return
@@ -191,7 +196,8 @@ class ArchiveWriter:
     async def _push_batch(self, starts: range) -> None:
         assert self.state is not None
         results = await asyncio.gather(*(self._push(lsn) for lsn in starts), return_exceptions=True)
-        state, error = self.state, next((r for r in results if isinstance(r, BaseException)), None)
+        state = self.state
+        error = next((r for r in results if isinstance(r, BaseException)), None)
         for is_stored in results[: None if error is None else results.index(error)]:
             state = rules.advance_state(state, self._wal.segment_bytes, is_lost=not is_stored)
         if state != self.state:
@@ -261,7 +267,8 @@ class ArchiveWriter:
         if self._clock.archived_until_ms is not None:
             state = replace(state, archived_until_ms=round(time.time() * 1000) - self.lag_ms)
         await self.repository.write_archive_state(state)
-        self.state, self._checked_ms = state, self._clock.archived_until_ms or 0
+        self.state = state
+        self._checked_ms = self._clock.archived_until_ms or 0
 
     async def _switch_segment(self) -> None:
         await self._sample()
@@ -284,7 +291,8 @@ class ArchiveWriter:
         assert self._switched_ms is not None
         if self._last_switch.epoch == self.epoch and self._last_switch.at_ms > self._switched_ms:
             self._follow_switch()
-        instance, detector = self._instance, self._detector
+        instance = self._instance
+        detector = self._detector
         if (
             detector is None
             # Unless it follows a switch, a segment can begin with the rest of a commit record.

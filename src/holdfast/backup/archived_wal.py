@@ -55,7 +55,8 @@ class WalRecord:
 async def read_archive(repository: Repository) -> Archive:
     """List a repository. Raises `BackupError`, also if its history is damaged or missing."""
     # The reverse of the order of writing, so that a running archiver does not make anything seem to be missing.
-    backups, mark = await repository.list_backups(), await repository.read_archive_state()
+    backups = await repository.list_backups()
+    mark = await repository.read_archive_state()
     segments = await repository.list_wal()
     history = await repository.read_history() or CommittedHistory(1, "")
     archive = Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(segments), tuple(backups), mark)
@@ -74,7 +75,9 @@ class ArchivedWal:
 
     def __init__(self, archive: Archive, fetch: FetchSegment, installation: Installation, directory: Path) -> None:
         self.archive = archive
-        self._fetch, self._installation, self._directory = fetch, installation, directory
+        self._fetch = fetch
+        self._installation = installation
+        self._directory = directory
         self._downloads: dict[int, asyncio.Task[Path]] = {}
         self._slots = asyncio.Semaphore(_PARALLEL_FETCHES)
 
@@ -133,7 +136,9 @@ class ArchivedWal:
             nonlocal found
             found = record if is_wanted(record) else found
 
-        low, high, count = end, end, 1
+        low = end
+        high = end
+        count = 1
         while low > start and found is None:
             progress("Searching the WAL", (end - low) / (end - start))
             low = max(start, ((low - 1) // size + 1 - count) * size)
@@ -155,7 +160,8 @@ class ArchivedWal:
         return self._directory / format_segment_name(self.archive.history.timeline, number * size, size)
 
     async def _download(self, number: int) -> Path:
-        name, path = self.archive.get_segment_name(number), self._locate(number)
+        name = self.archive.get_segment_name(number)
+        path = self._locate(number)
         async with self._slots:
             try:
                 exists = await self._fetch(name, path)

@@ -122,7 +122,8 @@ class Archiver:
 
     async def enable(self) -> Repository:
         """Create the repository if necessary, and return it once archiving has begun. Raises `HoldfastError`."""
-        epoch, instance = self._require_primary(), self._instance
+        epoch = self._require_primary()
+        instance = self._instance
         await self._inspect_server()
         identity = ClusterIdentity(
             self._agent.settings.cluster.name, self._get_cluster_id(), str(instance.system_identifier),
@@ -137,7 +138,8 @@ class Archiver:
             if self._repository is None or self._repository.record != repository.record:
                 self._repository = repository
             repository = self._repository
-        self.is_enabled, began_ms = True, monotonic_ms()
+        self.is_enabled = True
+        began_ms = monotonic_ms()
         self._errors.pop("archive", None)
         await self._retain()
         while self._writer is None or self._writer.repository.record != repository.record or self._writer.state is None:
@@ -161,7 +163,8 @@ class Archiver:
 
         Raises `NotPrimaryError` if the epoch ends, and `BackupError` if archiving keeps failing.
         """
-        epoch, began_ms = self._require_primary(), monotonic_ms()
+        epoch = self._require_primary()
+        began_ms = monotonic_ms()
         if not self.is_enabled:
             raise BackupError("WAL is not archived before the first backup: run `holdfast backup create`")
         while True:
@@ -182,7 +185,8 @@ class Archiver:
 
     def find_local_wal(self) -> LocalWal | None:
         """Return the server's WAL at the last poll, or None unless it is a running primary or standby."""
-        o, facts = self._agent.observation, self._facts
+        o = self._agent.observation
+        facts = self._facts
         if o is None or facts is None or o.server.position is None or not self._is_running():
             return None
         return LocalWal(self._instance.layout.wal_dir, o.server.position, o.server.history, facts.segment_bytes)
@@ -218,7 +222,8 @@ class Archiver:
 
     def _must_finish(self, wal: LocalWal) -> bool:
         """Return whether this relay is on the timeline of the other region's primary, and has WAL left to archive."""
-        o, state = self._agent.observation, self.state
+        o = self._agent.observation
+        state = self.state
         if o is None or not self._is_relay() or o.remote is None or o.remote.region.state.leader is None:
             return False
         is_finished = state is not None and state.is_finished and state.timeline == wal.end.timeline
@@ -255,7 +260,8 @@ class Archiver:
         return [state for state in states if state is not None]
 
     def _list_peer_urls(self) -> dict[str, str]:
-        o, nodes = self._agent.observation, self._nodes
+        o = self._agent.observation
+        nodes = self._nodes
         names = o.cluster_state.data_nodes if o is not None and o.cluster_state is not None else ()
         return {name: nodes[name].api_url for name in names if name in nodes and name != self._instance.node}
 
@@ -306,7 +312,8 @@ class Archiver:
                 await self._track_archive_command(wal)
 
     async def _track_archive_command(self, wal: LocalWal) -> None:
-        instance, epoch = self._instance, wal.end.timeline
+        instance = self._instance
+        epoch = wal.end.timeline
         lsn = _find_release_lsn(self.command_position, wal)
         slot_lsn = await self._command_slot.retain(wal.end.lsn if self.is_standby_region else lsn)
         if not self._agent.serves_writes() or self._agent.epoch != epoch:
@@ -325,7 +332,8 @@ class Archiver:
     async def _use_repository(self) -> None:
         """Archive on the primary or the relay of a demoted region, and check on other nodes that they could."""
         while True:
-            pause_s, wal = self._interval_s, self.find_local_wal()
+            pause_s = self._interval_s
+            wal = self.find_local_wal()
             is_primary = wal is not None and self._agent.serves_writes() and wal.end.timeline == self._agent.epoch
             is_writer = is_primary or (wal is not None and self._must_finish(wal))
             task = "archive" if is_writer else "standby"
@@ -347,7 +355,8 @@ class Archiver:
             self._is_awaited.clear()
 
     async def _archive(self, wal: LocalWal, *, is_primary: bool) -> bool:
-        epoch, region = wal.end.timeline, self._get_region()
+        epoch = wal.end.timeline
+        region = self._get_region()
         if not self.is_enabled and self._searched_epoch != epoch and self._is_check_due():
             if await has_cluster(self._settings, self._agent.settings.cluster.name, self._get_cluster_id()):
                 self.is_enabled = True
@@ -407,7 +416,8 @@ class Archiver:
 
     async def _publish(self) -> None:
         """Copy the primary's state to the DCS, also after the DCS has lost it."""
-        published, key = None, DcsKeys(self._agent.settings.cluster.name).archive
+        published = None
+        key = DcsKeys(self._agent.settings.cluster.name).archive
         while True:
             await pacing.tick(round(1000 * self._interval_s))
             state = self.state
@@ -418,7 +428,9 @@ class Archiver:
                     published = state
 
     def _list_findings(self) -> list[HealthFinding]:
-        now_ms, limit_ms, findings = monotonic_ms(), self._timeouts.archive_stall_timeout_ms, []
+        now_ms = monotonic_ms()
+        limit_ms = self._timeouts.archive_stall_timeout_ms
+        findings = []
         errors = {task: error for task, (error, since_ms) in self._errors.items() if now_ms - since_ms >= limit_ms}
         if "retention" in errors:
             message = "could not retain WAL for archiving"

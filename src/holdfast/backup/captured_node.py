@@ -117,7 +117,8 @@ async def _recover_data_files(
     source: Path, server: IsolatedServer, wal: ArchivedWal, control: ControlFile, end_lsn: Lsn, progress: StageCallback
 ) -> None:
     """Copy the data directory, and run crash recovery on it."""
-    data_dir, size = server.data_dir, wal.archive.segment_bytes
+    data_dir = server.data_dir
+    size = wal.archive.segment_bytes
     numbers = range(control.redo // size, (end_lsn - 1) // size + 1)
     if missing := [wal.archive.get_segment_name(number) for number in numbers if number not in wal.archive.numbers]:
         raise BackupError(f"WAL segment {missing[0]} is not in the capture: name a repository that has it with --from")

@@ -78,11 +78,14 @@ async def read_listing(repository: Repository) -> BackupListing:
 
 def list_window_bounds(archive: Archive) -> tuple[WindowBounds, ...]:
     """Return the windows. A hole beyond the archiver's position is no gap: it sends segments in parallel."""
-    bounds, mark = [], archive.mark
+    bounds = []
+    mark = archive.mark
     for window in find_recoverable_windows(archive):
-        end_ms, missing_segment = window.end_ms, window.missing_segment
+        end_ms = window.end_ms
+        missing_segment = window.missing_segment
         if mark is not None and window.end_lsn >= mark.archived_lsn:
-            end_ms, missing_segment = mark.archived_until_ms, None
+            end_ms = mark.archived_until_ms
+            missing_segment = None
         labels = tuple(backup.label for backup in window.backups)
         bounds.append(WindowBounds(window.start_ms, window.start_lsn, end_ms, window.end_lsn, missing_segment, labels))
     return tuple(bounds)

@@ -44,7 +44,9 @@ class ArchiveFallback:
     """The service, which acts only on the relay."""
 
     def __init__(self, agent: ArchivingAgent, instance: Instance) -> None:
-        self._agent, self._instance, self._timeouts = agent, instance, agent.settings.timeouts
+        self._agent = agent
+        self._instance = instance
+        self._timeouts = agent.settings.timeouts
         self._settings = agent.settings.backup.peer
         self._work_dir = instance.state_dir.absolute() / "archive-fallback"
         self._repository: Repository | None = None
@@ -69,7 +71,9 @@ class ArchiveFallback:
     async def run(self) -> None:
         next_check_ms = 0
         while self._settings.repository is not None:
-            region, is_streaming, has_more = self._find_region(), self._is_streaming(), False
+            region = self._find_region()
+            is_streaming = self._is_streaming()
+            has_more = False
             self._progress_ms = monotonic_ms()
             if region is None or is_streaming:
                 self._installed.clear()
@@ -107,7 +111,8 @@ class ArchiveFallback:
         if self._is_streaming():
             self._report = ArchiveFallbackReport(FallbackState.READY, archived_lsn)
             return False
-        first, size = await self._find_next_segment(archive), archive.segment_bytes
+        first = await self._find_next_segment(archive)
+        size = archive.segment_bytes
         # The primary records its progress only after a batch, so one more segment is always tried.
         numbers = range(first, first + min(_BATCH_SEGMENTS, max(0, (archived_lsn or 0) // size - first) + 1))
         catching_up = ArchiveFallbackReport(FallbackState.CATCHING_UP, archived_lsn)
@@ -127,7 +132,8 @@ class ArchiveFallback:
 
     async def _read_archive(self, repository: Repository) -> Archive:
         """Return the archive without a listing. If the server knows a newer timeline, that one names the segments."""
-        mark, stored = await repository.read_archive_state(), await repository.read_history()
+        mark = await repository.read_archive_state()
+        stored = await repository.read_history()
         local = CommittedHistory(*await run_on_disk_thread(partial(read_newest_history, self._instance.layout.wal_dir)))
         history = stored if stored is not None and stored.timeline > local.timeline else local
         mark = mark if mark is not None and mark.timeline == history.timeline else None
@@ -137,7 +143,9 @@ class ArchiveFallback:
         return await poll_server(self._instance.get_session(_PURPOSE), self._timeouts.agent_statement_timeout_ms)
 
     async def _find_next_segment(self, archive: Archive) -> int:
-        poll, size, wal_dir = await self._poll(), archive.segment_bytes, self._instance.layout.wal_dir
+        poll = await self._poll()
+        size = archive.segment_bytes
+        wal_dir = self._instance.layout.wal_dir
         end, history = await find_wal_position(poll, self._instance, _PURPOSE)
         lsn = poll.replay_lsn or end.lsn  # the WAL beyond it can be part of a record that a failover has discarded
         position = WalPosition(find_timeline_at(lsn, end.timeline, history), lsn)
@@ -158,7 +166,8 @@ class ArchiveFallback:
 
     async def _install(self, repository: Repository, archive: Archive, numbers: range) -> int:
         """Fetch segments and write them into ``pg_wal`` in order, up to the first missing one. Return their number."""
-        spool_dir, count = self._work_dir / "spool", 0
+        spool_dir = self._work_dir / "spool"
+        count = 0
         await run_on_disk_thread(partial(empty_directory, spool_dir))
         paths = [spool_dir / archive.get_segment_name(number) for number in numbers]
         fetches = [asyncio.create_task(repository.engine.fetch_wal(path.name, path)) for path in paths]
@@ -170,7 +179,8 @@ class ArchiveFallback:
                     self._agent.event_log.record("archive.fallback_started", self._agent.epoch, segment=path.name)
                 await run_on_disk_thread(partial(self._write, archive, number, path))
                 self._installed.add(path.name)
-                count, self._progress_ms = count + 1, monotonic_ms()
+                count = count + 1
+                self._progress_ms = monotonic_ms()
         finally:
             await cancel_and_wait(*fetches)
             await run_on_disk_thread(partial(empty_directory, spool_dir))
@@ -178,7 +188,9 @@ class ArchiveFallback:
 
     def _write(self, archive: Archive, number: int, path: Path) -> None:
         """Install a segment. Only then does its timeline get a history file, which a promotion would have to exceed."""
-        size, wal_dir, user = archive.segment_bytes, self._instance.layout.wal_dir, self._instance.user
+        size = archive.segment_bytes
+        wal_dir = self._instance.layout.wal_dir
+        user = self._instance.user
         if not holds_segment(path, number * size, size):
             raise BackupError(f"archived WAL segment {path.name} does not begin at {Lsn(number * size)}: it is damaged")
         install_segment(path, wal_dir, user)
@@ -189,7 +201,8 @@ class ArchiveFallback:
 
         It does not look there while a walreceiver exists, and an attempt to connect can hang for minutes.
         """
-        waits, previous = 0, await self._poll()
+        waits = 0
+        previous = await self._poll()
         terminated: set[int] = set()
         while waits < _FINAL_WAITS and self._find_region() is not None:
             await asyncio.sleep(FALLBACK_POLL_INTERVAL_S)
@@ -197,7 +210,9 @@ class ArchiveFallback:
             if poll.walreceiver_status == "streaming" and poll.has_received_wal:
                 return
             if poll.replay_lsn != previous.replay_lsn:
-                waits, previous, self._progress_ms = 0, poll, monotonic_ms()
+                waits = 0
+                previous = poll
+                self._progress_ms = monotonic_ms()
             pids = set(poll.walreceiver_pids) - terminated
             waits += bool(pids) or poll.is_waiting_to_retry
             terminated |= pids

@@ -202,7 +202,8 @@ def build_routes(runner: JobRunner | None) -> list[ServiceRoute]:
         job_id = request.query.get("id", "")
         try:
             if request.method == "POST":
-                kind, parameters = request.query.get("kind", ""), await request.json()
+                kind = request.query.get("kind", "")
+                parameters = await request.json()
                 return web.json_response(body=(await asyncio.shield(runner.start(kind, parameters))).to_json())
         except ValueError:
             return build_error_response(ConfigurationError("the body must be JSON"))

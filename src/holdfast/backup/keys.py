@@ -32,7 +32,8 @@ _REQUIRED_BY = "an encrypted backup repository"
 async def read_passphrase(settings: BackupSettings) -> str | None:
     """Return the passphrase, or None if none is configured. Raises `ConfigurationError` and `BackupError`."""
     if settings.key_file is not None:
-        setting, passphrase = "backup.key_file", await asyncio.to_thread(read_secret, settings.key_file)
+        setting = "backup.key_file"
+        passphrase = await asyncio.to_thread(read_secret, settings.key_file)
     elif settings.key_command:
         setting = "backup.key_command"
         try:
@@ -82,7 +83,8 @@ class DataKey:
 
 def generate_wrapped_key(passphrase: str) -> str:
     """Return a new data key, encrypted with ``passphrase``. Takes about 0.2 s."""
-    salt, identity = os.urandom(16), import_pyrage(_REQUIRED_BY).x25519.Identity.generate()
+    salt = os.urandom(16)
+    identity = import_pyrage(_REQUIRED_BY).x25519.Identity.generate()
     return f"{salt.hex()}:{_derive_cipher(passphrase, salt).encrypt(str(identity).encode()).decode()}"
 
 

@@ -95,7 +95,8 @@ async def dump_databases(
 
     Raises `ConfigurationError` for an unknown or closed database, `PostgresError` and `BackupError`.
     """
-    started_ms, session = round(time.time() * 1000), instance.new_session()
+    started_ms = round(time.time() * 1000)
+    session = instance.new_session()
     try:
         lsn = Lsn.parse((await session.fetch(_LSN_SQL))[0][0])
     finally:
@@ -115,7 +116,8 @@ async def dump_databases(
         async with _export_snapshot(conninfo, database) as options:
             command = [locate("pg_dump"), "--format=custom", *options]
             files.append(await _dump(store, f"{number}.dump", database, command, variables))
-    size_bytes, now_ms = sum(file.size_bytes for file in files), round(time.time() * 1000)
+    size_bytes = sum(file.size_bytes for file in files)
+    now_ms = round(time.time() * 1000)
     return BackupRecord(
         label, BackupKind.LOGICAL, started_ms, now_ms, timeline, lsn, lsn, size_bytes, size_bytes, files=tuple(files)
     )
@@ -192,7 +194,8 @@ async def require_stored(store: ObjectStore, backup: BackupRecord) -> None:
 
 def _download(store: ObjectStore, label: str, file: DumpFile, target: Writable) -> None:
     """Write a file's content to ``target``. Blocks. Raises `BackupError`, possibly after it has written something."""
-    name, stream = f"{_DIRECTORY}/{label}/{file.name}", _ChecksumStream(target)
+    name = f"{_DIRECTORY}/{label}/{file.name}"
+    stream = _ChecksumStream(target)
     exists = store.read_stream(name, stream)
     if not exists or stream.digest.hexdigest() != file.sha256:
         problem = "does not match its checksum" if exists else "is missing"
@@ -231,7 +234,8 @@ async def verify_dumps(
     store: ObjectStore, backup: BackupRecord, installation: Installation, progress: JobProgress
 ) -> VerificationRecord:
     """Compare the checksums, and have pg_restore convert each dump to SQL, which reads all of its data."""
-    started_s, error = time.time(), None
+    started_s = time.time()
+    error = None
     try:
         for number, file in enumerate(backup.files):
             progress("reading the dumps", number / len(backup.files))

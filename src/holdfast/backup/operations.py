@@ -207,7 +207,8 @@ async def expire_backups(cluster: ClusterClient, progress: JobProgress, *, dry_r
         return await run_job(
             cluster, await _find_primary(cluster), JobKind.EXPIRY.qualify(repo), BackupRequest(), ExpiryPlan, progress
         )
-    listing, policy = await fetch_listing(cluster, repo), await cluster.read_policy()
+    listing = await fetch_listing(cluster, repo)
+    policy = await cluster.read_policy()
     if await _has_job(cluster, repo):  # an expiry would wait for the running backup
         listing = replace(listing, incomplete=())
     return plan_expiry(listing, policy.backup_retention_days, round(time.time() * 1000))
@@ -258,7 +259,8 @@ async def read_summary(cluster: ClusterClient, repo: int = 1) -> BackupSummary |
 async def read_backup_status(cluster: ClusterClient, primary: NodeReport | None) -> BackupStatus | None:
     """Describe the backups without contacting the repository; return None if the DCS is unavailable."""
     try:
-        summary, jobs = await read_summary(cluster) or BackupSummary(), await list_jobs(cluster)
+        summary = await read_summary(cluster) or BackupSummary()
+        jobs = await list_jobs(cluster)
         entry = await cluster.dcs().get(DcsKeys(cluster.name).archive)
         stored = None if entry is None else ArchiveState.from_json(entry.value)
         second_archive = None if primary is None else primary.second_archive
@@ -282,7 +284,8 @@ async def _find_primary(cluster: ClusterClient) -> str:
 
 async def _find_standby(cluster: ClusterClient) -> str | None:
     """Return a streaming standby, preferably one that is not meant to be promoted."""
-    policy, reports = await cluster.read_policy(), await cluster.fetch_required_reports(*cluster.nodes)
+    policy = await cluster.read_policy()
+    reports = await cluster.fetch_required_reports(*cluster.nodes)
     names = [
         name
         for name, report in reports.items()

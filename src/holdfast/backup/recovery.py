@@ -101,7 +101,9 @@ class Recovery:
     def __init__(
         self, repository: Repository, wal: ArchivedWal, server: IsolatedServer, progress: StageCallback
     ) -> None:
-        self.repository, self.wal, self.server = repository, wal, server
+        self.repository = repository
+        self.wal = wal
+        self.server = server
         self._tablespace_dir = server.work_dir / "tablespaces"
         self._progress = progress
         self.pins = AsyncExitStack()
@@ -118,7 +120,8 @@ class Recovery:
 
         Returns the backup's configuration files, which are replaced by one that needs nothing of the source's host.
         """
-        server, backup = self.server, plan.backup
+        server = self.server
+        backup = plan.backup
         tablespace_dir = self._tablespace_dir = tablespace_dir or self._tablespace_dir
         for directory in (server.data_dir, tablespace_dir):
             if any(not entry.name.startswith((LOST_AND_FOUND, CLAIM_PREFIX)) for entry in list_entries(directory)):
@@ -214,7 +217,8 @@ class Recovery:
         return None
 
     async def _prepare_replay(self, plan: RestorePlan) -> dict[str, str]:
-        server, history = self.server, plan.archive.history
+        server = self.server
+        history = plan.archive.history
         for name in _STALE_FILES:
             (server.data_dir / name).unlink(missing_ok=True)
         server.data_dir.chmod(0o700)
@@ -243,7 +247,9 @@ class Recovery:
         PostgreSQL names the target timeline as the parent even if replay stopped on an ancestor. Standbys could not
         follow such a history.
         """
-        wal_dir, archive, log = self.server.data_dir / "pg_wal", plan.archive, self._read_log()
+        wal_dir = self.server.data_dir / "pg_wal"
+        archive = plan.archive
+        log = self._read_log()
         timeline = max(list_timelines(wal_dir), default=1)
         history = read_history(wal_dir, timeline) if timeline > archive.history.timeline else None
         minimum = plan.stop.position + plan.stop.inclusive if isinstance(plan.stop.position, Lsn) else 0
@@ -274,7 +280,10 @@ class _SegmentFeeder:
     def __init__(
         self, wal: ArchivedWal, plan: RestorePlan, server: IsolatedServer, progress: StageCallback, tablespace_dir: Path
     ) -> None:
-        self._wal, self._plan, self._server, self._progress = wal, plan, server, progress
+        self._wal = wal
+        self._plan = plan
+        self._server = server
+        self._progress = progress
         self._tablespace_dir = tablespace_dir
         self._requests: asyncio.Queue[str] = asyncio.Queue()
         self._prepared: dict[int, asyncio.Task[Path]] = {}
@@ -304,7 +313,8 @@ class _SegmentFeeder:
 
     async def run(self) -> None:
         """Answer requests until cancelled. A failure is raised only when replay needs the segment concerned."""
-        archive, numbers = self._plan.archive, self._plan.numbers
+        archive = self._plan.archive
+        numbers = self._plan.numbers
         stop = self._plan.stop.position
         last = min(numbers[-1], (stop + PAGE_BYTES) // archive.segment_bytes) if isinstance(stop, Lsn) else numbers[-1]
         transferred = self._server.work_dir / "segment"

@@ -73,7 +73,8 @@ def find_due_job(view: ScheduleInput) -> JobKind | None:
     if view.is_primary:
         due_ms = {JobKind.BACKUP: _find_backup_time(view), JobKind.EXPIRY: _find_expiry_time(view.summary), **due_ms}
     for kind, at_ms in due_ms.items():
-        start_ms, last = max(at_ms, view.settled_ms), attempts.get(kind)
+        start_ms = max(at_ms, view.settled_ms)
+        last = attempts.get(kind)
         if last is not None:
             start_ms = max(start_ms, last.at_ms + min(FIRST_RETRY_MS << min(last.count - 1, 16), MAX_RETRY_MS))
         if kind is JobKind.VERIFICATION and (view.is_primary or (last is not None and last.node == view.node)):
@@ -87,7 +88,8 @@ def choose_scheduled_kind(view: ScheduleInput) -> BackupKind:
     is_full_due = view.now_ms >= _find_next_time(
         view.summary.newest_full, view.policy.backup_full_interval_h, view.policy
     )
-    full, history = view.summary.newest_full, view.history
+    full = view.summary.newest_full
+    history = view.history
     is_full_due |= full is not None and history is not None and not full.backup.is_on(view.epoch, history)
     return BackupKind.FULL if is_full_due else BackupKind.DIFFERENTIAL
 
@@ -103,7 +105,8 @@ def has_usable_base(backups: Sequence[ListedBackup], engine_labels: Collection[s
 
 
 def _find_backup_time(view: ScheduleInput) -> float:
-    summary, policy = view.summary, view.policy
+    summary = view.summary
+    policy = view.policy
     if not policy.backup_full_interval_h:
         return math.inf
     if view.is_newest_outdated:
@@ -125,7 +128,8 @@ def _find_next_time(previous: ListedBackup | None, interval_h: int, policy: Poli
 
 def _find_test_time(view: ScheduleInput) -> float:
     """Return when the newest physical backup is to be restored."""
-    summary, interval_ms = view.summary, view.policy.backup_verification_interval_h * HOUR_MS
+    summary = view.summary
+    interval_ms = view.policy.backup_verification_interval_h * HOUR_MS
     if not interval_ms or summary.newest is None or summary.newest_full is None or view.is_newest_outdated:
         return math.inf
     last = summary.last_tested

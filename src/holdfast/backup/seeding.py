@@ -31,14 +31,18 @@ class Seeder:
     """The alternative to pg_basebackup that the policy's ``seed_from_backup`` selects."""
 
     def __init__(self, agent: ArchivingAgent, instance: Instance, archiver: Archiver) -> None:
-        self._agent, self._instance, self._archiver = agent, instance, archiver
+        self._agent = agent
+        self._instance = instance
+        self._archiver = archiver
         self._used_label: str | None = None
 
     async def seed(self, data_dir: Path, wal_dir: Path, progress: ProgressCallback) -> bool:
         """Implement `holdfast.postgres.rejoin.Seed`. A failure is recorded as an event."""
         if not self._agent.policy.seed_from_backup or self._archiver.is_standby_region:
             return False
-        instance, timeout, reported = self._instance, asyncio.timeout(_STALL_TIMEOUT_S), None
+        instance = self._instance
+        timeout = asyncio.timeout(_STALL_TIMEOUT_S)
+        reported = None
 
         def report(stage: str, fraction: float | None) -> None:
             nonlocal reported
@@ -75,7 +79,8 @@ class Seeder:
         self, repository: Repository, backup: BackupRecord, data_dir: Path, wal_dir: Path, progress: ProgressCallback
     ) -> int:
         """Return the number of files that did not have to be read from the repository."""
-        instance, stage = self._instance, f"restoring backup {backup.label}"
+        instance = self._instance
+        stage = f"restoring backup {backup.label}"
         make_directory(data_dir, instance.user)
         if backup.size_bytes > get_free_bytes(data_dir):
             raise BackupError(f"{data_dir} has too little free space for backup {backup.label}")
@@ -135,7 +140,8 @@ class Seeder:
         numbers = range(backup.start_lsn // archive.segment_bytes, window.end_lsn // archive.segment_bytes)
         if len(numbers) * archive.segment_bytes > get_free_bytes(wal_dir):
             raise BackupError(f"{wal_dir} has too little free space for the WAL since backup {backup.label}")
-        fetch, installation = repository.engine.fetch_wal, self._instance.installation
+        fetch = repository.engine.fetch_wal
+        installation = self._instance.installation
         async with open_archived_wal(archive, fetch, installation, wal_dir / "incoming") as wal:
             for done, number in enumerate(numbers):
                 progress("fetching archived WAL", done / len(numbers))

@@ -67,7 +67,8 @@ def install_segment(source: Path, wal_dir: Path, owner: OsUser | None) -> None:
     An existing file is completed in place. A walsender that has it open would not notice a replacement, and a
     walreceiver can only write the same bytes.
     """
-    content, temporary = source.read_bytes(), wal_dir / "xlogtemp.holdfast"
+    content = source.read_bytes()
+    temporary = wal_dir / "xlogtemp.holdfast"
     try:
         if not (wal_dir / source.name).exists():
             write_atomically(temporary, content, owner, synced=True)
@@ -85,7 +86,8 @@ def holds_segment(path: Path, start_lsn: int, segment_bytes: int) -> bool:
     """Return whether a file exists and has the size and first page of a segment, unlike a recycled file. Blocks."""
     try:
         with path.open("rb") as file:
-            header, size = file.read(_PAGE_ADDRESS.size), file.seek(0, 2)
+            header = file.read(_PAGE_ADDRESS.size)
+            size = file.seek(0, 2)
     except FileNotFoundError:
         return False
     return size == segment_bytes and _PAGE_ADDRESS.unpack(header) == (start_lsn,)
@@ -98,7 +100,8 @@ def build_segment_route(find_wal: Callable[[], LocalWal | None] | None) -> Servi
     """
 
     async def handle(request: web.Request) -> web.StreamResponse:
-        name, wal = request.query.get("name", ""), None if find_wal is None else find_wal()
+        name = request.query.get("name", "")
+        wal = None if find_wal is None else find_wal()
         if wal is None and find_wal is not None:
             raise web.HTTPServiceUnavailable(text="the server is not running")
         if wal is None or not re.fullmatch(_NAME_PATTERN, name) or not wal.is_complete(name):

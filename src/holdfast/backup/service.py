@@ -77,7 +77,10 @@ class BackupService:
         runner: JobRunner,
         report_findings: Callable[[list[HealthFinding]], None],
     ) -> None:
-        self._agent, self._instance, self._archiver, self._runner = agent, instance, archiver, runner
+        self._agent = agent
+        self._instance = instance
+        self._archiver = archiver
+        self._runner = runner
         self._recorder = recorder
         self._number = archiver.number
         self._report_findings: Callable[[list[HealthFinding]], None] = lambda findings: report_findings(
@@ -145,7 +148,8 @@ class BackupService:
         if not is_serving or not (self._settings.scheduled or self._archiver.is_enabled):
             return
         if self._epoch != agent.epoch:
-            self._epoch, self._epoch_seen_ms = agent.epoch, self._get_time_ms()
+            self._epoch = agent.epoch
+            self._epoch_seen_ms = self._get_time_ms()
         if await self._read_summary() is None and self._archiver.is_enabled:  # the DCS has lost it
             if is_primary:
                 await self._runner.start(JobKind.PREPARATION.qualify(self._number), {"is_scheduled": True})
@@ -159,10 +163,14 @@ class BackupService:
                 self._scheduled_test_id = job.id
 
     def _build_view(self) -> rules.ScheduleInput:
-        agent, archive = self._agent, self._archiver.state
-        now_ms, gap_lsn = self._get_time_ms(), max((gap.end_lsn for gap in archive.gaps), default=0) if archive else 0
+        agent = self._agent
+        archive = self._archiver.state
+        now_ms = self._get_time_ms()
+        gap_lsn = max((gap.end_lsn for gap in archive.gaps), default=0) if archive else 0
         seen_ms = self._epoch_seen_ms if self._epoch == agent.epoch else now_ms
-        node, is_primary, wal = self._instance.node, agent.serves_writes(), self._archiver.find_local_wal()
+        node = self._instance.node
+        is_primary = agent.serves_writes()
+        wal = self._archiver.find_local_wal()
         history = wal.history if wal is not None and wal.end.timeline == agent.epoch else None
         return rules.ScheduleInput(
             self._summary, agent.policy, now_ms, node, is_primary, agent.epoch, seen_ms, gap_lsn, history
@@ -173,7 +181,8 @@ class BackupService:
 
     async def _read_summary(self) -> BackupSummary | None:
         """Update the cached summary, and return it unless the DCS has none of the configured repository."""
-        entry, summary = await self._agent.dcs.get(self._key), None
+        entry = await self._agent.dcs.get(self._key)
+        summary = None
         with contextlib.suppress(StoredStateError):
             summary = None if entry is None else BackupSummary.from_json(entry.value)
         if summary is not None and summary.repository != self._settings.repository:
@@ -246,7 +255,9 @@ class BackupService:
 
     async def _run_as_primary(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run ``work``, and cancel it with `NotPrimaryError` when this node's epoch ends."""
-        agent, epoch, node = self._agent, self._agent.epoch, self._instance.node
+        agent = self._agent
+        epoch = self._agent.epoch
+        node = self._instance.node
         if not agent.serves_writes():
             raise NotPrimaryError(f"{node} is not the primary: run the command again")
         task = asyncio.ensure_future(work())
@@ -293,7 +304,8 @@ class BackupService:
     ) -> tuple[Repository, BackupRecord]:
         """Return a backup whose WAL is archived, and which therefore survives every failover."""
         progress("opening the repository", None)
-        instance, repository = self._instance, await self._enable(request)
+        instance = self._instance
+        repository = await self._enable(request)
         engine = repository.engine
         kind = request.kind or rules.choose_scheduled_kind(self._build_view())
         if kind is not BackupKind.FULL and not rules.has_usable_base(
@@ -317,7 +329,8 @@ class BackupService:
         return repository, backup
 
     async def _dump(self, request: BackupRequest, progress: JobProgress) -> BackupRecord:
-        agent, repository = self._agent, await self._archiver.get_repository()
+        agent = self._agent
+        repository = await self._archiver.get_repository()
         if not (agent.serves_reads() or agent.serves_writes()):
             raise NotPrimaryError(f"{self._instance.node} is neither the primary nor streaming: run the command again")
         async with logical.send_feedback(self._instance):
@@ -338,7 +351,8 @@ class BackupService:
         return backup
 
     async def _verify(self, request: BackupRequest, progress: JobProgress) -> VerificationRecord:
-        instance, epoch = self._instance, self._agent.epoch
+        instance = self._instance
+        epoch = self._agent.epoch
         if self._summary.newest is None and self._summary.newest_logical is None and not self._archiver.is_enabled:
             raise ConfigurationError("the cluster has no backup: run `holdfast backup create`")
         try:
@@ -396,7 +410,8 @@ class BackupService:
             del self.reserved_bytes[self._number]
 
     async def _expire(self, request: BackupRequest, progress: JobProgress) -> ExpiryPlan:
-        listing, now_ms = await self.read_listing(), self._get_time_ms()
+        listing = await self.read_listing()
+        now_ms = self._get_time_ms()
         plan = rules.plan_expiry(listing, self._agent.policy.backup_retention_days, now_ms)
         if listing.backups or listing.incomplete:
             progress("removing backups and WAL", None)

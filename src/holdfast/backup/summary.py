@@ -152,7 +152,8 @@ def build_status(
     summary: BackupSummary, archive: ArchiveState | None, end_lsn: int | None, jobs: Sequence[JobStatus], now_ms: int
 ) -> BackupStatus:
     """Extend the summary's last window by what has been archived since. ``end_lsn`` is the primary's end of WAL."""
-    windows, newest = summary.windows, summary.newest or summary.newest_logical
+    windows = summary.windows
+    newest = summary.newest or summary.newest_logical
     if windows and windows[-1].missing_segment is None and archive is not None:
         last = windows[-1]
         if gap_lsns := [gap.start_lsn for gap in archive.gaps if gap.start_lsn >= last.start_lsn]:

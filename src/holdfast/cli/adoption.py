@@ -79,7 +79,8 @@ def _run(
         client = parse_client_settings(text, config)
         if dry_run:
             client = client.model_copy(update={"dcs": await build_dry_run_settings(client.dcs, client.cluster.name)})
-        cluster, report = ClusterClient(client), StepPrinter(quiet=as_json)
+        cluster = ClusterClient(client)
+        report = StepPrinter(quiet=as_json)
         try:
             async with open_server(settings) as server:
                 plan = await build_plan(settings, server, cluster.dcs())

@@ -217,11 +217,13 @@ class _ProgressPrinter:
 
     def __init__(self) -> None:
         self._print = StepPrinter(err=True)
-        self._phase, self._printed_s = "", 0.0
+        self._phase = ""
+        self._printed_s = 0.0
 
     def __call__(self, phase: str, fraction: float | None) -> None:
         if phase != self._phase or time.monotonic() - self._printed_s >= _PROGRESS_INTERVAL_S:
-            self._phase, self._printed_s = phase, time.monotonic()
+            self._phase = phase
+            self._printed_s = time.monotonic()
             self._print(phase[:1].lower() + phase[1:] + (f": {100 * fraction:.0f} %" if fraction else ""))
 
 

@@ -83,7 +83,8 @@ def renew(files: tuple[Path, ...], ca_dir: Path, days: int | None, as_json: bool
 def _write(files: Sequence[CertificateFile], ca_dir: Path, days: int | None, *, as_json: bool) -> None:
     from holdfast.system.security.pki import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority
 
-    authority, days = CertificateAuthority.load(ca_dir), days or CERTIFICATE_VALIDITY_DAYS
+    authority = CertificateAuthority.load(ca_dir)
+    days = days or CERTIFICATE_VALIDITY_DAYS
     for file in files:
         file.write(authority, days)
         if not as_json:

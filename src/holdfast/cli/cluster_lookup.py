@@ -37,7 +37,8 @@ def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]], *, disc
 
     configure_quiet_logs()
     source, path = _select_source()
-    cluster, command = _open_cluster(source, path), _get_command_name()
+    cluster = _open_cluster(source, path)
+    command = _get_command_name()
 
     async def run() -> T:
         try:
@@ -58,7 +59,8 @@ def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]], *, disc
 
 def _get_command_name() -> str:
     """Return the words of the running command, without the program's name."""
-    context, words = click.get_current_context(silent=True), []
+    context = click.get_current_context(silent=True)
+    words = []
     while context is not None and context.parent is not None:
         words.append(context.info_name or "")
         context = context.parent

@@ -116,7 +116,8 @@ def unset(
     """Remove parameters or HBA rules from the cluster-wide configuration."""
     if not names and not rules:
         raise click.UsageError("Give NAME or --hba RULE.")
-    removed_names, removed_rules = {name.lower() for name in names}, set(map(normalize_rule, rules))
+    removed_names = {name.lower() for name in names}
+    removed_rules = set(map(normalize_rule, rules))
 
     def edit(current: ClusterConfig) -> _Values:
         missing_rules = removed_rules - set(map(normalize_rule, current.hba))
@@ -145,7 +146,8 @@ def edit_values(file: Path | None, canary: bool, observe: int | None, dry_run: b
     base = _read_snapshot()
     with tempfile.NamedTemporaryFile("w", prefix="holdfast-config-", suffix=".toml", delete=False) as draft:
         draft.write(format_document(base.config))
-    path, is_used = Path(draft.name), False
+    path = Path(draft.name)
+    is_used = False
     try:
         click.edit(filename=draft.name)
         edited = parse_document(read_config(path, "the edited file"))
@@ -191,7 +193,8 @@ def parse_document(text: str) -> _Values:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"the configuration is not valid TOML: {error}") from error
-    table, rules = document.pop("parameters", None), document.pop("hba", [])
+    table = document.pop("parameters", None)
+    rules = document.pop("hba", [])
     if document or not isinstance(table, dict) or not isinstance(rules, list):
         raise ConfigurationError("the configuration must consist of `hba = [...]`, followed by a table `[parameters]`")
     return _flatten(table, ""), [str(rule).strip() for rule in rules]
@@ -227,7 +230,8 @@ def _change(
     from holdfast.cluster.ops import cluster_config
 
     async def change(cluster: ClusterClient) -> ConfigChangeResult | CanaryReport:
-        snapshot, progress = base or await cluster_config.read_config(cluster), StepPrinter(quiet=as_json)
+        snapshot = base or await cluster_config.read_config(cluster)
+        progress = StepPrinter(quiet=as_json)
         parameters, hba = edit(snapshot.config)
         if observation_s is None or (parameters, tuple(hba)) == (snapshot.config.parameters, snapshot.config.hba):
             return await cluster_config.change_config(
@@ -238,7 +242,8 @@ def _change(
         make_plan = partial(preflight.plan_config_change, cluster, snapshot, parameters, hba)
         return await operations.run_canary(cluster, make_plan, progress, observation_s=observation_s, dry_run=dry_run)
 
-    result, fields = run_with_cluster(change), {}
+    result = run_with_cluster(change)
+    fields = {}
     if not isinstance(result, cluster_config.ConfigChangeResult):
         fields = print_report(result, as_json)
         assert result.config is not None

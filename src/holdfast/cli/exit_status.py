@@ -17,7 +17,11 @@ import click
 from holdfast.cli.output import echo, expand_commands
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 
-EXIT_FAILED, EXIT_BAD_INPUT, EXIT_BUG, EXIT_INTERRUPTED, EXIT_TERMINATED = 1, 2, 70, 130, 143
+EXIT_FAILED = 1
+EXIT_BAD_INPUT = 2
+EXIT_BUG = 70
+EXIT_INTERRUPTED = 130
+EXIT_TERMINATED = 143
 
 _DAEMON_COMMANDS = {"agent", "proxy", "supervise", "witness"}
 

@@ -121,7 +121,8 @@ def show(
         run_with_cluster(lambda cluster: _follow(cluster, number))
         return
     log = _read_incidents()
-    selected, objectives = log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability)
+    selected = log.get_incident(number)
+    objectives = _resolve_objectives(log, rto_ms, rpo_ms, availability)
     if as_json:
         print_json({**_serialize_incident(selected, objectives), "source": "dcs" if log.from_dcs else "agents"})
         return
@@ -160,7 +161,8 @@ def report(
     if len(by_format) < len(outputs):
         raise click.UsageError("--output may be given only once for each format.")
     log = _read_incidents()
-    selected, objectives = log.get_incident(number), _resolve_objectives(log, rto_ms, rpo_ms, availability)
+    selected = log.get_incident(number)
+    objectives = _resolve_objectives(log, rto_ms, rpo_ms, availability)
     lost_reports = log.get_lost_reports(selected)
     written = {}
     for kind, path in (by_format or {"html": Path(f"incident-{selected.number}.html")}).items():

@@ -69,6 +69,7 @@ def _format_suggestion(suggestion: IndexSuggestion) -> Iterator[str]:
     since = datetime.fromtimestamp(suggestion.at_ms / 1000).astimezone()
     yield f"{suggestion.id}  {suggestion.status.value:8}  since {since:%Y-%m-%d %H:%M:%S %Z}  {suggestion.statement}"
     basis = "confirmed by the planner" if proposal.is_verified else "unverified estimate: hypopg is not installed"
-    indent, cancels = " " * 14, pluralize(suggestion.cancel_count, "time")
+    indent = " " * 14
+    cancels = pluralize(suggestion.cancel_count, "time")
     yield f"{indent}{proposal.database}: {proposal.display_name}, {proposal.cost_ratio:.0f} times cheaper ({basis})"
     yield f"{indent}canceled {cancels}; estimated index size {proposal.size_bytes / 1024**2:.0f} MB"

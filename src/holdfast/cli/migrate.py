@@ -63,7 +63,8 @@ def _common_options(command: CommandT) -> CommandT:
     """Add the options that `_execute` takes."""
     command = cluster_options(json_option(command))
     for name, (minimum, text) in reversed(_LIMITS.items()):
-        option, default = f"--{name.replace('_', '-')}", getattr(_DEFAULTS, name)
+        option = f"--{name.replace('_', '-')}"
+        default = getattr(_DEFAULTS, name)
         command = click.option(option, type=click.IntRange(minimum), default=default, show_default=True, help=text)(
             command
         )

@@ -35,7 +35,8 @@ class Rehearser:
         if key_file is not None:
             self._settings = self._settings.model_copy(update={"key_file": key_file, "key_command": ()})
         self._bin_dir = node.postgres.bin_dir if node else None
-        self._work_dir, self._as_json = work_dir, as_json
+        self._work_dir = work_dir
+        self._as_json = as_json
 
     async def run(self, cluster: ClusterClient, request: RehearsalRequest) -> Rehearsal:
         state = await cluster.read_cluster_state()

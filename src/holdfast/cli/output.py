@@ -92,7 +92,8 @@ def _format_cluster_option(arguments: str) -> str:
     selected = get_cluster_option()
     if selected is None or " --dir" in arguments or " --config" in arguments:
         return ""
-    ctx, (option, path) = click.get_current_context(), selected
+    ctx = click.get_current_context()
+    option, path = selected
     command: click.Command | None = ctx.find_root().command
     for word in arguments.split():
         if not isinstance(command, click.Group):
@@ -129,7 +130,8 @@ class ProgressBars:
         """Update the current bar, or start a new one if ``label`` has changed."""
         if label != self._label:
             self.finish()
-            self._label, self._shown = label, 0
+            self._label = label
+            self._shown = 0
             self._bar = click.progressbar(length=max(total, 1), label=label, hidden=self._hidden)
             self._bar.__enter__()
         assert self._bar is not None

@@ -167,7 +167,8 @@ class _ProgressPrinter:
         now_s = time.monotonic()
         if self._hidden or now_s - self._last_print_s < _PROGRESS_INTERVAL_S:
             return
-        self._last_print_s, self._line_open = now_s, True
+        self._last_print_s = now_s
+        self._line_open = True
         done = "" if fraction is None else f", {fraction:.0%} of the ledger"
         click.echo(f"\r  {format_count(entries)} entries read{done} ", err=True, nl=False)
 
@@ -207,7 +208,8 @@ def _print_result(result: ReconcileResult, ledger: str) -> None:
     from holdfast.incident.forensics.reconcile.matcher import count_by_action
     from holdfast.incident.forensics.reconcile.rules import RULES, ReconcileAction
 
-    entries, rows = count_by_action(result.entry_counts), count_by_action(result.row_counts)
+    entries = count_by_action(result.entry_counts)
+    rows = count_by_action(result.row_counts)
     total = sum(result.entry_counts.values()), sum(result.row_counts.values())
     echo(f"{ledger} against {result.table}: {_format_counts(*total)}")
     for action in ReconcileAction:

@@ -55,14 +55,16 @@ def restart(
         raise click.UsageError("--abort restarts nothing: omit --agents, --pending and --force.")
     if canary and (agents or abort or force):
         raise click.UsageError("--canary tests a pending restart of PostgreSQL: omit --agents, --abort and --force.")
-    progress, fields = StepPrinter(quiet=as_json), {}
+    progress = StepPrinter(quiet=as_json)
+    fields = {}
     if (observation_s := get_observation_s(canary, observe)) is not None:
         from holdfast.change.canary.operations import run_canary
         from holdfast.change.canary.preflight import plan_pending_restart
 
         test = partial(run_canary, progress=progress, observation_s=observation_s, dry_run=dry_run)
         report = run_with_cluster(lambda cluster: test(cluster, partial(plan_pending_restart, cluster)))
-        fields, pending = print_report(report, as_json), True
+        fields = print_report(report, as_json)
+        pending = True
     if abort:
         run_with_cluster(lambda cluster: abort_rolling_restart(cluster, progress, dry_run=dry_run))
         if as_json:

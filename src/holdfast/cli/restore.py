@@ -110,7 +110,8 @@ def restore(
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
-    options, target = _Options(**values), _parse_target(to_time, to_lsn, to_xid, before_xid, to_name)
+    options = _Options(**values)
+    target = _parse_target(to_time, to_lsn, to_xid, before_xid, to_name)
     if options.capture is not None:
         if target != RestoreTarget() or options.dry_run or options.label:
             raise click.UsageError(
@@ -155,7 +156,8 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
     from holdfast.core.config.settings import NodeSettings, parse_settings
     from holdfast.deploy.adoption.restore import RestoreRequest, check_destination, require_agent_user, restore_node
 
-    started_s, request = time.time(), None
+    started_s = time.time()
+    request = None
     if options.config is not None:
         settings = parse_settings(read_config(options.config), NodeSettings, str(options.config))
         require_agent_user(options.config, settings)
@@ -330,7 +332,8 @@ async def _serve_capture(options: _Options, directory: Path) -> None:
         capture, source = await run_in_thread(unpack_capture, directory, options.identity, scratch_dir)
         repository = await _open_source(options, scratch_dir) if options.source or options.config else None
         installation = _find_installation(None, scratch_dir, InstanceLayout(source, source, None).read_major_version())
-        bars, user = ProgressBars(hidden=options.as_json), resolve_os_user(None)
+        bars = ProgressBars(hidden=options.as_json)
+        user = resolve_os_user(None)
         arguments = capture, source, repository, installation, user, scratch_dir / "server", _adapt_bars(bars)
         async with start_captured_node(*arguments) as server:
             bars.finish()

@@ -63,7 +63,8 @@ def format_slo_report(report: SloReport) -> Iterator[str]:
         for o in report.objectives
     ]
     yield from _format_table(rows)
-    window, covered = pluralize(report.window_days, "day"), format_period(report.covered_s)
+    window = pluralize(report.window_days, "day")
+    covered = format_period(report.covered_s)
     yield ""
     yield f"{format_count(report.requests)} requests in the last {window}. The data cover {covered} of that window."
     if report.updated_at_ms is None:
@@ -134,7 +135,8 @@ def history(as_json: bool) -> None:
         return await read_game_day_history(cluster), await cluster.read_policy()
 
     stored, policy = run_with_cluster(read)
-    days, schedule = stored.days, policy.active_game_day_schedule
+    days = stored.days
+    schedule = policy.active_game_day_schedule
     is_suspended = stored.is_suspended and schedule is not None and schedule == stored.schedule
     schedule = None if is_suspended else schedule
     next_ms = None if schedule is None else WeeklySchedule.parse(schedule).find_next_ms(round(time.time() * 1000))

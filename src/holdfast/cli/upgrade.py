@@ -308,7 +308,8 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
     from holdfast.change.upgrade.cutover import STEPS, CutoverOptions, CutoverResult, check_switch, switch_clusters
     from holdfast.change.upgrade.operations import COMMAND
 
-    options, side = CutoverOptions(**choices), "target" if to_target else "source"
+    options = CutoverOptions(**choices)
+    side = "target" if to_target else "source"
 
     async def work(procedure: Procedure, context: Upgrade) -> CutoverResult | None:
         new = context.target if to_target else context.source
@@ -387,7 +388,8 @@ def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
             except HoldfastError as error:  # the loss of the target must not prevent the cleanup of the source
                 progress(f"continuing without the target: {error}")
                 absent = ClusterSettings(name=procedure.data["target"])
-                client, host = ClusterClient(source.settings.model_copy(update={"cluster": absent})), None
+                client = ClusterClient(source.settings.model_copy(update={"cluster": absent}))
+                host = None
 
             async def remove() -> None:
                 if isinstance(client, LocalCluster):

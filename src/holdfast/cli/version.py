@@ -16,7 +16,8 @@ from holdfast import __version__
 @click.option("--json", "as_json", is_flag=True, help="Print JSON on standard output instead of text.")
 def version(as_json: bool) -> None:
     """Print the version of Holdfast, and whether its proxy is compiled."""
-    python, is_compiled = platform.python_version(), _is_proxy_compiled()
+    python = platform.python_version()
+    is_compiled = _is_proxy_compiled()
     if as_json:
         click.echo(json.dumps({"holdfast": __version__, "python": python, "proxy_compiled": is_compiled}, indent=2))
     else:

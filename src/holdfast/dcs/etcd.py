@@ -188,9 +188,11 @@ class EtcdDcs:
                 response = await self._call("/v3/kv/txn", {**body, **on_failure})
                 if not response.body.get("succeeded"):  # another writer, or our own write whose response was lost
                     current = _get_range_entry(response.body)
-                    head, revision = parse_head(current), ABSENT_REVISION if current is None else current.revision
+                    head = parse_head(current)
+                    revision = ABSENT_REVISION if current is None else current.revision
                     continue
-                head, revision = new, response.revision
+                head = new
+                revision = response.revision
             self._heads[event.source] = head, revision
             self._pending_appends.acknowledge(event)
             return stored

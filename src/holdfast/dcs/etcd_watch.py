@@ -104,7 +104,8 @@ class EtcdWatch:
                     return
                 if self._checkpoint is None:
                     self._report_waiting(str(error))
-                previous_state, self._state = self._state, _WatchState.DOWN
+                previous_state = self._state
+                self._state = _WatchState.DOWN
                 if previous_state is not _WatchState.DOWN:
                     _log.warning("dcs.watch_broken", prefix=self._prefix, reason=str(error))
                     yield WatchDisconnected(str(error))

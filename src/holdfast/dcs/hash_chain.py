@@ -208,7 +208,8 @@ class _ChainVerifier:
             self._report(TamperKind.CHANGED, link.number, link.number, message, entry.event)
 
     def _check_link(self, before: ChainEntry, entry: ChainEntry) -> None:
-        left, other = _get_link(before.event), _get_link(entry.event)
+        left = _get_link(before.event)
+        other = _get_link(entry.event)
         if other.number > left.number + 1:
             self._report_missing(left.number + 1, other.number - 1, before.event, entry.event)
         elif other.previous != left.digest and not self._is_reported(left.number):
@@ -262,7 +263,8 @@ def _get_link(event: Event) -> ChainLink:
 
 def describe_differences(left: Event, other: Event) -> Iterator[str]:
     """Yield a description of each field that differs."""
-    before, after = _flatten(left), _flatten(other)
+    before = _flatten(left)
+    after = _flatten(other)
     for name in sorted({*before, *after}):
         if before.get(name) != after.get(name):
             yield f"{name} was {before.get(name, 'missing')}, is {after.get(name, 'missing')}"

@@ -73,13 +73,16 @@ def plan_rebuild(inputs: RebuildInput) -> RebuildPlan | RebuildRefusal:
         + [r.position.timeline for r in counted.values() if r.position is not None]
         + [inputs.existing_state.epoch if inputs.existing_state is not None else 0, inputs.seen_epoch]
     )
-    leader, region = newest.member, inputs.region
+    leader = newest.member
+    region = inputs.region
     epoch = known_epoch + 1 if region is None else region.round_up(known_epoch + 1)
     assert leader is not None
     members = frozenset(r.member for r in counted.values() if r.member is not None and r.member != leader)
-    phase, committed = EpochPhase.ELECTING, LeaderConfiguration(leader, known_epoch, Quorum(members, 0))
+    phase = EpochPhase.ELECTING
+    committed = LeaderConfiguration(leader, known_epoch, Quorum(members, 0))
     if region is not None and not region.is_primary:
-        phase, committed = EpochPhase.STANDBY, LeaderConfiguration(leader, rank_by_wal(newest)[0], NO_QUORUM)
+        phase = EpochPhase.STANDBY
+        committed = LeaderConfiguration(leader, rank_by_wal(newest)[0], NO_QUORUM)
     cluster_state = ClusterState(
         cluster=inputs.cluster,
         cluster_id=str(newest.cluster_id),
@@ -153,7 +156,8 @@ def _is_existing_state_valid(inputs: RebuildInput, known: Sequence[NodeReport]) 
 
 def _has_missed_rejoin(report: NodeReport, inputs: RebuildInput, counted: Mapping[str, NodeReport]) -> bool:
     """Return whether a node is on a timeline of this standby region that the others have left for a lower one."""
-    region, timeline = inputs.region, rank_by_wal(report)[0]
+    region = inputs.region
+    timeline = rank_by_wal(report)[0]
     if region is None or region.is_primary or region.round_up(timeline) != timeline:
         return False
     running = {r.position.timeline for r in counted.values() if r.position and r.status is ServerStatus.STANDBY}

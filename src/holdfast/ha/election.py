@@ -239,7 +239,8 @@ def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     if choice is None or _is_superseded(o, state):
         return ()
     recent_ms = o.now_ms - 2 * o.timeouts.heartbeat_interval_ms
-    leader, failed = state.committed.leader, state.failed_candidates
+    leader = state.committed.leader
+    failed = state.failed_candidates
     missing = find_available_members(o, state, recent_ms) - {r.member for r in o.participants}
     waited_ms = o.now_ms - (o.candidate_ready_since_ms if o.candidate_ready_since_ms is not None else o.now_ms)
     grace_ms = o.timeouts.election_grace_ms if missing - {leader} else 0

@@ -64,7 +64,8 @@ def explain_prevote_failure(
     }
     # If a node is present with its current data directory, its former one cannot return.
     present = {m.node for m in available & committed_members}
-    text, nodes = ", ".join(missing.values()), tuple(name for name in missing if name not in present)
+    text = ", ".join(missing.values())
+    nodes = tuple(name for name in missing if name not in present)
     if not has_enough_participants(committed, available):
         return _explain_missing_participants(committed, text, nodes, rebuilding)
     if not has_enough_participants(committed, available, unverified):
@@ -89,10 +90,8 @@ def explain_prevote_failure(
         for name in others
         if name not in missing
     }
-    text, nodes = (
-        ", ".join(ineligible.values()) or "there is no other node",
-        tuple(name for name in ineligible if name not in present),
-    )
+    text = ", ".join(ineligible.values()) or "there is no other node"
+    nodes = tuple(name for name in ineligible if name not in present)
     zones = ZoneRule(policy, {*responding, *(m.node for m in committed_members)})
     standby = "a node in another zone" if zones.applies_to(available) else "another node"
     message = f"{_format_node_names(available)} could be promoted, but {standby} must confirm the first commit: {text}"
@@ -105,7 +104,8 @@ def _explain_missing_participants(
     committed: LeaderConfiguration, text: str, nodes: tuple[str, ...], rebuilding: Collection[str]
 ) -> FailoverBlocker:
     # A rebuilt data directory is no participant, so waiting is the advice only if no other node can return.
-    quorum, leader = committed.quorum, committed.leader.node
+    quorum = committed.quorum
+    leader = committed.leader.node
     intact = [name for name in ((leader,) if is_async(quorum) else nodes) if name not in rebuilding]
     restore_hint = format_restore_hint(intact, () if intact else rebuilding)
     if is_async(quorum):

@@ -141,7 +141,8 @@ def _forecast_region_promotion(snapshot: ClusterSnapshot, region: RegionHealth) 
     reports = [r for r in snapshot.reports.values() if r is not None]
     problems = [f"{name}: its agent does not answer" for name, r in snapshot.reports.items() if r is None]
     problems += [f"{r.node}: {f.message}" for r in reports for f in r.findings if f.severity is Severity.ALARM]
-    relay, policy = snapshot.cluster_state.relay, snapshot.policy
+    relay = snapshot.cluster_state.relay
+    policy = snapshot.policy
     standbys = [
         (r.node == relay and r.streaming, r.position, r.node)  # a streaming relay has the most WAL
         for r in reports
@@ -155,7 +156,8 @@ def _forecast_region_promotion(snapshot: ClusterSnapshot, region: RegionHealth) 
 
 
 def _find_majority_failure(snapshot: ClusterSnapshot) -> str | None:
-    leader, voters = snapshot.cluster_state.committed.leader.node, snapshot.cluster_state.voters
+    leader = snapshot.cluster_state.committed.leader.node
+    voters = snapshot.cluster_state.voters
     statuses = [r.health_status for name, r in snapshot.reports.items() if r is not None and name in voters]
     failure_votes = [
         v.state.value for v in statuses if v is not None and v.member.node == leader and v.requires_failover
@@ -182,7 +184,8 @@ def _forecast_standby_loss(snapshot: ClusterSnapshot, lost: str) -> StandbyLossF
 
 def forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str]) -> FailoverForecast:
     """Predict the failover after ``lost_nodes``, which include the primary, have failed together."""
-    state, committed = snapshot.cluster_state, snapshot.cluster_state.committed
+    state = snapshot.cluster_state
+    committed = snapshot.cluster_state.committed
     survivors = {
         name: report for name, report in snapshot.reports.items() if name not in lost_nodes and name in state.voters
     }
@@ -353,7 +356,8 @@ def _find_node_problems(name: str, report: NodeReport | None, snapshot: ClusterS
 
 
 def _lag_bytes(reports: NodeReports, leader: Member, candidate: Member) -> int | None:
-    leader_report, candidate_report = reports.get(leader.node), reports.get(candidate.node)
+    leader_report = reports.get(leader.node)
+    candidate_report = reports.get(candidate.node)
     if (
         leader_report is None
         or candidate_report is None

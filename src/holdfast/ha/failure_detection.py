@@ -149,7 +149,8 @@ def _is_reported_stopped(case: DetectionInput) -> bool:
 
 def _check_not_started(case: DetectionInput) -> str | None:
     """Match while the whole cluster starts. The primary's agent and then its server each get `hang_timeout_ms`."""
-    s, limit_ms = case.evidence, case.timeouts.hang_timeout_ms
+    s = case.evidence
+    limit_ms = case.timeouts.hang_timeout_ms
     if (s.agent.seen_primary_ms or 0) >= s.since_ms:
         return None
     # A server that has just started answers while its agent's last report still says that it is stopped.
@@ -178,7 +179,8 @@ def _check_process_gone(case: DetectionInput) -> str | None:
 
 
 def _check_refused(case: DetectionInput) -> str | None:
-    agent, sql = case.evidence.agent, case.evidence.sql
+    agent = case.evidence.agent
+    sql = case.evidence.sql
     if _was_refused_last(agent.refused_ms, agent.responded_ms) and _was_refused_last(sql.refused_ms, sql.responded_ms):
         return "its host refuses connections to PostgreSQL and to the agent"
     return None
@@ -267,7 +269,9 @@ def _check_confirmed_storage_stall(case: DetectionInput, v: NodeHealth) -> str |
 
 
 def _check_storage_stall(case: DetectionInput) -> str | None:
-    v, wait_ms, limit_ms = case.health, _commit_wait_ms(case), case.timeouts.storage_stall_timeout_ms
+    v = case.health
+    wait_ms = _commit_wait_ms(case)
+    limit_ms = case.timeouts.storage_stall_timeout_ms
     if v is None:
         return None
     confirmed = _check_confirmed_storage_stall(case, v)
@@ -287,7 +291,8 @@ def _check_confirmed_hang(case: DetectionInput) -> str | None:
 
     The stall is not extended by the report's age, because a process may have run since.
     """
-    v, limit_ms = case.health, case.timeouts.confirmed_hang_timeout_ms
+    v = case.health
+    limit_ms = case.timeouts.confirmed_hang_timeout_ms
     stalled_ms = 0 if v is None else v.processes_stalled_ms or 0
     if min(_commit_wait_ms(case), stalled_ms) < limit_ms or _is_wal_advancing(case, limit_ms):
         return None
@@ -295,7 +300,8 @@ def _check_confirmed_hang(case: DetectionInput) -> str | None:
 
 
 def _check_no_commit(case: DetectionInput) -> str | None:
-    confirmed, wait_ms = _check_confirmed_hang(case), _commit_wait_ms(case)
+    confirmed = _check_confirmed_hang(case)
+    wait_ms = _commit_wait_ms(case)
     if confirmed is not None:
         return confirmed
     if wait_ms < case.timeouts.hang_timeout_ms or _is_wal_advancing(case, case.timeouts.hang_timeout_ms):
@@ -309,14 +315,18 @@ def _no_connection_ms(case: DetectionInput) -> int:
 
 
 def _is_committing(case: DetectionInput) -> bool:
-    v, own, limit_ms = case.health, case.evidence.local_health, case.timeouts.hang_timeout_ms
+    v = case.health
+    own = case.evidence.local_health
+    limit_ms = case.timeouts.hang_timeout_ms
     ages_ms = [v.local_heartbeat.age_ms + case.age_ms] if v is not None and v.local_heartbeat.age_ms is not None else []
     ages_ms += [own.local_heartbeat_age_ms] if own is not None and own.local_heartbeat_age_ms is not None else []
     return _is_wal_advancing(case, limit_ms) or any(ms < limit_ms for ms in ages_ms)
 
 
 def _check_slow(case: DetectionInput) -> str | None:
-    v, sql, t = case.health, case.evidence.sql, case.timeouts
+    v = case.health
+    sql = case.evidence.sql
+    t = case.timeouts
     if v is not None:
         if _commit_wait_ms(case) >= t.slow_commit_threshold_ms:
             return f"a commit has been running for {_commit_wait_ms(case)} ms"
@@ -373,7 +383,8 @@ def _check_not_observed(case: DetectionInput) -> str | None:
 
 
 def _describe_responsive(case: DetectionInput) -> str:
-    sql, received_ms = case.evidence.sql, case.evidence.replication_age_ms
+    sql = case.evidence.sql
+    received_ms = case.evidence.replication_age_ms
     session = None if sql.latency_ms is None else f"a new connection took {sql.latency_ms} ms"
     replication_text = None if received_ms is None else f"last replication message {received_ms} ms ago"
     return "; ".join(text for text in ("answers", session, replication_text) if text is not None)

@@ -88,7 +88,8 @@ def heartbeat_wait_ms(heartbeat: HeartbeatStats, report_age_ms: int) -> int:
 def collect_evidence(evidence: HealthEvidence) -> tuple[EvidenceItem, ...]:
     """Return all evidence in display order."""
     items = [_describe_agent(evidence), _describe_new_connection(evidence), _describe_persistent_connection(evidence)]
-    health, age_ms = evidence.health, evidence.agent_age_ms or 0
+    health = evidence.health
+    age_ms = evidence.agent_age_ms or 0
     if health is not None:
         items += collect_local_evidence(health, age_ms, evidence.thresholds)
     if evidence.local_health is not None and evidence.local_health.last_receive_age_ms is not None:
@@ -114,7 +115,8 @@ def collect_local_evidence(health: NodeHealth, age_ms: int, thresholds: Threshol
 
 
 def _describe_agent(evidence: HealthEvidence) -> EvidenceItem:
-    report, age_ms = evidence.agent.report, evidence.agent_age_ms
+    report = evidence.agent.report
+    age_ms = evidence.agent_age_ms
     if report is None or age_ms is None:
         refused = evidence.agent.refused_ms
         message = "has not answered yet" if refused is None else "refuses connections"
@@ -177,7 +179,8 @@ def _describe_replication(local_health: NodeHealth) -> EvidenceItem:
 
 
 def _describe_disk(health: NodeHealth, age_ms: int, thresholds: Thresholds) -> EvidenceItem | None:
-    parts, measurements = [], {}
+    parts = []
+    measurements = {}
     for label, space in (("data", health.data_space), ("WAL", health.wal_space)):
         if space is not None and (label == "data" or space != health.data_space):
             low = ", low" if space.free_bytes < thresholds.disk_low_bytes else ""
@@ -190,7 +193,8 @@ def _describe_disk(health: NodeHealth, age_ms: int, thresholds: Thresholds) -> E
 
 
 def _describe_load(health: NodeHealth, age_ms: int) -> EvidenceItem | None:
-    parts, measurements = [], {}
+    parts = []
+    measurements = {}
     if health.sessions is not None:
         limit_text = f" of {health.max_sessions}" if health.max_sessions else ""
         parts.append(f"{health.sessions}{limit_text} sessions, {health.active_sessions or 0} active")

@@ -102,7 +102,8 @@ def next_fence_request(records: Mapping[str, NetworkFenceRecord], o: Observation
     A deposed primary is isolated once it is outside the quorum. If it rejoins before that, the request is to lift.
     The relay of a standby region lifts the isolations that remain from its time as the primary region.
     """
-    state, isolated = o.cluster_state, {node for node, record in records.items() if not record.lifted}
+    state = o.cluster_state
+    isolated = {node for node, record in records.items() if not record.lifted}
     if state is not None and state.relay == state.upstream_node == o.node:
         return NetworkFenceRequest(min(isolated), lift=True) if isolated else None
     if state is None or state.phase is not EpochPhase.SERVING or o.member is None or state.leader != o.member:

@@ -50,7 +50,8 @@ def plan_node_change(
 
     A repeated request changes nothing, and one for the node of the pending change replaces that change.
     """
-    pending, is_voter = state.node_change, node in state.voters
+    pending = state.node_change
+    is_voter = node in state.voters
     if pending is not None and (pending.node, pending.operation) == (node, operation):
         return NodeChangePlan(pending, f"{_format_command(pending)} is already in progress")
     if operation is (NodeOperation.ADD if is_voter else NodeOperation.REMOVE):
@@ -198,7 +199,8 @@ def validate_policy_change(before: Policy, after: Policy, state: ClusterState) -
     Unchanged entries of former members are ignored, because the primary may not have deleted them yet.
     """
     former = (name for name, tags in before.nodes.items() if name not in state.voters and after.nodes.get(name) == tags)
-    after, change = remove_from_policy(after, *former), state.node_change
+    after = remove_from_policy(after, *former)
+    change = state.node_change
     problems = validate_policy(after, state.data_nodes, state.witnesses)
     if problems or change is None or change.operation is not NodeOperation.REMOVE:
         return problems

@@ -258,14 +258,16 @@ class Observation:
         """Return the end of the last complete local record: the replay LSN, or the value read from a stopped server."""
         if self.stopped_end_of_wal is not None:
             return self.stopped_end_of_wal
-        position, replayed = self.server.position, self.server.replay_lsn
+        position = self.server.position
+        replayed = self.server.replay_lsn
         if position is None:
             return None
         return WalPosition(position.timeline, replayed) if replayed is not None else position
 
     def is_on_leader_history(self) -> bool | None:
         """Return whether the local WAL has not diverged from `leader_or_candidate`; None if that is not known yet."""
-        end, leader_history = self.get_end_of_wal(), self.get_leader_history()
+        end = self.get_end_of_wal()
+        leader_history = self.get_leader_history()
         if end is None or leader_history is None:
             return None
         return not self.has_foreign_wal and is_on_history(end, *leader_history)

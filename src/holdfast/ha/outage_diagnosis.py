@@ -81,10 +81,13 @@ def _find_sync_commit_blocker(snapshot: ClusterSnapshot, leader_report: NodeRepo
     streaming = {r.member for r in leader_report.replicas if r.state == "streaming"}
     if snapshot.cluster_state.phase is not EpochPhase.SERVING or len(quorum.members & streaming) >= quorum.num_sync:
         return None
-    responding, rebuilding = _find_responding_nodes(snapshot), _find_rebuilding_nodes(snapshot)
-    missing, rebuilt = {}, set()
+    responding = _find_responding_nodes(snapshot)
+    rebuilding = _find_rebuilding_nodes(snapshot)
+    missing = {}
+    rebuilt = set()
     for member in sorted(quorum.members - streaming):
-        node, report = member.node, snapshot.reports.get(member.node)
+        node = member.node
+        report = snapshot.reports.get(member.node)
         if report is None or report.member is None or node in rebuilding:
             missing[node] = describe_missing_member(member, responding, rebuilding)
         elif report.member in quorum.members or has_alarm(report):

@@ -94,7 +94,8 @@ def compute_target_quorum(
     primary's zone. ``num_sync_for`` maps a member count to the policy's ``num_sync`` (None if too few). The last
     synchronous standby is never removed: commits block or, with ``may_degrade``, become asynchronous.
     """
-    members, num_sync = in_dcs.members, in_dcs.num_sync
+    members = in_dcs.members
+    num_sync = in_dcs.num_sync
     if num_sync_for(len(members)) == 0 and num_sync > 0:
         return Quorum(members, 0)
     joining = streaming - members - leaving

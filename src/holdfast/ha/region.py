@@ -51,7 +51,8 @@ def get_remote_region(o: Observation) -> Region | None:
 
 def is_replaced(o: Observation) -> bool:
     """Return whether this is the primary region, but the other one has been promoted in a later term."""
-    region, remote = o.region, get_remote_region(o)
+    region = o.region
+    remote = get_remote_region(o)
     return bool(region and remote and region.is_primary and remote.is_primary and remote.term > region.term)
 
 
@@ -113,7 +114,9 @@ def has_reached(position: WalPosition | None, required: WalPosition) -> bool:
 
 def is_on_remote_history(o: Observation) -> bool | None:
     """Return whether the local WAL is part of the other region's committed history; None if that is not known."""
-    end, region, remote = o.get_end_of_wal(), o.region, o.remote
+    end = o.get_end_of_wal()
+    region = o.region
+    remote = o.remote
     if o.has_foreign_wal:
         return False
     if end is None or region is None or remote is None or remote.leader_position is None:
@@ -168,7 +171,8 @@ def _is_abandoned(state: ClusterState, position: WalPosition) -> bool:
 
     A node that missed the rejoin still has such WAL. It would seem to be the most advanced.
     """
-    region, followed = state.region, state.committed.epoch
+    region = state.region
+    followed = state.committed.epoch
     is_own = region is not None and region.round_up(position.timeline) == position.timeline
     return is_own and position.timeline > followed and (position.timeline - followed) % REGION_COUNT != 0
 
@@ -218,7 +222,8 @@ def become_relay(o: Observation, state: ClusterState) -> tuple[Action, ...]:
 
 def record_progress(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     """Store the other region's addresses and, in a standby region, its term and the timeline that was reached."""
-    region, remote = state.region, o.remote
+    region = state.region
+    remote = o.remote
     if region is None or remote is None:
         return ()
     urls = tuple(record.api_url for record in remote.region.nodes if record.postgres_port)
@@ -229,7 +234,8 @@ def record_progress(o: Observation, state: ClusterState) -> tuple[Action, ...]:
         return (UpdateRegion(state.with_region(region)),) if is_due else ()
     if not acts_for_relay(o, state):
         return ()
-    timeline, position = state.committed.epoch, o.server.position
+    timeline = state.committed.epoch
+    position = o.server.position
     if find_remote_primary(region, remote) is not None:
         region = replace(region, term=remote.region.version[0], final_position=None)
     if position is not None and o.server.status is ServerStatus.STANDBY and is_on_remote_history(o):
@@ -258,7 +264,9 @@ def build_demotion(o: Observation, state: ClusterState) -> UpdateRegion | None:
 
     The other region may fetch the final WAL only if no election here could discard it any more.
     """
-    region, end, quorum = state.region, o.stopped_end_of_wal, state.committed.quorum
+    region = state.region
+    end = o.stopped_end_of_wal
+    quorum = state.committed.quorum
     if region is None or end is None or o.remote is None or o.remote.region.state.relay not in o.remote.reports:
         return None
     reports = (peer.report for peer in o.peers.values() if peer.report is not None)

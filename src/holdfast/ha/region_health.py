@@ -122,7 +122,8 @@ class RegionTracker:
         if health.role is RegionRole.PRIMARY and sample.flush_lsn is not None:
             return self._measure_primary(health, o, sample, sample.flush_lsn, now_ms, wall_ms)
         if o.server.status is ServerStatus.STANDBY:  # another primary advances the standby region meanwhile
-            self._flushes, self._confirmed_lsn = [], None
+            self._flushes = []
+            self._confirmed_lsn = None
         if health.role is RegionRole.STANDBY and o.server.status is ServerStatus.STANDBY:
             return self._measure_standby(health, o, sample, now_ms, wall_ms)
         return health
@@ -136,7 +137,8 @@ class RegionTracker:
         self, health: RegionHealth, o: Observation, sample: RegionSample, flush_lsn: int, now_ms: int, wall_ms: int
     ) -> RegionHealth:
         # The slot is no evidence of receipt, because a new one starts at the last checkpoint.
-        reports, own = o.remote.reports.values() if o.remote else (), o.server.position
+        reports = o.remote.reports.values() if o.remote else ()
+        own = o.server.position
         followers = [
             (r.position.lsn, r.health and r.health.last_commit_ms)
             for r in reports
@@ -147,7 +149,8 @@ class RegionTracker:
         relay_lsn = sample.relay_flush_lsn if followers or not reports else None  # otherwise it is being cloned
         if reports or relay_lsn is not None:
             self._confirmed_lsn = max(filter(None, (relay_lsn, *(lsn for lsn, _ in followers))), default=None)
-        confirmed, flushes = self._confirmed_lsn, self._flushes
+        confirmed = self._confirmed_lsn
+        flushes = self._flushes
         flushes.append((now_ms, flush_lsn))
         del flushes[: max(1, sum(lsn <= (confirmed or 0) for _, lsn in flushes)) - 1]
         if len(flushes) > _MAX_FLUSH_SAMPLES:
@@ -158,7 +161,8 @@ class RegionTracker:
         self._is_slot_lost = not streaming and (self._is_slot_lost or sample.is_slot_exceeded)
         if sample.relay_flush_lag_ms is not None or not streaming:
             self._flush_lag_ms = sample.relay_flush_lag_ms
-        lag_ms, rpo_ms = None, _compute_age_ms(last_commit_ms, wall_ms)
+        lag_ms = None
+        rpo_ms = _compute_age_ms(last_commit_ms, wall_ms)
         if confirmed is not None and flushes[0][1] <= confirmed:
             rpo_ms = now_ms - flushes[0][0]
             if streaming and self._flush_lag_ms is not None:
@@ -202,9 +206,11 @@ class RegionTracker:
 
         ``errors`` are the reasons why the last polls of the other region's agents failed.
         """
-        state, remote = o.cluster_state, o.remote.region.state if o.remote else None
+        state = o.cluster_state
+        remote = o.remote.region.state if o.remote else None
         present = {_C.FENCED: health.role is RegionRole.FENCED, _C.DIVERGED: goal_state == _C.DIVERGED}
-        is_primary, is_joining = health.role is RegionRole.PRIMARY, False
+        is_primary = health.role is RegionRole.PRIMARY
+        is_joining = False
         if state and state.region and state.committed.leader.node == o.node and not any(present.values()):
             is_joining = state.region.may_rewind
             is_unpaired = not health.peer_reachable and any(error.endswith(NOT_PAIRED) for error in errors)

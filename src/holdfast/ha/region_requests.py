@@ -101,7 +101,9 @@ def _plan_rejoin(o: Observation, state: ClusterState, region: Region) -> Request
 
 def select_switchover_node(o: Observation, requested: str | None) -> tuple[str | None, str]:
     """Return this node if it may switch over to the other region, or else None, with the reason for the operator."""
-    state, position, remote = o.cluster_state, o.server.position, o.remote
+    state = o.cluster_state
+    position = o.server.position
+    remote = o.remote
     if state is None or state.region is None:
         return None, "the cluster has no other region: see `holdfast region add`"
     peer = state.region.peer

@@ -103,7 +103,9 @@ class ActionBackoff:
         """Record a failure and return the pause in milliseconds. Without an ``error`` text it raises no alarm."""
         attempts = self._attempts.setdefault(kind, _Attempts())
         pause_ms = self._compute_backoff_ms(attempts.failed)
-        attempts.failed, attempts.error, attempts.not_before_ms = attempts.failed + 1, error, now_ms + pause_ms
+        attempts.failed = attempts.failed + 1
+        attempts.error = error
+        attempts.not_before_ms = now_ms + pause_ms
         if attempts.failed > ATTEMPTS_BEFORE_ALARM and error is not None:
             self._alarm = kind, attempts.failed
         return pause_ms

@@ -158,7 +158,8 @@ def _start_candidate(o: Observation) -> tuple[Action, ...]:
 
 
 def _promote(o: Observation) -> tuple[Action, ...]:
-    state, position = _require_cluster_state(o), o.server.position
+    state = _require_cluster_state(o)
+    position = o.server.position
     if position is not None and position.timeline >= state.epoch:
         # It was promoted earlier but restarted as a standby; restart it as a primary.
         return (StopPostgres(immediate=False),)
@@ -183,7 +184,8 @@ def _is_old_leader_deposed(o: Observation) -> bool:
 
 
 def _write_barrier(o: Observation) -> tuple[Action, ...]:
-    state, position = _require_cluster_state(o), o.server.position
+    state = _require_cluster_state(o)
+    position = o.server.position
     if position is not None and position.timeline != state.epoch:
         # It was promoted for an epoch that has been replaced, and must restart as a standby.
         return (StopPostgres(immediate=True),)
@@ -192,7 +194,8 @@ def _write_barrier(o: Observation) -> tuple[Action, ...]:
 
 def has_all_wal(o: Observation, successor: NodeReport) -> bool:
     """Return whether a node has all WAL of this stopped primary, including the shutdown checkpoint."""
-    position, end = successor.position, o.stopped_end_of_wal
+    position = successor.position
+    end = o.stopped_end_of_wal
     if position is None or end is None:
         return False
     return position.timeline == end.timeline and position.lsn >= end.lsn

@@ -112,7 +112,8 @@ class NodeDecision:
     actions: tuple[Action, ...]
 
 
-_S, _D = ObservedState, GoalState
+_S = ObservedState
+_D = GoalState
 _PRIMARIES = (_S.BARRIER_SET, _S.BARRIER_WRITTEN, _S.BARRIER_REPLICATED, _S.WRITABLE)
 _STANDBYS = (_S.DETACHED, _S.ATTACHED, _S.WRONG_UPSTREAM)
 _COULD_ACKNOWLEDGE = (_S.BARRIER_REPLICATED, _S.WRITABLE, _S.UNRESPONSIVE, _S.MUST_STOP)

@@ -75,7 +75,8 @@ class LeaseAction(Enum):
 
 def decide_lease_action(o: Observation, *, is_leader: bool, in_doubt: bool) -> LeaseAction:
     """Decide on the lease. ``in_doubt`` means that a write of an asynchronous quorum to the DCS may have succeeded."""
-    state, status = o.cluster_state, o.server.status
+    state = o.cluster_state
+    status = o.server.status
     if state is None or o.state_problem is not None:
         return LeaseAction.RENEW_BY_GRANTS
     if not is_leader or state.phase is not EpochPhase.SERVING:

@@ -34,15 +34,18 @@ def forecast_zone_losses(snapshot: ClusterSnapshot) -> tuple[ZoneLossForecast, .
 
 
 def _forecast_zone_loss(snapshot: ClusterSnapshot, zone: str) -> ZoneLossForecast:
-    state, policy = snapshot.cluster_state, snapshot.policy
+    state = snapshot.cluster_state
+    policy = snapshot.policy
     lost = tuple(name for name in state.voters if policy.get_zone(name) in (zone, ""))
     survivors = [r for name in state.voters if name not in lost and (r := snapshot.reports.get(name)) is not None]
-    voting, majority = sum(r.dcs_connected for r in survivors), len(state.voters) // 2 + 1
+    voting = sum(r.dcs_connected for r in survivors)
+    majority = len(state.voters) // 2 + 1
     problems = []
     if state.committed.leader.node in lost:
         keeps_commits = is_confirmed_outside(policy, state, zone)
         failover = forecast_primary_loss(snapshot, frozenset(lost))
-        writes_resume, blocker = failover.candidate is not None, f"no failover: {failover.reason}"
+        writes_resume = failover.candidate is not None
+        blocker = f"no failover: {failover.reason}"
     else:
         keeps_commits = True
         confirming = sum(is_receiving(r) and r.member in state.committed.quorum.members for r in survivors)

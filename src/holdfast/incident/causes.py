@@ -18,7 +18,9 @@ from holdfast.incident.forensics.capture.symptoms import SymptomKind, parse_symp
 
 RECENT_MS = 15 * 60 * 1000
 """Period before an incident in which symptoms and policy changes count as possible causes."""
-CPU_PRESSURE_PERCENT, IO_PRESSURE_PERCENT, MEMORY_PRESSURE_PERCENT = 60.0, 50.0, 10.0
+CPU_PRESSURE_PERCENT = 60.0
+IO_PRESSURE_PERCENT = 50.0
+MEMORY_PRESSURE_PERCENT = 10.0
 """Thresholds for the 10-second "some" averages in /proc/pressure."""
 SESSIONS_PERCENT = 90.0
 _MAX_EVIDENCE = 6
@@ -219,10 +221,8 @@ def _find_load_causes(checks: Sequence[Event]) -> Iterator[PossibleCause]:
 def _find_prior_degradation(
     history: FailoverHistory, events: Sequence[Event], health_events: Sequence[Event]
 ) -> Iterator[PossibleCause]:
-    since_ms, until_ms = (
-        history.began_at_ms - RECENT_MS,
-        max((e.time_ms for e in health_events), default=history.began_at_ms),
-    )
+    since_ms = history.began_at_ms - RECENT_MS
+    until_ms = max((e.time_ms for e in health_events), default=history.began_at_ms)
     matching = [
         e
         for e in events

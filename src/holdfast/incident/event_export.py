@@ -69,7 +69,8 @@ def verify_file(path: Path) -> EventLogVerification:
 
 async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
     """Yield the existing events, then each batch of new ones, indefinitely. Unparsable entries are skipped."""
-    keys, seen = DcsKeys(cluster.name), set[str]()
+    keys = DcsKeys(cluster.name)
+    seen = set[str]()
     changes = cast("AsyncGenerator[WatchEvent, None]", cluster.dcs().watch(keys.events))
     async with contextlib.aclosing(changes):
         async for change in changes:
@@ -106,7 +107,8 @@ async def wait_for_events(cluster: ClusterClient, *, max_interval_s: float) -> A
 
 
 def _parse_heads(records: Iterable[interface.DcsEntry], prefix: str) -> tuple[dict[str, ChainHead], tuple[str, ...]]:
-    heads, unreadable = {}, []
+    heads = {}
+    unreadable = []
     for entry in records:
         if entry.key.startswith(prefix):
             try:
@@ -117,7 +119,8 @@ def _parse_heads(records: Iterable[interface.DcsEntry], prefix: str) -> tuple[di
 
 
 def _parse_entries(named: Iterable[tuple[str, bytes | str]]) -> tuple[list[ChainEntry], tuple[str, ...]]:
-    entries, unreadable = [], []
+    entries = []
+    unreadable = []
     for name, raw in named:
         try:
             entries.append(ChainEntry.parse(raw))

@@ -96,12 +96,17 @@ def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | No
     An epoch that was superseded before it accepted writes does not start another failover.
     """
     previous_serving: Event | None = None
-    start, is_open = 0, False
+    start = 0
+    is_open = False
     for i, event in enumerate(ordered):
         if event.kind in ("epoch.serving", "cluster.created"):
-            previous_serving, start, is_open = event, i + 1, False
+            previous_serving = event
+            start = i + 1
+            is_open = False
         elif event.kind in DEMOTION_KINDS:
-            previous_serving, start, is_open = None, i + 1, False
+            previous_serving = None
+            start = i + 1
+            is_open = False
         elif event.kind in _OPENING_KINDS and not is_open:
             is_open = True
             yield previous_serving, i, _find_onset(ordered, start, i)
@@ -109,7 +114,8 @@ def _find_failover_starts(ordered: Sequence[Event]) -> Iterator[tuple[Event | No
 
 def _find_onset(events: Sequence[Event], start: int, opened: int) -> int:
     """Return the index at which the run of unhealthy statuses before the election began, or else ``opened``."""
-    onset, max_lookback_ms = opened, float(MAX_ONSET_LOOKBACK_MS)
+    onset = opened
+    max_lookback_ms = float(MAX_ONSET_LOOKBACK_MS)
     for i in range(opened - 1, start - 1, -1):
         event = events[i]
         if events[opened].time_ms - event.time_ms > max_lookback_ms or event.kind == "node.rejoined":

@@ -67,7 +67,8 @@ async def read_incident_log(cluster: ClusterClient, *, with_config: bool = True)
     try:
         lost_reports, unreachable = await read_lost_reports(cluster)
     except DcsUnavailableError:
-        lost_reports, unreachable = [], list(cluster.nodes)
+        lost_reports = []
+        unreachable = list(cluster.nodes)
     config = await cluster.dcs().get(DcsKeys(cluster.name).config) if from_dcs and with_config else None
     config_history = () if config is None else ClusterConfig.from_json(config.value).history
     policy = await cluster.read_policy() if from_dcs else None

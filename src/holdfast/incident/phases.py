@@ -40,7 +40,9 @@ def compute_phase_durations(
     ``acknowledged_at_ms`` holds the sorted times of acknowledged writes, if known.
     """
     durations = dict.fromkeys(PHASES, 0.0)
-    pending, reached_ms, is_serving = "detect", began_at_ms, False
+    pending = "detect"
+    reached_ms = began_at_ms
+    is_serving = False
     for end_times in _find_end_times_by_epoch(events, epoch_before):
         for name, at_ms in end_times.items():
             ended = pending if name == "detect" else name

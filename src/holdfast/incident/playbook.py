@@ -327,7 +327,8 @@ def _evaluate_failover(
 def _evaluate_hold(
     context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
 ) -> StepStatus:
-    began_ms, held_events = context.history.opened_ms, context.find_events("clients.held")
+    began_ms = context.history.opened_ms
+    held_events = context.find_events("clients.held")
     if held_events:
         failed = sum(_get_int_detail(e, name) for e in held_events for name in ("refused", "unknown", "rolled_back"))
         longest_ms = max(_get_int_detail(e, "longest_ms") for e in held_events)
@@ -402,13 +403,15 @@ def _evaluate_capture(
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.PLANNED)
     captures = context.find_events("capture.done", "capture.partial", "capture.failed", source=history.old_primary)
     if captures:
-        last, ended_ms = captures[-1], context.get_offset_ms(captures[-1])
+        last = captures[-1]
+        ended_ms = context.get_offset_ms(captures[-1])
         began_ms = max(statuses["I"].began_ms or 0, ended_ms - _get_int_detail(last, "duration_ms"))
         if last.kind == "capture.failed":
             reason = str(last.detail.get("reason"))
             return StepStatus(step, StepState.NOT_DONE, None, ended_ms, skip_reason=SkipReason.FAILED, note=reason)
         detail = last.detail
-        directory, missing = str(detail.get("directory")), str(detail.get("missing") or "")
+        directory = str(detail.get("directory"))
+        missing = str(detail.get("missing") or "")
         evidence = CaptureEvidence(directory, _get_int_detail(last, "files"), _get_int_detail(last, "bytes"), missing)
         return StepStatus(step, StepState.DONE, began_ms, ended_ms, evidence)
     if history.rejoined_ms is not None:
@@ -462,8 +465,10 @@ def _evaluate_ramp(
         return StepStatus(step, StepState.WAITING, waits_for=waits_for)
     if statuses["L"].state is StepState.NOT_DONE:
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
-    begun, ended = context.find_events("ramp.started"), context.find_events("ramp.ended")
-    steps, began_ms = context.find_events("ramp.step"), context.get_offset_ms(begun[0])
+    begun = context.find_events("ramp.started")
+    ended = context.find_events("ramp.ended")
+    steps = context.find_events("ramp.step")
+    began_ms = context.get_offset_ms(begun[0])
     if set(_list_sources(begun)) <= set(_list_sources(ended)):
         evidence = RampEvidence(len(steps), max(_get_int_detail(e, "duration_ms") for e in ended))
         return StepStatus(step, StepState.DONE, began_ms, context.get_offset_ms(ended[-1]), evidence)

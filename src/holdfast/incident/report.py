@@ -203,7 +203,8 @@ def _build_step_rows(incident: Incident) -> list[_StepRow]:
 
 def _build_chart(incident: Incident) -> dict[str, object] | None:
     """Return the data for ``charts.js`` and for the text alternatives, in seconds since the incident began."""
-    history, outage = incident.history, incident.outage
+    history = incident.history
+    outage = incident.outage
     series = None if incident.impact is None else incident.impact.traffic
     if series is None or len(series.done) < 2:
         return None
@@ -275,7 +276,8 @@ def _render_client_table(attribution: Attribution) -> list[str]:
 
 
 def _build_tiles(incident: Incident) -> list[_Tile]:
-    impact, outage = incident.impact, incident.outage
+    impact = incident.impact
+    outage = incident.outage
     unknown_text = "unknown"
     failed = None if impact is None else impact.refused + impact.unknown + impact.rolled_back
     return [

@@ -98,7 +98,8 @@ def sum_impact_by_class(reports: Iterable[JsonValue]) -> tuple[ClassImpact, ...]
             if not isinstance(counters, dict):
                 continue
             values = {k: int(v) for k, v in counters.items() if k in _COUNTER_NAMES and isinstance(v, int | float)}
-            current, total = ClassImpact(name, **values), totals.get(name, ClassImpact(name))
+            current = ClassImpact(name, **values)
+            total = totals.get(name, ClassImpact(name))
             totals[name] = ClassImpact(
                 name,
                 total.held + current.held,
@@ -162,7 +163,8 @@ def describe_slo_impact(objectives: ServiceObjectives, impact: SloImpact) -> tup
     """Return one sentence for each objective that is set and can be evaluated."""
     lines = []
     if impact.rto_met is not None and impact.outage_ms is not None and objectives.rto_ms is not None:
-        outage, limit = format_duration(impact.outage_ms), format_duration(objectives.rto_ms)
+        outage = format_duration(impact.outage_ms)
+        limit = format_duration(objectives.rto_ms)
         lines.append(f"RTO {_format_met(impact.rto_met)}: the outage was {outage}, the objective is {limit}.")
     if objectives.rpo_ms is not None and impact.outage_ms is not None:
         lines.append(_describe_loss(objectives.rpo_ms, impact))
@@ -170,7 +172,8 @@ def describe_slo_impact(objectives: ServiceObjectives, impact: SloImpact) -> tup
         usage = f"the outage used {impact.outage_percent:.1f} %"
         if impact.loss_window_ms:
             usage += f", and the loss window {impact.loss_percent:.1f} %"
-        budget, days = format_duration(impact.budget_ms), objectives.window_days
+        budget = format_duration(impact.budget_ms)
+        days = objectives.window_days
         lines.append(f"The {days}-day error budget at {objectives.availability_percent:g} % is {budget}; {usage}.")
     return tuple(lines)
 

@@ -205,7 +205,8 @@ class MemoryBackend:
             self._timer = asyncio.get_running_loop().call_at(soonest, self.expire_leases)
 
     def _wake(self) -> None:
-        changed, self._changed = self._changed, asyncio.Event()
+        changed = self._changed
+        self._changed = asyncio.Event()
         changed.set()
 
 
@@ -317,7 +318,8 @@ class MemoryDcs:
             else:
                 if seen < backend._state.compacted or generation != backend._generation:
                     snapshot = backend._list_prefix(prefix)
-                    seen, generation = snapshot.revision, backend._generation
+                    seen = snapshot.revision
+                    generation = backend._generation
                     observe_clocks(self.clock, self._keys, WatchResync(snapshot))
                     yield WatchResync(snapshot)
                     continue

@@ -11,7 +11,8 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT, OWNERSHIP_CHECKS, commit_with_fallback
 from holdfast.postgres.session import is_rejection
 
-LOCAL_ROW, QUORUM_ROW = 1, 2
+LOCAL_ROW = 1
+QUORUM_ROW = 2
 
 _ACTIVITY_QUERY = """
 SELECT count(*) FILTER (WHERE backend_type = 'client backend'),
@@ -72,7 +73,8 @@ async def sample_activity(instance: Instance) -> ActivityStats:
         if not is_rejection(error):
             raise
         heartbeats = {}
-    local, quorum = heartbeats.get(LOCAL_ROW), heartbeats.get(QUORUM_ROW)
+    local = heartbeats.get(LOCAL_ROW)
+    quorum = heartbeats.get(QUORUM_ROW)
     (row,) = await session.fetch(_ACTIVITY_QUERY, deadline_ms=deadline_ms)
     sessions, active, max_sessions, wal_waits, io_waits, blocks, upstream_age_ms = row
     age_ms = None if upstream_age_ms is None else max(0, int(upstream_age_ms))

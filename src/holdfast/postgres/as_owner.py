@@ -100,7 +100,8 @@ class OwnerReader:
         ``name_parts`` are the schema and name by which the query refers to table ``oid``. Raises PostgresError if the
         table no longer has that name.
         """
-        name, regclass = format_name(*name_parts), quote_regclass(*name_parts)
+        name = format_name(*name_parts)
+        regclass = quote_regclass(*name_parts)
         if query not in self._views:
             row = await (await self._primary.execute(_READER_ROLE_QUERY, (oid,))).fetchone()
             if row is None:
@@ -131,7 +132,8 @@ class OwnerReader:
         await self.drop_views()
         if self._direct_function is not None:
             await self._primary.execute(f"DROP FUNCTION IF EXISTS pg_temp.{self._direct_function}".encode())
-        self._role, self._direct_function = role, None
+        self._role = role
+        self._direct_function = None
 
     async def _create_function(self, template: str, query: str = "") -> str:
         assert self._role is not None

@@ -88,12 +88,15 @@ class CommitWaitMonitor:
         """Return the values of ``synchronous_standby_names`` that bypassed the quorum since the previous call."""
         async with self._lock:
             await self._update_from_log()
-        names, self._external_names = self._external_names, set()
+        names = self._external_names
+        self._external_names = set()
         return names
 
     async def _update_from_log(self) -> bool:
         """Process new log entries, and return whether the log was up to date."""
-        instance, is_log_current, is_backlog = self._instance, False, not self._offsets
+        instance = self._instance
+        is_log_current = False
+        is_backlog = not self._offsets
         with contextlib.suppress(PostgresError, OSError, psutil.Error):
             offsets, prefixes, logged_names, is_log_current = await instance.run_disk_io("commit waits", self._read_log)
             self._offsets = offsets
@@ -108,11 +111,13 @@ class CommitWaitMonitor:
         return is_log_current
 
     async def _take_sample(self) -> ReplicationProgress:
-        instance, is_log_current = self._instance, await self._update_from_log()
+        instance = self._instance
+        is_log_current = await self._update_from_log()
         (row,) = await instance.get_session(SESSION).fetch(_PROGRESS_QUERY)
         is_logged, line_prefix, log_dir, has_impostor, wal_file, flush_lsn, standbys, names = row
         progress = build_progress(instance.runtime.synchronous_names, wal_file, flush_lsn, standbys, names)
-        epoch, quorum_lsn = progress.epoch, progress.quorum_lsn
+        epoch = progress.epoch
+        quorum_lsn = progress.quorum_lsn
         is_bypassed = has_impostor or (names != instance.runtime.synchronous_names and bypasses_quorum(names))
         if is_bypassed or self._may_be_bypassed:
             self._bypassed_until = epoch, flush_lsn
@@ -135,10 +140,13 @@ class CommitWaitMonitor:
     def _read_log(self) -> tuple[dict[Path, int], list[bytes], list[str], bool]:
         """Return the new offsets, the prefixes of canceled waits, new standby names, and whether that is complete."""
         is_complete = self._wait_for_collector()
-        offsets, prefixes, names = {}, [], []
+        offsets = {}
+        prefixes = []
+        names = []
         # Two files, because the log may just have been rotated.
         for path in sorted(self._instance.layout.log_dir.glob("*.log"), key=lambda p: p.stat().st_mtime)[-2:]:
-            size, offset = path.stat().st_size, self._offsets.get(path, 0)
+            size = path.stat().st_size
+            offset = self._offsets.get(path, 0)
             start = max(offset if offset <= size else 0, size - _BACKLOG_BYTES)
             with path.open("rb") as file:
                 file.seek(start)

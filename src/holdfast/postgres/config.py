@@ -205,7 +205,9 @@ class ConfigWriter:
                 raise ConfigurationError(f"invalid HBA rule {rule!r}: write one complete rule, separated by spaces")
         self.node_parameters = _validate_parameters(settings.parameters, "postgres.parameters")
         shared = shared if self._trial_parameters is None else self._trial_parameters
-        self._settings, self.cluster_config, self._parameters = settings, cluster_config, shared | self.node_parameters
+        self._settings = settings
+        self.cluster_config = cluster_config
+        self._parameters = shared | self.node_parameters
 
     def set_trial_parameters(self, parameters: Mapping[str, str] | None) -> None:
         """Use a canary's parameters instead of the cluster-wide ones from the next write on; with None, stop that."""
@@ -221,12 +223,14 @@ class ConfigWriter:
 
     def are_parameters_outdated(self) -> bool:
         """Return whether `holdfast.conf` exists and differs from the configured parameters."""
-        written, desired = dict(read_settings(self._layout.data_dir / CONF_FILE)), self._merge_settings(RuntimeConfig())
+        written = dict(read_settings(self._layout.data_dir / CONF_FILE))
+        desired = self._merge_settings(RuntimeConfig())
         return bool(written) and any(written.get(n) != desired.get(n) for n in {*written, *desired} - _DYNAMIC)
 
     def write(self, runtime: RuntimeConfig) -> None:
         """Write all files for `runtime`: the password file first, the settings last."""
-        data_dir, owner = self._layout.data_dir, self._layout.owner
+        data_dir = self._layout.data_dir
+        owner = self._layout.owner
         if runtime.upstream is None:
             self._layout.passfile.unlink(missing_ok=True)
         else:
@@ -338,7 +342,8 @@ class ConfigWriter:
 
     def inspect_hba(self) -> HbaState:
         """Return whether ``pg_hba.conf`` is unchanged, edited, or lacks Holdfast's rules. Raises OSError."""
-        managed, rules = self._build_managed_hba(), _list_rules(self._hba_file.read_text(errors="replace"))
+        managed = self._build_managed_hba()
+        rules = _list_rules(self._hba_file.read_text(errors="replace"))
         if rules[: len(managed)] != managed:
             return HbaState.MANAGED_RULES_CHANGED
         return HbaState.UNCHANGED if rules == _list_rules(self.render_hba()) else HbaState.EDITED
@@ -362,7 +367,8 @@ class ConfigWriter:
 
     def _write_ident(self, user: str) -> None:
         """Map the agent's OS user in `pg_ident.conf`, replacing any other node's entry and keeping all other lines."""
-        path, line = self._layout.data_dir / "pg_ident.conf", f'{_IDENT_MAP} "{user}" postgres'.encode()
+        path = self._layout.data_dir / "pg_ident.conf"
+        line = f'{_IDENT_MAP} "{user}" postgres'.encode()
         lines = path.read_bytes().splitlines() if path.exists() else []
         desired = [*(other for other in lines if not other.startswith(f"{_IDENT_MAP} ".encode())), line]
         if lines != desired:
@@ -370,7 +376,8 @@ class ConfigWriter:
 
     def read_runtime_config(self) -> RuntimeConfig:
         """Read the runtime settings that a previous agent process wrote."""
-        runtime, slot = RuntimeConfig(), ""
+        runtime = RuntimeConfig()
+        slot = ""
         for name, value in read_settings(self._layout.data_dir / CONF_FILE):
             if name == "synchronous_standby_names":
                 runtime = replace(runtime, synchronous_names=value)
@@ -380,7 +387,8 @@ class ConfigWriter:
                 options = conninfo_to_dict(value)
                 written = str(options.get("application_name"))
                 is_remote = written == REGION_APPLICATION_NAME
-                host, port = str(options.get("host")), int(options.get("port") or 5432)
+                host = str(options.get("host"))
+                port = int(options.get("port") or 5432)
                 upstream = Upstream(str(options.get("fallback_application_name") or ""), host, port, is_remote)
                 application_name = written if is_remote or Member.parse(written) else None
                 runtime = replace(runtime, upstream=upstream, application_name=application_name)
@@ -471,7 +479,8 @@ def strip_managed_settings(auto_conf: Path, layout: InstanceLayout) -> list[str]
         lines = auto_conf.read_text().splitlines()
     except FileNotFoundError:
         return []
-    kept, removed = [], []
+    kept = []
+    removed = []
     for line in lines:
         match = _SETTING_LINE.match(line)
         # Logical replication slots keep a server from starting without this value.

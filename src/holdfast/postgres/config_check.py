@@ -86,7 +86,8 @@ async def check_configuration(instance: Instance, writer: ConfigWriter, installa
 
 
 def _create_directory(instance: Instance, writer: ConfigWriter) -> Path:
-    data_dir, user = instance.layout.data_dir, instance.user
+    data_dir = instance.layout.data_dir
+    user = instance.user
     directory = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=instance.layout.agent_dir)) / "data"
     directory.parent.chmod(0o711)
     make_directory(directory, user)
@@ -252,7 +253,8 @@ async def _start_postmaster(
 
 def _extract_error(output: str, hba: str) -> str:
     """Return PostgreSQL's messages as one line, with the text of an HBA rule instead of its place in the trial file."""
-    rules, parts = hba.splitlines(), []
+    rules = hba.splitlines()
+    parts = []
     for level, text in _MESSAGE.findall(re.sub(r"^\d{4}-.*? \[\d+\] ", "", output, flags=re.MULTILINE)):
         if (location := _HBA_LOCATION.match(text)) and int(location[1]) <= len(rules):
             rule = _HBA_OPTIONS.sub("...", rules[int(location[1]) - 1])

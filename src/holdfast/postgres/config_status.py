@@ -51,7 +51,8 @@ def find_overrides(instance: Instance) -> tuple[ParameterOverride, ...]:
 
 async def add_server_status(instance: Instance, status: NodeConfigStatus) -> NodeConfigStatus:
     """Return ``status`` with the fields that describe the running server. Raises `PostgresError`."""
-    process, session = instance.require_postmaster().process, instance.get_session("configuration")
+    process = instance.require_postmaster().process
+    session = instance.get_session("configuration")
     ((started_at, number, _),) = await session.fetch(_SERVER_QUERY)
     rows = await session.fetch(_PENDING_QUERY, (list(RECOVERY_PARAMETERS),))
     version = divmod(number, 10_000)

@@ -37,7 +37,8 @@ async def find_connection_failure(host: str, port: int, *, uses_tls: bool) -> st
 
 async def _negotiate_tls(host: str, port: int) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     reader, writer = await asyncio.open_connection(host, port)
     try:
         writer.write(_SSL_REQUEST)

@@ -79,7 +79,8 @@ class CrashMonitor:
         instance = self._instance
         while not instance.running:  # noqa: ASYNC110 - the instance has no event for a start
             await asyncio.sleep(POLL_S)
-        postmaster, log = instance.require_postmaster(), instance.log_cursor
+        postmaster = instance.require_postmaster()
+        log = instance.log_cursor
         by_memory = await self._sample_until_exit(postmaster)
         if postmaster.exited_cleanly or postmaster is self._killed:
             return None
@@ -94,7 +95,9 @@ class CrashMonitor:
 
     async def _sample_until_exit(self, postmaster: Postmaster) -> BackendEvidence | None:
         """Sample on a thread, whose wake-up costs a fraction of an iteration of the event loop."""
-        instance, cancelled, loop = self._instance, threading.Event(), asyncio.get_running_loop()
+        instance = self._instance
+        cancelled = threading.Event()
+        loop = asyncio.get_running_loop()
 
         def is_running() -> bool:
             return instance.postmaster is postmaster and not postmaster.exited.is_set() and not cancelled.is_set()
@@ -133,7 +136,9 @@ def _sample_memory(
     """Track the memory of the backends while ``is_running``, then return the one that explains a crash, if any."""
     history = MemoryHistory()
     titles: dict[int, str] = {}
-    scanned_s, scanned_kib, credit_s = 0.0, 0, 0.0
+    scanned_s = 0.0
+    scanned_kib = 0
+    credit_s = 0.0
     oom_kills = _count_oom_kills()
     shortage_s = changed_s = -MAX_SCAN_INTERVAL_S
     while is_running():
@@ -151,9 +156,12 @@ def _sample_memory(
             titles = read_child_titles(postmaster_pid, known=titles)
             history.record(sizes_bytes := read_private_bytes(titles), 1000 * now_s)
             on_scan(sizes_bytes)
-            scanned_s, scanned_kib, credit_s = now_s, used_kib, earned_s - (time.thread_time() - started_s)
+            scanned_s = now_s
+            scanned_kib = used_kib
+            credit_s = earned_s - (time.thread_time() - started_s)
             if (counted := _count_oom_kills()) != oom_kills:
-                oom_kills, shortage_s = counted, now_s
+                oom_kills = counted
+                shortage_s = now_s
         sleep(now_s - changed_s < IDLE_POLL_S)
     now_s = time.monotonic()
     is_memory_low = now_s - shortage_s < MAX_SCAN_INTERVAL_S or _count_oom_kills() != oom_kills

@@ -123,7 +123,8 @@ class DurabilityCheck:
         in_files = await self._instance.get_session("durability").fetch(_FILE_SETTINGS_QUERY, as_superuser=True)
         value, source = in_files[-1] if in_files else ("on", "default")
         if option := _read_options(self._instance.require_postmaster().pid).get("synchronous_commit"):
-            value, source = option, "command line"
+            value = option
+            source = "command line"
         if scan_settings(f"synchronous_commit={value}".encode()) & SKIPS_WAIT:
             return [_describe_setting("synchronous_commit", value, source)]
         if (value == "remote_apply") != any(setting == "remote_apply" for setting, _ in in_files):
@@ -141,7 +142,8 @@ class DurabilityCheck:
             message = f'a replication client at {address} uses the name of synchronous standby "{name}"'
             hint = "Give the client another application_name; PostgreSQL counts it towards the quorum."
             current.append(HealthFinding("impostor_standby", Severity.ALARM, message, _RISK_DETAIL, hint))
-        previous, self._unconfirmed = self._unconfirmed, current
+        previous = self._unconfirmed
+        self._unconfirmed = current
         return [finding for finding in current if finding in previous]
 
     async def _check_subscriptions(self) -> list[HealthFinding]:
@@ -195,7 +197,8 @@ def _describe_setting(name: str, value: str, source: str) -> HealthFinding:
         detail = "Without data checksums, a former primary is cloned instead of rewound."
         hint = "Restart PostgreSQL with `holdfast restart --rolling`."
         return HealthFinding("restart_needed", Severity.WARNING, f"{name} is set to '{value}'", detail, hint)
-    detail, hint = f"{_RISK_DETAIL} Source: {source}.", "Remove the setting, then reload or restart PostgreSQL."
+    detail = f"{_RISK_DETAIL} Source: {source}."
+    hint = "Remove the setting, then reload or restart PostgreSQL."
     return HealthFinding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
 
 

@@ -37,7 +37,8 @@ async def read_epoch_starts(instance: Instance) -> tuple[EpochStart, ...]:
 
 async def record_epoch_start(instance: Instance, epoch: int) -> None:
     """Ensure that a commit exists in ``epoch``, if possible that of its record. Raises PostgresError."""
-    session, known = instance.get_session("work"), instance.epoch_starts
+    session = instance.get_session("work")
+    known = instance.epoch_starts
     is_new = instance.promoting_to == epoch and epoch not in known
     if not is_new and epoch in await _read_records(instance):
         return
@@ -68,7 +69,8 @@ async def _read_records(instance: Instance) -> set[int]:
 
     Rows that do not match the timeline history were restored from another cluster's dump, and are ignored.
     """
-    session, known = instance.get_session("objects", settings=NO_LOCK_WAIT), instance.epoch_starts
+    session = instance.get_session("objects", settings=NO_LOCK_WAIT)
+    known = instance.epoch_starts
     try:
         await session.fetch(OWNERSHIP_CHECKS["epochs"])
         rows = await session.fetch(_EPOCH_STARTS_QUERY)

@@ -127,7 +127,8 @@ class Instance:
         self.promoted_externally = self.is_rewound = False
         """Both as of the last `inspect_data_dir`."""
         self.log_cursor: ServerLogCursor | None = None
-        self.checkpoints, self.disk = CheckpointTracker(), DiskExecutor()
+        self.checkpoints = CheckpointTracker()
+        self.disk = DiskExecutor()
         self.system_identifier = self.layout.read_system_identifier() if self.layout.is_complete() else None
         """The result of the last `inspect_data_dir`; None unless the data directory is complete."""
         self.primary_history: tuple[int, TimelineHistory] | None = None
@@ -212,7 +213,8 @@ class Instance:
         postmaster = None if state is None else Postmaster.find(self.layout.data_dir, self.exited)
         if state is None or postmaster is None:
             return False
-        self.postmaster, (runtime, self.log_cursor) = postmaster, state
+        self.postmaster = postmaster
+        runtime, self.log_cursor = state
         self._reset_postmaster_state(runtime, adopted=True)
         postmaster.signal(signal.SIGHUP)  # the files may have changed since it read them
         await self.inspect_data_dir()
@@ -380,7 +382,8 @@ class Instance:
             current = (self.runtime.synchronous_names, self.runtime.upstream is not None)
             if not self.is_config_applied or current == expected:
                 previous_loaded_at = (await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms))[0][0]
-            self.runtime, self.is_config_applied = runtime, False
+            self.runtime = runtime
+            self.is_config_applied = False
             try:
                 await self.run_disk_io(_SETTINGS_PURPOSE, partial(self.configuration.write, runtime))
             except OSError as error:
@@ -547,7 +550,8 @@ class Instance:
     def build_superuser_conninfo(self) -> str:
         """Return a connection string without a database. It contains the password; never log it."""
         self._load_password()
-        host, port = self._get_session_host(), self.settings.port
+        host = self._get_session_host()
+        port = self.settings.port
         return make_conninfo(host=host, port=port, user="postgres", password=self.password, gssencmode="disable")
 
     def _load_password(self) -> None:
@@ -582,7 +586,8 @@ class Instance:
         return self.layout.read_system_identifier()
 
     async def close_sessions(self) -> None:
-        sessions, self._sessions = self._sessions, {}
+        sessions = self._sessions
+        self._sessions = {}
         for session in sessions.values():
             await session.close()
 
@@ -689,9 +694,11 @@ class Instance:
             ) from error
 
     def _reset_postmaster_state(self, runtime: RuntimeConfig, *, adopted: bool) -> None:
-        self.runtime, self.is_config_applied = runtime, True
+        self.runtime = runtime
+        self.is_config_applied = True
         self.is_adopted = adopted
-        self.startup_settings, self.command_line = None, {}
+        self.startup_settings = None
+        self.command_line = {}
         self.is_wal_end_known = False
         self.has_accepted_connection = False
         self.promoting_to = None

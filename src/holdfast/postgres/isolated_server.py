@@ -52,8 +52,12 @@ class IsolatedServer:
         self, purpose: str, installation: Installation, user: OsUser | None, data_dir: Path, work_dir: Path,
         socket_dir: Path, port: int = 5432,
     ) -> None:  # fmt: skip
-        self.installation, self.user = installation, user
-        self.data_dir, self.work_dir, self.socket_dir, self.port = data_dir, work_dir, socket_dir, port
+        self.installation = installation
+        self.user = user
+        self.data_dir = data_dir
+        self.work_dir = work_dir
+        self.socket_dir = socket_dir
+        self.port = port
         self.log_file = work_dir / "startup.log"
         self.postmaster: Postmaster | None = None
         self.may_connect = True
@@ -136,6 +140,7 @@ class IsolatedServer:
         remove_shared_memory(shared)
 
     async def _close_sessions(self) -> None:
-        sessions, self._sessions = self._sessions, {}
+        sessions = self._sessions
+        self._sessions = {}
         for session in sessions.values():
             await session.close()

@@ -14,13 +14,15 @@ class WalReceiveTracker:
 
     def record_no_walreceiver(self, now_s: float, end: Lsn | None) -> None:
         if self._received_at_s is None or end != self._end_lsn:
-            self._received_at_s, self._end_lsn = now_s, end
+            self._received_at_s = now_s
+            self._end_lsn = end
 
     def record_walreceiver(self) -> None:
         self._received_at_s = None
 
     def record_last_message(self, at_s: float, end: Lsn) -> None:
-        self._received_at_s, self._end_lsn = at_s, end
+        self._received_at_s = at_s
+        self._end_lsn = end
 
     def get_last_receive_s(self, end: Lsn, now_s: float) -> float:
         """Return the latest time at which the standby can have received WAL, or `now_s` if that is unknown.

@@ -148,7 +148,8 @@ def _watch(sock: socket.socket) -> int:
         if readable:
             request, sender = _receive(sock)
             if (requested := KillDeadline.parse(request)) is not None:
-                deadline, server = requested, _find_postmaster(requested)
+                deadline = requested
+                server = _find_postmaster(requested)
             if sender is not None:
                 with contextlib.suppress(OSError):
                     sock.sendto(deadline.to_json() if request == _STATUS and deadline is not None else b"ok", sender)

@@ -107,7 +107,8 @@ class ServerRepairs:
         state = HbaState.UNCHANGED
         if instance.running:
             state = await instance.disk.call("hba", instance.configuration.inspect_hba, None)
-        previous, self._hba_state = self._hba_state, state
+        previous = self._hba_state
+        self._hba_state = state
         if previous is not state:
             pacing.resume()
         if previous is state is HbaState.MANAGED_RULES_CHANGED:
@@ -120,7 +121,8 @@ class ServerRepairs:
         pid_file = await instance.disk.call("shutdown", partial(PidFile.read, instance.layout.data_dir), None)
         if pid_file is not None and pid_file.status == "stopping":
             pacing.resume()
-            previous, self._stopping_pid = self._stopping_pid, pid_file.pid
+            previous = self._stopping_pid
+            self._stopping_pid = pid_file.pid
             instance.smart_shutdown_pid = pid_file.pid if previous == pid_file.pid else None
 
     async def check_files(self) -> list[Path]:
@@ -128,7 +130,8 @@ class ServerRepairs:
 
         On a primary these files are set aside while any node is not streaming, since it may need a rewind or a clone.
         """
-        instance, layout = self._instance, self._instance.layout
+        instance = self._instance
+        layout = self._instance.layout
         if not instance.running:
             return []
 
@@ -154,7 +157,8 @@ class ServerRepairs:
         outage looks the same, so the file is tried again after another one was archived. Returns the name of a segment
         that is given up because it was refused again.
         """
-        instance, skipped = self._instance, None
+        instance = self._instance
+        skipped = None
         rows = await instance.get_session("maintenance").fetch(_ARCHIVER_QUERY)
         for archived_count, failed_count, name, pid, is_only_archiver in rows:
             timeline = instance.primary_history[0] if instance.primary_history and is_only_archiver else 0

@@ -62,9 +62,11 @@ def format_redirection(data_dir: Path) -> str:
 
 def _follow_redirections(settings: Mapping[str, str]) -> dict[str, str]:
     """Return the data directory's own path for each file that leads there, as `holdfast adopt` arranges."""
-    data_dir, paths = Path(settings["data_directory"]), {}
+    data_dir = Path(settings["data_directory"])
+    paths = {}
     for name, file in _CONFIG_FILES.items():
-        path, redirection = Path(settings[name]), format_redirection(data_dir.resolve())
+        path = Path(settings[name])
+        redirection = format_redirection(data_dir.resolve())
         with contextlib.suppress(OSError):
             if path.samefile(data_dir / file) or path.read_text(errors="replace").rstrip().endswith(redirection):
                 paths[name] = f"{data_dir}/{file}"

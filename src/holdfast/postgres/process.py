@@ -58,7 +58,8 @@ class PidFile:
         """Return None if the file is missing or incomplete, or was written in single-user mode."""
         try:
             lines = (data_dir / "postmaster.pid").read_text().splitlines()
-            pid, status = int(lines[0]), lines[7].strip() if len(lines) > 7 else ""
+            pid = int(lines[0])
+            status = lines[7].strip() if len(lines) > 7 else ""
         except (OSError, ValueError, IndexError):
             return None
         return cls(pid, status) if pid > 0 else None

@@ -265,7 +265,8 @@ async def _fetch_missing_wal(instance: Instance, source: Upstream, conninfo: str
     because the source could lose the rest in a crash. Raises PostgresError and OSError.
     """
     control = await read_control(instance.installation, instance.layout.data_dir, instance.user)
-    timeline, segment_bytes = control.min_recovery_timeline, control.segment_bytes
+    timeline = control.min_recovery_timeline
+    segment_bytes = control.segment_bytes
     async with _connect_to_source(instance, source, conninfo) as connection:
         # The minimum recovery point is the source's insert LSN.
         while (state := await _query_source(connection, source)).flush_lsn < control.min_recovery_lsn:  # noqa: ASYNC110
@@ -399,9 +400,11 @@ async def _install_base_backup(
     instance: Instance, source: Upstream, member: Member, progress: ProgressCallback, seed: Seed | None
 ) -> None:
     """Take a base backup into a staging directory, then install it."""
-    layout, major = instance.layout, instance.installation.major
+    layout = instance.layout
+    major = instance.installation.major
     local_volumes = await run_in_thread(volumes.find_volumes, layout)
-    target_volumes, locations = Volumes(local_volumes.system_identifier, local_volumes.wal, {}), {}
+    target_volumes = Volumes(local_volumes.system_identifier, local_volumes.wal, {})
+    locations = {}
     try:
         try:
             async with _authorize_source(instance, source) as conninfo:
@@ -457,7 +460,8 @@ async def _claim_volumes(
 async def _run_basebackup(
     instance: Instance, source: Upstream, target_volumes: Volumes, options: list[str], progress: ProgressCallback
 ) -> None:
-    layout, conninfo = instance.layout, await _build_conninfo(instance, source, "holdfast_clone")
+    layout = instance.layout
+    conninfo = await _build_conninfo(instance, source, "holdfast_clone")
     result = await run_program(
         instance.installation,
         ["pg_basebackup", "-D", str(layout.staging_dir), "-d", conninfo, *_BASEBACKUP_OPTIONS, *options],

@@ -241,11 +241,13 @@ class Server:
                 await instance.run_disk_io("rewound", partial(remove_durably, instance.layout.rewound_marker))
                 instance.is_rewound = False
             return view
-        pid, now_s = instance.postmaster_pid, time.monotonic()
+        pid = instance.postmaster_pid
+        now_s = time.monotonic()
         if view.status is ServerStatus.STARTING and pid is not None and not instance.has_accepted_connection:
             idle = await asyncio.to_thread(read_idle_startup_process, pid)
             if idle is None or idle != self._idle_startup:
-                self._idle_startup, self._idle_startup_since_s = idle, now_s
+                self._idle_startup = idle
+                self._idle_startup_since_s = now_s
             elif now_s - self._idle_startup_since_s >= instance.timeouts.start_timeout_ms / 1000:
                 view = replace(view, restart_reason=_STALLED_REASON)
         return replace(view, is_rewound=True)
@@ -372,7 +374,8 @@ class Server:
 
     async def sample_resources(self) -> HostResources:
         """Measure free space for data and WAL, and the host's pressure stall information. Raises PostgresError."""
-        layout, deadline_ms = self.instance.layout, self.instance.timeouts.agent_statement_timeout_ms
+        layout = self.instance.layout
+        deadline_ms = self.instance.timeouts.agent_statement_timeout_ms
 
         def sample() -> HostResources:
             self._device = os.stat(layout.agent_dir).st_dev if layout.agent_dir.exists() else None
@@ -402,7 +405,8 @@ class Server:
 
     async def checkpoint(self) -> None:
         """Run CHECKPOINT. Raises PostgresError if it takes longer than ``start_timeout_ms``."""
-        session, deadline_ms = self.instance.get_session("checkpoint"), self.instance.timeouts.start_timeout_ms
+        session = self.instance.get_session("checkpoint")
+        deadline_ms = self.instance.timeouts.start_timeout_ms
         try:
             await session.fetch("CHECKPOINT", deadline_ms=deadline_ms)
         except AgentAuthenticationError:

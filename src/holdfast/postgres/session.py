@@ -241,7 +241,8 @@ class SuperuserSession:
     """Name that `contextlib.aclosing` calls."""
 
     async def _close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             await connection.close()
 
@@ -277,7 +278,8 @@ class SuperuserSession:
                     raise
                 self._connection = await self._connect(_FALLBACK_DATABASE)
             self._is_restricted = self.probe_role is not None
-        connection, role = self._connection, self.probe_role
+        connection = self._connection
+        role = self.probe_role
         is_fallback = not connection.closed and connection.info.dbname != self._database
         try:
             if role is not None and role.is_usable and not as_superuser:
@@ -306,7 +308,8 @@ class SuperuserSession:
         return await cursor.fetchall() if cursor.pgresult is not None and cursor.pgresult.nfields else []
 
     async def _connect(self, database: str) -> psycopg.AsyncConnection[tuple[Any, ...]]:
-        host, password = self._host(), self._password()
+        host = self._host()
+        password = self._password()
         return await connect(
             self._conninfo,
             self._settings,

@@ -31,7 +31,8 @@ class ReloadTracker:
         it enters only after handling SIGHUP.
         """
         if loaded_at != self._loaded_at:
-            self._loaded_at, self._pending = loaded_at, None
+            self._loaded_at = loaded_at
+            self._pending = None
         if self._pending is None:
             # Wait until the postmaster has forwarded the signal. Later children inherit the new settings.
             if not _is_asleep_without_sighup(postmaster_pid):

@@ -65,7 +65,9 @@ class Volumes:
 
 def find_volumes(layout: InstanceLayout) -> Volumes:
     """Return the directories that the data directory links to, or did before its links were lost."""
-    identifier, wal, tablespaces = layout.read_system_identifier(), None, {}
+    identifier = layout.read_system_identifier()
+    wal = None
+    tablespaces = {}
     with contextlib.suppress(FileNotFoundError, ValueError):
         record = json.loads((layout.agent_dir / _VOLUMES_FILE).read_text())
         if identifier in (None, record["system_identifier"]):
@@ -85,7 +87,8 @@ def record_volumes(layout: InstanceLayout, volumes: Volumes | None = None) -> No
     """Record the directories outside the data directory, so that a clone finds them after it was lost."""
     volumes = volumes or find_volumes(layout)
     record = {"system_identifier": volumes.system_identifier, "wal": volumes.wal, "tablespaces": volumes.tablespaces}
-    path, text = layout.agent_dir / _VOLUMES_FILE, json.dumps(record, default=str, sort_keys=True)
+    path = layout.agent_dir / _VOLUMES_FILE
+    text = json.dumps(record, default=str, sort_keys=True)
     if not path.exists() or path.read_text() != text:
         write_durably(path, text, layout.owner)
     record_mounts(layout, volumes.paths)

@@ -322,7 +322,8 @@ class ProxyClient(asyncio.Protocol):
                 loss = classify_connection_loss(old.response_queue)
                 old.terminate(build_pinned_session_error(loss, reason, pins or ["a transaction is in progress"]))
                 old = None
-        self._context, self._endpoint = context, context.endpoints[self._endpoint.kind]
+        self._context = context
+        self._endpoint = context.endpoints[self._endpoint.kind]
         self.restart_login()
         if isinstance(old, Session) and data is not None:
             session = create_session(self, self._endpoint, old.login, old.process_id, old.cancel_key)
@@ -344,7 +345,8 @@ class ProxyClient(asyncio.Protocol):
     async def _run_restartable(self, step: Callable[[], Awaitable[_Result]]) -> _Result:
         task = cast("asyncio.Task[None]", asyncio.current_task())
         while True:
-            self._can_restart_login, self._must_restart_login = True, False
+            self._can_restart_login = True
+            self._must_restart_login = False
             try:
                 return await step()
             except asyncio.CancelledError:
@@ -389,7 +391,9 @@ class ProxyClient(asyncio.Protocol):
 
     async def _log_in(self, login: StartupMessage, login_timeout: asyncio.Timeout) -> None:
         """Authenticate and start the session. A login that the service cannot accept counts as a failed transaction."""
-        started_s, is_failure, is_authenticated = time.monotonic(), False, False
+        started_s = time.monotonic()
+        is_failure = False
+        is_authenticated = False
         try:
             await self._authenticate(login)
             self._check_client_limit(login)  # other clients may have authenticated meanwhile
@@ -562,7 +566,8 @@ class ProxyClient(asyncio.Protocol):
 
     def _check_database_access(self, login: StartupMessage) -> None:
         """Refuse what PostgreSQL refuses after authentication, because the client may get a pooled connection."""
-        access, database = self._context.users.get_access(login.user) or RoleAccess(), truncate_name(login.database)
+        access = self._context.users.get_access(login.user) or RoleAccess()
+        database = truncate_name(login.database)
         if database in access.closed_databases:
             raise _LoginRejectedError(m.fatal("55000", f'database "{database}" is not currently accepting connections'))
         if database in access.denied_databases:
@@ -734,7 +739,8 @@ class ProxyClient(asyncio.Protocol):
 
     def _activate_session(self, session: Session, server: ServerConnection | None, parameters: dict[str, str]) -> None:
         self._context.register_session(session)
-        self.session, self.timer = session, session.timer
+        self.session = session
+        self.timer = session.timer
         self._task = self._data_future = None  # saves memory on idle connections
         if isinstance(self._transport, SocketTransport):
             self.output = self._transport.socket

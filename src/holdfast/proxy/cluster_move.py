@@ -127,7 +127,8 @@ class ClusterMover:
             return
         if move == self._move or (move is None and self.active is not self._home):
             return  # a lost record must not send the clients back to outdated data
-        was_inactive, self._move = self._is_home_inactive, move
+        was_inactive = self._is_home_inactive
+        self._move = move
         if was_inactive and not self._is_home_inactive and self.active is self._home:
             self._home.replicas.mark_cluster_change(0)
         self._update()
@@ -165,7 +166,8 @@ class ClusterMover:
             active.databases.inherit(self.active.databases)
             active.replicas.mark_cluster_change(self.active.routing.epoch)
             log.info("proxy.cluster_changed", cluster=active.settings.cluster.name, clients=len(active.clients))
-            self.active, self._moved_at_s = active, time.monotonic()
+            self.active = active
+            self._moved_at_s = time.monotonic()
             self._has_moved.set()
         self._update_holds()
         self._terminate_refused()
@@ -193,14 +195,16 @@ class ClusterMover:
         try:
             self._target_settings = self._read_target_settings()
             settings = _merge_settings(self._home.settings, self._target_settings)
-            self.guest, self._problem = self._home.start_guest(settings, self.connect_dcs(settings)), ""
+            self.guest = self._home.start_guest(settings, self.connect_dcs(settings))
+            self._problem = ""
         except ConfigurationError as error:
             if self._problem != (problem := f"cannot serve the target cluster: {error}"):
                 log.warning("proxy.move_unprepared", error=str(error))
             self._problem = problem
 
     def _read_target_settings(self) -> ProxySettings:
-        path, target = self._read_settings().proxy.upgrade_config_file, self._move and self._move.target
+        path = self._read_settings().proxy.upgrade_config_file
+        target = self._move and self._move.target
         if path is None:
             raise ConfigurationError(f"set proxy.upgrade_config_file to a proxy configuration file of cluster {target}")
         try:
@@ -217,7 +221,8 @@ class ClusterMover:
             self.guest.apply_settings(_merge_settings(self._home.settings, self._target_settings))
 
     async def _stop_guest(self) -> None:
-        guest, self.guest = self.guest, None
+        guest = self.guest
+        self.guest = None
         if guest is not None:
             await guest.stop()
             await guest.dcs.close()
@@ -241,7 +246,8 @@ class ClusterMover:
             return False  # the file may be in the middle of an edit
 
     def _publish_report(self) -> None:
-        guest, problem = self.guest, self._problem
+        guest = self.guest
+        problem = self._problem
         if not self._needs_guest:
             problem = "has not seen the start of the upgrade"
         elif guest is not None and not guest.routing.is_dcs_connected:
@@ -277,7 +283,8 @@ class ClusterMover:
             self._update_holds()
 
     def _move_client(self, client: ProxyClient) -> None:
-        active, session = self.active, client.session
+        active = self.active
+        session = client.session
         if client not in active.clients or client.context is active:
             return
         reason = f"the proxy has moved to cluster {active.settings.cluster.name}"

@@ -131,7 +131,8 @@ def build_idle_timeout_error(limit: str) -> m.ErrorReport:
 
 def build_no_server_error(server_role: str, hold_timeout_ms: int, state: ClusterState | None = None) -> m.ErrorReport:
     """Build the error for a hold that has timed out. In a standby region, it names the operator's next step."""
-    text, advice = f"no {server_role} could be reached within {hold_timeout_ms} ms", ""
+    text = f"no {server_role} could be reached within {hold_timeout_ms} ms"
+    advice = ""
     if state is not None and (region := state.region) is not None and region.is_fenced:
         text += f': region "{state.cluster}" is fenced'
         advice = f'Connect to region "{region.peer}". `holdfast region rejoin` makes this region its standby.'

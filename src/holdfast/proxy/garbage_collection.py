@@ -34,7 +34,9 @@ async def collect_garbage_when_idle(
     gc.set_threshold(*original_thresholds[:2], _DISABLED_THRESHOLD)
     gc.freeze()  # modules and classes are permanent, and with few clients they are most of the heap
     loop = asyncio.get_running_loop()
-    collected_s, pause_s, blocks = loop.time(), interval_s, sys.getallocatedblocks()
+    collected_s = loop.time()
+    pause_s = interval_s
+    blocks = sys.getallocatedblocks()
     try:
         while True:
             await asyncio.sleep(pause_s)
@@ -45,7 +47,9 @@ async def collect_garbage_when_idle(
                 or sys.getallocatedblocks() > MAX_GROWTH_FACTOR * blocks
             ):
                 gc.collect()
-                collected_s, pause_s, blocks = loop.time(), interval_s, sys.getallocatedblocks()
+                collected_s = loop.time()
+                pause_s = interval_s
+                blocks = sys.getallocatedblocks()
     finally:
         gc.unfreeze()
         gc.set_threshold(*original_thresholds)

@@ -124,7 +124,8 @@ class Proxy:
         self.routing = Routing(settings.cluster.name)
         self.observer = StatementObserver(create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name))
         self._load_credentials(settings)
-        keys, process_name = DcsKeys(settings.cluster.name), uuid.uuid4().hex
+        keys = DcsKeys(settings.cluster.name)
+        process_name = uuid.uuid4().hex
         self._health_record = LeasedRecord(dcs, settings.timeouts)
         self._address = AddressPublisher(
             settings, dcs, home.settings if home else None, process_name, self.group.number
@@ -141,7 +142,8 @@ class Proxy:
         self.breakers = CircuitBreakers(
             settings.timeouts.server_connect_timeout_ms, self._record_breaker_event, self._refresh_routing
         )
-        self._quarantine_records, self.databases = QuarantineRecords(dcs, keys, settings.timeouts), DatabaseRegistry()
+        self._quarantine_records = QuarantineRecords(dcs, keys, settings.timeouts)
+        self.databases = DatabaseRegistry()
         self._create_endpoints(settings, health_reporter)
         self._create_monitors(dcs, keys)
         self.dcs = dcs
@@ -157,7 +159,8 @@ class Proxy:
         self._read_lease_task: asyncio.Task[None] | None = None
         self._service_tasks: list[asyncio.Task[None]] = []
         self._close_idle_task: asyncio.Task[None] | None = None
-        self._switchover_announcement_key, self._ramp_request_key = keys.announced_switchover, keys.ramp_request
+        self._switchover_announcement_key = keys.announced_switchover
+        self._ramp_request_key = keys.ramp_request
         self.dcs_synced = asyncio.Event()
         self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
         self._create_frontend(home, name)
@@ -197,8 +200,12 @@ class Proxy:
             self._reload_findings: list[HealthFinding] = []
             self._failed_tasks: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
         else:
-            self.clients, self.replication, self.mover = home.clients, home.replication, home.mover
-            self.ports, self.pending_logins, self.login_throttle = home.ports, home.pending_logins, home.login_throttle
+            self.clients = home.clients
+            self.replication = home.replication
+            self.mover = home.mover
+            self.ports = home.ports
+            self.pending_logins = home.pending_logins
+            self.login_throttle = home.login_throttle
 
     @property
     def active(self) -> Proxy:
@@ -207,7 +214,8 @@ class Proxy:
 
     def _create_endpoints(self, settings: ProxySettings, health_reporter: HealthReporter) -> None:
         """Create the state of both ports, and the standbys and the quarantine that they share."""
-        users, timeouts = self.users, settings.timeouts
+        users = self.users
+        timeouts = settings.timeouts
         self.databases.on_hazards_added = partial(self.group.notify_siblings, "expire_catalogs")
         self._create_peers()
         limits = PoolLimits.from_settings(settings)
@@ -453,7 +461,8 @@ class Proxy:
 
         Raises any error that ends the DCS watch or the read lease task.
         """
-        stop, failure = asyncio.ensure_future(stopping.wait()), asyncio.ensure_future(self._failed_tasks.get())
+        stop = asyncio.ensure_future(stopping.wait())
+        failure = asyncio.ensure_future(self._failed_tasks.get())
         try:
             await asyncio.wait((stop, failure), return_when=asyncio.FIRST_COMPLETED)
             if failure.done():
@@ -475,7 +484,8 @@ class Proxy:
             self._apply_dcs_change(change)
 
     def _apply_dcs_change(self, change: WatchEvent) -> None:
-        was_switchover_pending, epoch = self.routing.is_switchover_pending(), self.routing.epoch
+        was_switchover_pending = self.routing.is_switchover_pending()
+        epoch = self.routing.epoch
         was_standby_region = self.routing.is_standby_region
         self._quarantine_records.apply_dcs_change(change, self.quarantine)
         self._holds.apply(change)
@@ -736,13 +746,17 @@ class Proxy:
         """Apply TLS and authentication settings; return whether the transport to the servers has changed."""
         proxy = settings.proxy
         read_expiry(settings.tls)  # an error in [tls] names those settings, not the ones that default to them
-        tls, server_tls = watch_frontend_context(proxy), ServerTls.from_settings(proxy)
+        tls = watch_frontend_context(proxy)
+        server_tls = ServerTls.from_settings(proxy)
         path = proxy.auth_token_file
         auth_tokens = Tokens() if path is None else Tokens.from_file(path, "proxy.auth_token_file")
-        self.routing.agent_token, self.routing.auth_tokens = AgentToken(proxy.agent_token_file), auth_tokens
+        self.routing.agent_token = AgentToken(proxy.agent_token_file)
+        self.routing.auth_tokens = auth_tokens
         self.routing.agent_token.log_findings()
         self.routing.agent_tls = settings.tls
-        self.settings, self.tls, self.uses_trust_auth = settings, tls, proxy.auth_type == "trust"
+        self.settings = settings
+        self.tls = tls
+        self.uses_trust_auth = proxy.auth_type == "trust"
         self.observer.configure(proxy.slow_query_ms, self.group.divide(proxy.max_traced_statements_per_s))
         self.requires_tls = proxy.tls_mode in ("require", "verify-ca")
         return self.routing.configure_transport(proxy.server_sockets, server_tls)
@@ -783,7 +797,8 @@ class Proxy:
 
     def status(self) -> dict[str, object]:
         """Return the document that ``/status`` serves."""
-        cluster_state, primary = self.routing.cluster_state, self.routing.get_primary()
+        cluster_state = self.routing.cluster_state
+        primary = self.routing.get_primary()
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
         findings += self.admin_console.proxy.reload_findings

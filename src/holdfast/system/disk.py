@@ -91,7 +91,8 @@ class DiskExecutor:
             result: T | None = None
             error: Exception | None = RuntimeError(f"unexpected error in a disk thread ({purpose}); see the log")
             try:
-                result, error = function(), None
+                result = function()
+                error = None
             except (OSError, ValueError, HoldfastError, psutil.Error) as expected:
                 error = expected
             finally:
@@ -135,11 +136,13 @@ def write_probe(side_dir: Path) -> None:
 def read_disk_space(directory: Path) -> DiskSpace | None:
     """Return the space on a directory's file system, or None if it cannot be read."""
     try:
-        fs_stat, device = os.statvfs(directory), os.stat(directory).st_dev
+        fs_stat = os.statvfs(directory)
+        device = os.stat(directory).st_dev
         boot_id = read_kernel_file(str(BOOT_ID)).decode().strip()
     except OSError:
         return None
-    free, total = fs_stat.f_bavail * fs_stat.f_frsize, fs_stat.f_blocks * fs_stat.f_frsize
+    free = fs_stat.f_bavail * fs_stat.f_frsize
+    total = fs_stat.f_blocks * fs_stat.f_frsize
     return DiskSpace(free, total, f"{boot_id}:{device}")
 
 

@@ -104,7 +104,8 @@ def anonymous_capacity() -> int:
 
 def cache_under_load(render: Callable[[], bytes]) -> Callable[[], bytes]:
     """Wrap ``render`` so that its last result is reused while it takes more than `MAX_RENDER_FRACTION` of the time."""
-    body, cached_until_s = b"", -math.inf
+    body = b""
+    cached_until_s = -math.inf
 
     def cached() -> bytes:
         nonlocal body, cached_until_s
@@ -263,7 +264,8 @@ class HttpServer:
         line = _REQUEST_LINE.match(head)
         if line is None:
             return web.Response(status=400)
-        method, path = line[1].decode(), line[2].decode("latin-1")
+        method = line[1].decode()
+        path = line[2].decode("latin-1")
         page = self._served_pages.get(path)
         if isinstance(page, LoadBalancerCheck) and method in ("GET", "HEAD", "OPTIONS"):
             return page(line[3].decode("latin-1"))
@@ -336,7 +338,8 @@ class _AnonymousConnection:
                 self._dispatch(bytes(self._received[: end.end() if end else None]))
 
     def _dispatch(self, head: bytes) -> None:
-        client_name, needs_certificate = None, False
+        client_name = None
+        needs_certificate = False
         if self._server._tls is not None:
             with contextlib.suppress(OSError):  # the peer has disconnected
                 client_name = cast(TlsSocket, self._sock).get_client_name()

@@ -55,7 +55,8 @@ class BackgroundWriter:
 
     def _run(self) -> None:
         while True:
-            text, dropped = self._queue.get(), self._dropped
+            text = self._queue.get()
+            dropped = self._dropped
             if dropped:
                 text = f"... {dropped} writes to this log were dropped ...\n{text}"
             try:

@@ -44,7 +44,8 @@ class OptionalServices:
         The default ``name`` is that of the service's class or function.
         """
         name = name or str(getattr(service, "func", service).__qualname__).removesuffix(".run")
-        clock, delay_ms = asyncio.get_running_loop().time, self._timeouts.min_retry_delay_ms
+        clock = asyncio.get_running_loop().time
+        delay_ms = self._timeouts.min_retry_delay_ms
         while True:
             started_s = clock()
             if await self.run_once(service, name):
@@ -73,7 +74,8 @@ class OptionalServices:
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         # The exception's message is omitted because it may quote a client's statement or a secret.
-        kind, stack = type(error).__name__, "".join(traceback.format_tb(error.__traceback__))
+        kind = type(error).__name__
+        stack = "".join(traceback.format_tb(error.__traceback__))
         log.error("service.failed", service=name, error=kind, traceback=stack)
         finding = HealthFinding(
             "service_failed",

@@ -23,13 +23,15 @@ class Firewall:
     name = "nftables"
 
     def __init__(self, settings: NodeSettings) -> None:
-        isolation, postgres = settings.isolation, settings.postgres
+        isolation = settings.isolation
+        postgres = settings.postgres
         self._table = f"inet holdfast_{settings.cluster.name.replace('-', '_')}_{settings.node.name}"
         addresses = postgres.bound_addresses
         self._host = _parse_address(addresses[0]) if len(addresses) == 1 else None
         self._port = postgres.port
         self._investigator_addresses = isolation.investigator_addresses
-        self._timeout_s, self._kill_ms = isolation.command_timeout_s, settings.timeouts.kill_timeout_ms
+        self._timeout_s = isolation.command_timeout_s
+        self._kill_ms = settings.timeouts.kill_timeout_ms
 
     def check(self) -> None:
         """Raise ConfigurationError if the agent cannot use nftables."""

@@ -144,7 +144,8 @@ class NodeIsolation:
         if self._saved_state is not None:
             if self._firewall.name in self._saved_state.measures and len(self._methods) == 1:
                 self._methods.append(IsolationMethodState(self._firewall, AccessLevel.INVESTIGATOR))
-            self._loss, self._resumed = LeadershipHistory(lost_epoch=self._saved_state.epoch), True
+            self._loss = LeadershipHistory(lost_epoch=self._saved_state.epoch)
+            self._resumed = True
             self._reason = "since before the agent restarted"
             self._methods[0].active = True
             self._hba.configure(isolated=True)
@@ -165,7 +166,9 @@ class NodeIsolation:
         if level is None or o.cluster_state is None:
             return
         if level is not self._target_level:
-            self._target_level, self._retry_delay_ms, self._retry_at_ms = level, 0, 0
+            self._target_level = level
+            self._retry_delay_ms = 0
+            self._retry_at_ms = 0
         self._hba.configure(isolated=level > AccessLevel.UNRESTRICTED)
         leader = o.cluster_state.leader
         if level > AccessLevel.UNRESTRICTED and leader is not None:
@@ -211,14 +214,17 @@ class NodeIsolation:
         return self._saved_state is not None and self._loss.lost_epoch is None and all_disabled
 
     async def _reconcile(self, due: list[IsolationMethodState], epoch: int, reason: str) -> None:
-        target_level, resumed, self._resumed = self._target_level, self._resumed, False
+        target_level = self._target_level
+        resumed = self._resumed
+        self._resumed = False
         enabled: list[str] = []
         disabled: list[str] = []
         failed = False
         if target_level > AccessLevel.UNRESTRICTED:
             failed = not await self._save_state()
         for entry in due:
-            enable, was_active = target_level >= entry.min_level, entry.active
+            enable = target_level >= entry.min_level
+            was_active = entry.active
             if not await self._apply_method(entry, epoch, enable=enable):
                 failed = True
             elif enable:
@@ -266,7 +272,8 @@ class NodeIsolation:
                     "isolation.failed", epoch, None, measure=entry.method.name, operation=operation, reason=entry.error
                 )
             return False
-        entry.active, entry.error = enable, None
+        entry.active = enable
+        entry.error = None
         return True
 
     async def _save_state(self) -> bool:

@@ -110,7 +110,8 @@ class LeaseKeeper:
     def set_desired_holder(self, holder: LeaseHolder | None) -> None:
         """Keep renewing the lease for ``holder``. With None, let it expire, so that the watchdog kills the server."""
         self._is_needed = self._trusts_dcs = True
-        previous, self._desired_holder = self._desired_holder, holder
+        previous = self._desired_holder
+        self._desired_holder = holder
         if (previous and _holder_key(previous)) != (holder and _holder_key(holder)):
             self._wake.set()
 
@@ -122,7 +123,8 @@ class LeaseKeeper:
         """Give up the lease and disarm the watchdog, because all commits now wait for standbys."""
         if self._desired_holder is not None:
             self._wake.set()
-        self._desired_holder, self._is_needed = None, False
+        self._desired_holder = None
+        self._is_needed = False
 
     def on_server_started(self) -> None:
         """Discard the lease record, because the watchdog is not yet armed for the new postmaster."""
@@ -181,10 +183,12 @@ class LeaseKeeper:
             except (PostgresError, OSError) as error:
                 log.warning("lease.watchdog_failed", error=str(error))
                 return
-        started_ms, duration_ms = monotonic_ms(), self._duration_ms
+        started_ms = monotonic_ms()
+        duration_ms = self._duration_ms
         extended = await self._try_renew_in_dcs(holder, duration_ms) if self._trusts_dcs else None
         if extended is None:  # grants can extend a lease that the DCS gave, but not start one
-            started_ms, duration_ms = monotonic_ms(), self._timeouts.leader_lease_ms
+            started_ms = monotonic_ms()
+            duration_ms = self._timeouts.leader_lease_ms
             extended = self._remaining_ms(holder) > 0 and await self._peers.request_lease_grants(
                 (self._desired_holder or holder).voters,
                 *_holder_key(holder),  # a node may have been added meanwhile
@@ -197,7 +201,8 @@ class LeaseKeeper:
         except (PostgresError, OSError) as error:
             log.warning("lease.watchdog_failed", error=str(error))
             return
-        self._current_holder, self._expires_at_ms = _holder_key(holder), until_ms
+        self._current_holder = _holder_key(holder)
+        self._expires_at_ms = until_ms
         self._inherited_lease = None
 
     def _remaining_ms(self, holder: LeaseHolder) -> int:
@@ -213,7 +218,8 @@ class LeaseKeeper:
             return None
 
     async def _renew(self, holder: LeaseHolder, duration_ms: int) -> bool:
-        record, revision = self._dcs_cache.lease, self._dcs_cache.lease_revision
+        record = self._dcs_cache.lease
+        revision = self._dcs_cache.lease_revision
         if not may_acquire_lease(record, holder.epoch):
             return False
         # The watchdog may still have a later deadline from a previous agent process with a longer lease setting.

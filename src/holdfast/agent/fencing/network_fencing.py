@@ -88,7 +88,8 @@ class NetworkFencing:
 
     async def _execute(self, request: NetworkFenceRequest, epoch: int) -> bool:
         """Return whether the request is finished. Otherwise it is repeated."""
-        node, record = request.node, self._records.get(request.node)
+        node = request.node
+        record = self._records.get(request.node)
         if request.lift:
             if record is not None and not record.lifted and not await self._run_command(request, epoch):
                 return False
@@ -106,7 +107,8 @@ class NetworkFencing:
         self._records[record.node] = record
 
     async def _run_command(self, request: NetworkFenceRequest, epoch: int) -> bool:
-        started_ms, operation = monotonic_ms(), "lift" if request.lift else "begin"
+        started_ms = monotonic_ms()
+        operation = "lift" if request.lift else "begin"
         env = {
             "HOLDFAST_CLUSTER": self._cluster,
             "HOLDFAST_NODE": self._node,

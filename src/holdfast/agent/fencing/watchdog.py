@@ -27,7 +27,8 @@ log = structlog.get_logger(__name__)
 
 _SET_TIMEOUT = 0xC0045706
 """WDIOC_SETTIMEOUT: _IOWR('W', 6, int)."""
-_KEEP_ALIVE, _MAGIC_CLOSE = b"\0", b"V"
+_KEEP_ALIVE = b"\0"
+_MAGIC_CLOSE = b"V"
 _KEEP_ALIVES_PER_TIMEOUT = 5
 _INHERITED_MARKER = b"inherited; the HA loop has not run since\n"
 
@@ -65,7 +66,8 @@ class WatchdogDevice:
 
     def disarm(self) -> None:
         """Stop the timer. Idempotent; raises OSError."""
-        descriptor, self._descriptor = self._descriptor, None
+        descriptor = self._descriptor
+        self._descriptor = None
         if descriptor is None:
             return
         try:
@@ -111,10 +113,8 @@ class Watchdog:
         with contextlib.suppress(OSError):
             self._boot_id = BOOT_ID.read_bytes()
             self._saved_state = self._state_path.read_bytes()
-            self._is_inherited, self._in_startup_grace = (
-                self._saved_state.startswith(self._boot_id),
-                self._saved_state == self._boot_id,
-            )
+            self._is_inherited = self._saved_state.startswith(self._boot_id)
+            self._in_startup_grace = self._saved_state == self._boot_id
         return self._is_inherited
 
     def on_dcs_connected(self) -> None:

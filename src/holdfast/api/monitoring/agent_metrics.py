@@ -79,7 +79,8 @@ def _count_findings(node: NodeMetricsSource) -> Samples:
 
 
 def _measure_replay_backlog(node: NodeMetricsSource) -> int | None:
-    position, replay_lsn = node.report.position, node.report.replay_lsn
+    position = node.report.position
+    replay_lsn = node.report.replay_lsn
     return None if position is None or replay_lsn is None else max(0, position.lsn - replay_lsn)
 
 
@@ -90,7 +91,8 @@ def _get_active_archive(node: NodeMetricsSource) -> ArchiveState | None:
 
 
 def _measure_archive_lag(node: NodeMetricsSource) -> int | None:
-    position, archive = node.report.position, _get_active_archive(node)
+    position = node.report.position
+    archive = _get_active_archive(node)
     return None if position is None or archive is None else max(0, position.lsn - archive.archived_lsn)
 
 

@@ -38,8 +38,10 @@ class BudgetLedger:
         self, dcs: Dcs, keys: DcsKeys, read_latency: Callable[[], Mapping[str, Any]], get_policy: Callable[[], Policy]
     ) -> None:
         """``read_latency`` returns the ``latency`` part of the proxy's status."""
-        self._dcs, self._prefix = dcs, keys.error_budget
-        self._read_latency, self._get_policy = read_latency, get_policy
+        self._dcs = dcs
+        self._prefix = keys.error_budget
+        self._read_latency = read_latency
+        self._get_policy = get_policy
         self._differences = RequestDifferences()
         self._records = [_create_record(self._now_ms)]
         """The current record, preceded by those whose final state has not been saved."""
@@ -59,13 +61,16 @@ class BudgetLedger:
         return {"requests": self._requests, "bad_requests": dict(self._bad_requests), "records": records}
 
     def _count(self) -> None:
-        policy, now_ms, record = self._get_policy(), self._now_ms, self._records[-1]
+        policy = self._get_policy()
+        now_ms = self._now_ms
+        record = self._records[-1]
         if abs(now_ms - record.until_ms) > 3000 * BUDGET_SAVE_INTERVAL_S:  # suspended, or the clock was set
             self._records.append(record := _create_record(now_ms))
         elif now_ms - record.from_ms > DAY_MS:
             self._records.append(record := _create_record(record.until_ms))
         added = self._differences.take(self._read_latency(), policy.objective_excluded_classes)
-        record.until_ms, hour = max(record.until_ms, now_ms), now_ms // HOUR_MS
+        record.until_ms = max(record.until_ms, now_ms)
+        hour = now_ms // HOUR_MS
         if added.requests:
             record.hours[hour] = sum_counts((record.hours.get(hour, RequestCounts()), added))
         self._requests += added.requests
@@ -84,14 +89,16 @@ class BudgetLedger:
     async def save(self, *, is_forced: bool = False) -> None:
         """Write the records if there are new requests. While the DCS is unavailable, they stay in memory."""
         self._count()
-        requests, records = self._requests, list(self._records)
+        requests = self._requests
+        records = list(self._records)
         if requests == self._saved_requests and not is_forced:
             return
         try:
             for record in records:
                 await self._dcs.put(self._prefix + record.id, record.to_json())
             del self._records[: len(records) - 1]
-            self._saved_requests, self._saved_ms = requests, self._now_ms
+            self._saved_requests = requests
+            self._saved_ms = self._now_ms
             if self._pruned_id != records[-1].id:
                 await self._prune(records[-1].from_ms)
                 self._pruned_id = records[-1].id

@@ -40,7 +40,8 @@ class RequestCounts:
 
 
 def sum_counts(parts: Iterable[RequestCounts]) -> RequestCounts:
-    buckets, failed = Counter[int](), 0
+    buckets = Counter[int]()
+    failed = 0
     for part in parts:
         buckets.update(part.by_lower_bound_us)
         failed += part.failed
@@ -65,7 +66,8 @@ class RequestDifferences:
         self._previous: dict[tuple[str, str], list[int]] = {}
 
     def take(self, latency: Mapping[str, Any], excluded_classes: Collection[str]) -> RequestCounts:
-        bounds_us, parts = [0, *(round(bound_s * 1e6) for bound_s in latency["bounds_s"])], []
+        bounds_us = [0, *(round(bound_s * 1e6) for bound_s in latency["bounds_s"])]
+        parts = []
         for port, classes in latency["ports"].items():
             for name, histogram in classes.items():
                 current = [histogram["failed_service"], *histogram["counts"]]
@@ -127,11 +129,14 @@ def build_slo_report(records: Collection[BudgetRecord], policy: Policy, now_ms: 
         return sum_counts(counts for r in records for hour, counts in r.hours.items() if hour in hours)
 
     window_ms = policy.objective_window_days * DAY_MS
-    window, last_hour, last_hours = sum_last(window_ms), sum_last(HOUR_MS), sum_last(6 * HOUR_MS)
+    window = sum_last(window_ms)
+    last_hour = sum_last(HOUR_MS)
+    last_hours = sum_last(6 * HOUR_MS)
     outcomes = {AVAILABILITY: "succeed", LATENCY: f"take at most {policy.objective_latency_ms} ms"}
     objectives = []
     for name, target in get_targets_percent(policy).items():
-        bad, used = window.count_bad(policy)[name], _compute_burn_rate(window, name, policy)
+        bad = window.count_bad(policy)[name]
+        used = _compute_burn_rate(window, name, policy)
         objectives.append(
             ObjectiveStatus(
                 name,

@@ -121,7 +121,8 @@ class SpanWriter:
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
         sdk_log = logging.getLogger("opentelemetry")
-        sdk_log.handlers, sdk_log.propagate = [_SdkLogHandler(logging.WARNING)], False
+        sdk_log.handlers = [_SdkLogHandler(logging.WARNING)]
+        sdk_log.propagate = False
         defaults = {"service.name": "holdfast-proxy", "service.version": __version__, "holdfast.cluster": cluster_name}
         resource = Resource.create(defaults).merge(OTELResourceDetector().detect())
         batch_spans = None if "OTEL_BSP_MAX_EXPORT_BATCH_SIZE" in os.environ else _BATCH_SPANS

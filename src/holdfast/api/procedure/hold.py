@@ -85,7 +85,8 @@ async def hold_clients(
 
 async def _request_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: DcsLease) -> tuple[str, ...]:
     """Publish the request, and return the blockers once every proxy process that has a read lease has answered."""
-    started_at_s, prefix = time.monotonic(), keys.hold_acknowledgements(request.lease_id)
+    started_at_s = time.monotonic()
+    prefix = keys.hold_acknowledgements(request.lease_id)
     await dcs.put(f"{keys.holds}{lease.id:x}", request.to_json(), lease)
     write_s = time.monotonic() - started_at_s  # an acknowledgement takes longer if the DCS is slow
     timeout_s = (request.drain_timeout_ms + _TIMEOUTS.acknowledgement_timeout_ms) / 1000 + 3 * write_s

@@ -143,7 +143,9 @@ class Procedure:
     async def load(self) -> None:
         """Read the record, or check that the procedure may start."""
         if (entry := await self._cluster.dcs().get(self._key)) is not None:
-            self.record, self._revision, self.is_new = ProcedureRecord.from_json(entry.value), entry.revision, False
+            self.record = ProcedureRecord.from_json(entry.value)
+            self._revision = entry.revision
+            self.is_new = False
             return
         for other in await list_procedures(self._cluster):
             if rules.excludes_procedure(self.record.kind, other.kind):
@@ -231,7 +233,9 @@ class Procedure:
             self.record = replace(self.record, **changes)
             if self.dry_run:
                 return
-            dcs, value, is_first = self._cluster.dcs(), self.record.to_json(), self._revision == ABSENT_REVISION
+            dcs = self._cluster.dcs()
+            value = self.record.to_json()
+            is_first = self._revision == ABSENT_REVISION
             self._unconfirmed.add(value)
             while (revision := await dcs.compare_and_swap(self._key, value, self._revision)) is None:
                 entry = await dcs.get(self._key)

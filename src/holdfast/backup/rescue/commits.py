@@ -61,10 +61,12 @@ class _Collector:
             self.locks.setdefault(int(xid), set()).add(int(oid))
 
     def on_transaction_record(self, record: WalRecord) -> None:
-        is_new, self.last_lsn = record.lsn > self.last_lsn, max(record.lsn, self.last_lsn)
+        is_new = record.lsn > self.last_lsn
+        self.last_lsn = max(record.lsn, self.last_lsn)
         if not is_new or (match := _END.match(record.description)) is None:
             return
-        listed, subxids = _FILES.search(record.description), _SUBXIDS.search(record.description)
+        listed = _FILES.search(record.description)
+        subxids = _SUBXIDS.search(record.description)
         xids = [int(match["prepared"] or record.xid), *map(int, subxids[1].split() if subxids else ())]
         locked = frozenset(oid for xid in xids for oid in self.locks.pop(xid, ()))
         files = [path for path in listed[1].split() if path.split("/")[-2] == str(self.database_oid)] if listed else []
@@ -81,7 +83,8 @@ async def find_commits(
 
     ``start`` must be the redo point of a checkpoint, which logs the locks that are already held. Raises `BackupError`.
     """
-    size, collector = wal.archive.segment_bytes, _Collector(database_oid, after_ms)
+    size = wal.archive.segment_bytes
+    collector = _Collector(database_oid, after_ms)
     low = high = int(start)
     while high < end and not (after_ms is not None and collector.commits):
         progress("Searching the WAL", (high - start) / (end - start))

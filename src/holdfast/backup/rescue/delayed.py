@@ -44,7 +44,8 @@ from holdfast.system.threads import run_in_thread
 
 log = structlog.get_logger(__name__)
 
-_STARTING, _HELD = "starting", "stopped for a rescue"
+_STARTING = "starting"
+_HELD = "stopped for a rescue"
 
 
 class ArchiveSource(Protocol):
@@ -78,7 +79,9 @@ class DelayedStandby:
         self, delay_s: int, workspace: Workspace, socket_dir: Path, source: ArchiveSource,
         report_findings: Callable[[list[HealthFinding]], None],
     ) -> None:  # fmt: skip
-        self._delay_s, self._workspace, self._source = delay_s, workspace, source
+        self._delay_s = delay_s
+        self._workspace = workspace
+        self._source = source
         self._report_findings = report_findings
         directory = workspace.directory
         self._server = IsolatedServer(
@@ -148,10 +151,12 @@ class DelayedStandby:
                 return DELAYED_STANDBY_INTERVAL_S
         standby = self._standby
         assert standby is not None
-        size, state = standby.wal.archive.segment_bytes, await standby.poll()
+        size = standby.wal.archive.segment_bytes
+        state = await standby.poll()
         # An older epoch's LSN could lie beyond the point at which the standby's history leaves that timeline.
         available = archived.archived_lsn if archived.timeline == standby.wal.archive.history.timeline else 0
-        before, ahead = standby.provided_lsn, LOOKAHEAD_SEGMENTS * size
+        before = standby.provided_lsn
+        ahead = LOOKAHEAD_SEGMENTS * size
         wanted = max(self._consistent_lsn, state.lsn if state else 0) // size * size + ahead
         if state is None and time.monotonic() - self._advanced_at_s > ISOLATED_QUERY_TIMEOUT_S:
             wanted = before + ahead  # with many subtransactions, connections are possible only after a later snapshot
@@ -168,7 +173,8 @@ class DelayedStandby:
             )
             if state.waits_for_delay or state.lsn > self._highest_lsn or state.lsn + size >= available:
                 self._highest_lsn = max(self._highest_lsn, state.lsn)
-                self._advanced_at_s, self._retry_delay_s = time.monotonic(), DELAYED_STANDBY_INTERVAL_S
+                self._advanced_at_s = time.monotonic()
+                self._retry_delay_s = DELAYED_STANDBY_INTERVAL_S
                 self._report_findings([])
         if time.monotonic() - self._advanced_at_s > REPLAY_STALL_TIMEOUT_S:
             self._report_stall(f"Replay has not advanced for {REPLAY_STALL_TIMEOUT_S} s; see {self._server.log_file}")
@@ -176,7 +182,9 @@ class DelayedStandby:
 
     async def _start(self) -> bool:
         """Start the server, on a new copy of a backup if necessary. Return False if there is no backup yet."""
-        server, space, repository = self._server, self._workspace, await self._source.get_repository()
+        server = self._server
+        space = self._workspace
+        repository = await self._source.get_repository()
         if not await repository.list_backups():
             return False
         archive = await read_archive(repository)
@@ -195,7 +203,8 @@ class DelayedStandby:
             open_archived_wal(unlisted, repository.engine.fetch_wal, space.installation, space.directory / "wal")
         )
         if control is not None:
-            redo_lsn, self._consistent_lsn = control.redo, max(control.min_recovery_lsn, control.checkpoint)
+            redo_lsn = control.redo
+            self._consistent_lsn = max(control.min_recovery_lsn, control.checkpoint)
         else:
             assert seed is not None
             self._highest_lsn = 0
@@ -204,11 +213,13 @@ class DelayedStandby:
                 repository, wal, server, lambda _, done: self._set_state(f"restoring backup {seed.label} ({done:.0%})")
             )
             await recovery.restore_files(RestorePlan(archive, seed, StopPoint(seed.stop_lsn), seed.stop_lsn))
-            redo_lsn, self._consistent_lsn = seed.start_lsn, seed.stop_lsn
+            redo_lsn = seed.start_lsn
+            self._consistent_lsn = seed.stop_lsn
         settings = {"fsync": "on", "full_page_writes": "on", "recovery_min_apply_delay": f"{self._delay_s}s"}
         self._standby = ArchiveStandby(server, wal, redo_lsn, space.reserve_bytes, settings)
         self._resources.push_async_callback(self._standby.kill)
-        self._has_exited, self._advanced_at_s = False, time.monotonic()
+        self._has_exited = False
+        self._advanced_at_s = time.monotonic()
         self._set_state(_STARTING)
         await self._standby.start()
         return True

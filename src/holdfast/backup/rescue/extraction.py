@@ -87,8 +87,12 @@ class Extraction:
         self, recovery: Recovery, workspace: Workspace, request: RescueRequest, subject: RescueSubject,
         progress: StageCallback,
     ) -> None:  # fmt: skip
-        self._recovery, self._workspace, self._wal = recovery, workspace, recovery.wal
-        self._request, self._subject, self._progress = request, subject, progress
+        self._recovery = recovery
+        self._workspace = workspace
+        self._wal = recovery.wal
+        self._request = request
+        self._subject = subject
+        self._progress = progress
         self._name = format_name(subject.schema, subject.name)
         self._base: StoppedStandby | None = None
         self.backup: BackupRecord | None = None
@@ -98,17 +102,21 @@ class Extraction:
 
     async def find(self, delayed: StoppedStandby | None) -> PastTable:
         """Return the requested event. Starting points are tried from the newest, beginning with ``delayed``."""
-        request, end, found = self._request, self._subject.end_lsn, None
+        request = self._request
+        end = self._subject.end_lsn
+        found = None
         if delayed is not None and (request.time_ms is None or (delayed.commit_ms or math.inf) <= request.time_ms):
             try:
-                found, end = await self._search(delayed, delayed.redo_lsn, delayed.lsn, end), min(delayed.lsn, end)
+                found = await self._search(delayed, delayed.redo_lsn, delayed.lsn, end)
+                end = min(delayed.lsn, end)
             except (BackupError, PostgresError) as error:  # a newer backup may not need the WAL that failed
                 log.warning("rescue.delayed_standby_unusable", error=str(error))
         backups = self._wal.archive.usable_backups
         for backup in reversed(backups):
             is_early_enough = request.time_ms is None or backup.finished_ms <= request.time_ms
             if found is None and backup.stop_lsn < end and is_early_enough:
-                found, end = await self._search(backup, backup.start_lsn, backup.stop_lsn, end), backup.stop_lsn
+                found = await self._search(backup, backup.start_lsn, backup.stop_lsn, end)
+                end = backup.stop_lsn
         if found is None:
             raise BackupError(self._explain_absence(backups))
         if unlogged := [format_name(heap.schema, heap.name) for heap in found.heaps if not heap.is_logged]:
@@ -134,7 +142,8 @@ class Extraction:
 
     async def _search(self, base: StoppedStandby | BackupRecord, redo: Lsn, start: Lsn, end: Lsn) -> PastTable | None:
         """Return the last requested event that commits between ``start`` and ``end``."""
-        request, archive = self._request, self._wal.archive
+        request = self._request
+        archive = self._wal.archive
         size = archive.segment_bytes
         missing = next((n for n in range(redo // size, (end - 1) // size + 1) if n not in archive.numbers), None)
         if missing is not None and request.time_ms is None and request.xid is None:
@@ -214,7 +223,8 @@ class Extraction:
     ) -> T:  # fmt: skip
         """Export with psql, because psycopg would handle each row on the agent's event loop."""
         clause = source.build_copy_clause(past.table.columns, "TO STDOUT", self._subject.encoding)
-        script, errors = server.work_dir / "export.sql", server.work_dir / "export.log"
+        script = server.work_dir / "export.sql"
+        errors = server.work_dir / "export.log"
         script.write_bytes(
             "".join(f"COPY {quote_identifier(h.schema, h.name)} {clause};\n" for h in past.heaps).encode()
         )
@@ -273,7 +283,8 @@ class Extraction:
     @asynccontextmanager
     async def _copy_base(self, filenodes: Collection[int]) -> AsyncIterator[IsolatedServer]:
         """Yield a copy of the starting point in which users' tables and B-trees, except ``filenodes``, are zeroed."""
-        base, space = self._base, self._workspace
+        base = self._base
+        space = self._workspace
         assert base is not None
 
         def is_zeroed(path: Path) -> bool:
@@ -288,7 +299,8 @@ class Extraction:
             make_directory(server.data_dir, space.user)
             await copy_tree(base.server.data_dir, server.data_dir, _EXCLUDED, is_zeroed)
             for oid, location in read_tablespace_links(base.server.data_dir).items():
-                link, directory = server.data_dir / "pg_tblspc" / oid, server.work_dir / f"tablespace-{oid}"
+                link = server.data_dir / "pg_tblspc" / oid
+                directory = server.work_dir / f"tablespace-{oid}"
                 make_directory(directory, space.user)
                 await copy_tree(location, directory, (), is_zeroed)
                 link.unlink()

@@ -80,7 +80,8 @@ async def resolve_subject(connection: Connection, table: str) -> RescueSubject:
 
 async def load_table(connection: Connection, request: LoadRequest, data: AsyncIterator[bytes]) -> RescuedTable:
     """Create and fill the copy in one transaction. Raises `BackupError` and psycopg.Error."""
-    schema, name = request.into_schema, request.subject.name
+    schema = request.into_schema
+    name = request.subject.name
     async with connection.transaction():
         ((owner,),) = await _fetch(connection, _OWNER_QUERY, (request.table.owner_oid,))
         columns = [await _resolve_column(connection, column) for column in request.table.columns]
@@ -125,9 +126,11 @@ async def _suspend_event_triggers(connection: Connection, triggers: Sequence[Eve
 async def _create_copy(
     connection: Connection, request: LoadRequest, columns: Sequence[_Column], owner: str, *, is_unlogged: bool
 ) -> None:
-    schema, role = quote_identifier(request.into_schema), quote_identifier(owner)
+    schema = quote_identifier(request.into_schema)
+    role = quote_identifier(owner)
     parts = request.into_schema, request.subject.name
-    table, definitions = quote_identifier(*parts), ", ".join(c.build_definition(c.base_type) for c in columns)
+    table = quote_identifier(*parts)
+    definitions = ", ".join(c.build_definition(c.base_type) for c in columns)
     kind = "UNLOGGED TABLE" if is_unlogged else "TABLE"
     create = f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE {kind} {table} ({definitions}) USING heap"
     await connection.execute(create.encode())
@@ -142,7 +145,8 @@ async def _create_copy(
 async def _copy_rows(connection: Connection, request: LoadRequest, data: AsyncIterator[bytes]) -> int:
     table = quote_identifier(request.into_schema, request.subject.name)
     clause = build_copy_clause(request.table.columns, "FROM STDIN", request.subject.encoding)
-    cursor, tail = connection.cursor(), b"\n"
+    cursor = connection.cursor()
+    tail = b"\n"
     async with cursor.copy(f"COPY {table} {clause}".encode()) as copy:
         async for chunk in data:
             await copy.write(chunk)
@@ -158,8 +162,11 @@ async def _build_restore_sql(
     connection: Connection, request: LoadRequest, columns: Sequence[_Column], owner: str
 ) -> tuple[list[str], list[str]]:
     """Return the statements that put the rows back into the table that now has the name, and notes on them."""
-    subject, statements, notes = request.subject, [], []
-    table, role = quote_identifier(subject.schema, subject.name), quote_identifier(owner)
+    subject = request.subject
+    statements = []
+    notes = []
+    table = quote_identifier(subject.schema, subject.name)
+    role = quote_identifier(owner)
     live = await _fetch(connection, _LIVE_TABLE_QUERY, (subject.schema, subject.name))  # includes system columns
     types = {name: type_name for name, type_name, is_generated, _ in live if not is_generated}
     if not live:

@@ -59,7 +59,10 @@ class RescueService:
         self, agent: AgentContext, instance: Instance, archiver: Archiver, jobs: JobRunner, tokens: Tokens,
         report_findings: Callable[[list[HealthFinding]], None],
     ) -> None:  # fmt: skip
-        self._agent, self._instance, self._archiver, self._tokens = agent, instance, archiver, tokens
+        self._agent = agent
+        self._instance = instance
+        self._archiver = archiver
+        self._tokens = tokens
         settings = agent.settings
         root = instance.salvage_dir.absolute().parent
         self._workspace = Workspace(

@@ -96,7 +96,9 @@ class ArchiveStandby:
         self, server: IsolatedServer, wal: ArchivedWal, redo_lsn: Lsn, reserve_bytes: int,
         settings: Mapping[str, str] | None = None,
     ) -> None:  # fmt: skip
-        self.server, self.wal, self._reserve_bytes = server, wal, reserve_bytes
+        self.server = server
+        self.wal = wal
+        self._reserve_bytes = reserve_bytes
         self._size = wal.archive.segment_bytes
         self._settings = {
             **_SETTINGS,
@@ -137,7 +139,9 @@ class ArchiveStandby:
 
     async def replay_to(self, lsn: int, progress: StageCallback) -> None:
         """Replay all records before ``lsn``, at which a record begins or ends, and wait for connections."""
-        first, activity, deadline_s = self.provided_lsn, object(), 0.0
+        first = self.provided_lsn
+        activity = object()
+        deadline_s = 0.0
         while True:
             state = await self.poll()
             if state is not None and skip_page_header(state.lsn, self._size) >= lsn:
@@ -146,7 +150,8 @@ class ArchiveStandby:
             # Until the server accepts connections, only its process titles show that it advances.
             current = state or set(filter(_is_startup, read_child_titles(self.server.postmaster.pid).values()))
             if current != activity:
-                activity, deadline_s = current, time.monotonic() + REPLAY_STALL_TIMEOUT_S
+                activity = current
+                deadline_s = time.monotonic() + REPLAY_STALL_TIMEOUT_S
             elif time.monotonic() > deadline_s:
                 raise PostgresError(f"replay to {Lsn(lsn)} has made no progress for {REPLAY_STALL_TIMEOUT_S} s")
             ahead = LOOKAHEAD_SEGMENTS * self._size
@@ -193,7 +198,9 @@ class ArchiveStandby:
         server.spawn(self._settings, await build_recovery_options(server.installation, server.data_dir, server.user))
 
     def _prepare(self) -> None:
-        data_dir, user, history = self.server.data_dir, self.server.user, self.wal.archive.history
+        data_dir = self.server.data_dir
+        user = self.server.user
+        history = self.wal.archive.history
         clear_wal(self.server)
         for path in (self.server.log_file, *(data_dir / name for name in ("postmaster.pid", "tablespace_map"))):
             path.unlink(missing_ok=True)
@@ -206,7 +213,8 @@ class ArchiveStandby:
 
     def _write(self, number: int, segment: Path, end: int) -> None:
         path = self.server.data_dir / "pg_wal" / self.wal.archive.get_segment_name(number)
-        start, content = self.provided_lsn % self._size, segment.read_bytes()[:end]
+        start = self.provided_lsn % self._size
+        content = segment.read_bytes()[:end]
         if start == 0:
             write_atomically(path, content.ljust(self._size, b"\0"), self.server.user)
         else:

@@ -72,7 +72,8 @@ async def run_canary(
     async with open_procedure(cluster, _RECORD, progress, dry_run=dry_run) as procedure:
         plan = await make_plan()
         canary = _Canary(cluster, procedure, plan, observation_s)
-        steps, report = canary.build_steps(), CanaryReport(plan.node, plan.warnings)
+        steps = canary.build_steps()
+        report = CanaryReport(plan.node, plan.warnings)
         if dry_run:
             return replace(report, steps=tuple(await procedure.plan(steps)))
         for warning in plan.warnings:
@@ -158,7 +159,10 @@ class _Canary:
     """The state of one run."""
 
     def __init__(self, cluster: ClusterClient, procedure: Procedure, plan: CanaryPlan, observation_s: int) -> None:
-        self._cluster, self._procedure, self._plan, self._observation_s = cluster, procedure, plan, observation_s
+        self._cluster = cluster
+        self._procedure = procedure
+        self._plan = plan
+        self._observation_s = observation_s
         self.canary_id = uuid.uuid4().hex
         self.traffic = ReadTraffic(cluster, self.canary_id, plan.node)
         self.assessment = Assessment(CanaryResult.INCONCLUSIVE, "")
@@ -168,7 +172,9 @@ class _Canary:
         self._has_restarted = False
 
     def build_steps(self) -> list[ProcedureStep]:
-        node, names, context = self._plan.node, ", ".join(self._plan.names), (self._cluster, self._procedure)
+        node = self._plan.node
+        names = ", ".join(self._plan.names)
+        context = (self._cluster, self._procedure)
         withdrawal = f"withdraw {', '.join(self._plan.running_values)} from the cluster-wide configuration"
         withdraw = ProcedureStep("withdraw", withdrawal, self._withdraw, partial(_restore, *context))
         return [
@@ -197,7 +203,9 @@ class _Canary:
         await self.traffic.record.withdraw()
 
     def advise(self) -> str:
-        node, names, result = self._plan.node, self._plan.names, self.assessment.result
+        node = self._plan.node
+        names = self._plan.names
+        result = self.assessment.result
         if result is CanaryResult.PASSED:
             return ""
         parts = [f"The change was rolled back on {node}, and no other server has used it."]
@@ -238,13 +246,15 @@ class _Canary:
 
     async def _withdraw(self) -> None:
         """Store the running values, so that a server that restarts meanwhile does not get the untested ones."""
-        plan, config = self._plan, self._base.config
+        plan = self._plan
+        config = self._base.config
         await self._procedure.save(withdrawn={name: config.parameters.get(name) for name in plan.running_values})
         await change_config(self._cluster, self._base, config.parameters | plan.running_values, config.hba)
         self._base = await read_config(self._cluster)
 
     async def _apply(self) -> None:
-        plan, agent = self._plan, self._cluster.agent_client(self._plan.node)
+        plan = self._plan
+        agent = self._cluster.agent_client(self._plan.node)
         request = TrialRequest(self.canary_id, "begin", ", ".join(plan.names), plan.parameters)
         await _send(self._cluster, plan.node, replace(request, includes_binaries=NEW_BINARIES in plan.names))
         await self._require_active_trial()
@@ -275,7 +285,8 @@ class _Canary:
         while True:
             await self._require_active_trial()
             if (standbys := await self._find_standbys()) is not None:
-                started_s, assessment = time.monotonic(), await self._run_stages(standbys)
+                started_s = time.monotonic()
+                assessment = await self._run_stages(standbys)
                 if assessment is not None:
                     break
                 deadline += min(time.monotonic() - started_s, self._observation_s)
@@ -292,11 +303,13 @@ class _Canary:
     async def _run_stages(self, standbys: tuple[int, int]) -> Assessment | None:
         """Return the assessment, or None as soon as the result of `_find_standbys` differs from ``standbys``."""
         stages = rules.plan_stages(standbys[1], self._observation_s, has_restarted=self._has_restarted)
-        periods, previous = list[Period](), None
+        periods = list[Period]()
+        previous = None
         for stage, share in stages + stages[-1:] * rules.MAX_EXTENSION_S:
             self.traffic.set_share(share, is_changed=True)
             if share != previous:
-                previous, detail = share, f"{self._plan.node} gets {share} % of the standby reads"
+                previous = share
+                detail = f"{self._plan.node} gets {share} % of the standby reads"
                 self._procedure.progress(detail)
                 await self._procedure.update(detail=detail)
             periods.append(await self.traffic.measure(stage))

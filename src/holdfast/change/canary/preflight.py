@@ -29,7 +29,8 @@ class CanaryPlan:
 
 
 async def list_readable_standbys(cluster: ClusterClient, state: ClusterState) -> list[str]:
-    policy, records = await cluster.read_policy(), await cluster.node_records()
+    policy = await cluster.read_policy()
+    records = await cluster.node_records()
     serving = (n for n, r in records.items() if r.state is NodeState.STANDBY and r.epoch == state.epoch)
     return [name for name in serving if name in state.data_nodes and policy.is_readable(name)]
 
@@ -53,7 +54,8 @@ async def plan_pending_restart(cluster: ClusterClient) -> CanaryPlan:
     """Describe the parameters and binaries that wait for a restart, and choose their canary. Raises `HoldfastError`."""
     base = await read_config(cluster)
     node, primary, standbys = await _choose_node(cluster, base)
-    names, warnings = primary.pending_restart, _warn_about_unexercised(primary.pending_restart)
+    names = primary.pending_restart
+    warnings = _warn_about_unexercised(primary.pending_restart)
     if differing := [name for name, status in standbys.items() if status.pending_restart != names]:
         raise ConfigurationError(
             f"cannot run a canary: the pending restart of {differing[0]} differs from the primary's. "
@@ -78,7 +80,8 @@ async def _choose_node(
 ) -> tuple[str, NodeConfigStatus, dict[str, NodeConfigStatus]]:
     """Return the canary, the status of the primary, and that of each readable standby."""
     await cluster.require_primary_region("run a canary")
-    state, policy = await cluster.read_cluster_state(), await cluster.read_policy()
+    state = await cluster.read_cluster_state()
+    policy = await cluster.read_policy()
     running = {name: status for name, status in base.nodes.items() if status and status.started_at}
     if state is None or state.leader is None or state.leader.node not in running:
         raise ConfigurationError("cannot run a canary: there is no primary. See `holdfast status`")

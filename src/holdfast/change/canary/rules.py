@@ -167,13 +167,15 @@ def _run_tests(periods: Sequence[Period], tolerance: _Tolerance, offsets_ms: Map
 def _subtract(histograms: Histograms, limits: tuple[int, int] | None) -> _Difference | None:
     """Compare the reads above each side's bucket in ``limits``, or without ``limits`` the failed ones."""
     if limits is None:
-        bad, total = [side[FAILED_BUCKET] for side in histograms], [side.total() for side in histograms]
+        bad = [side[FAILED_BUCKET] for side in histograms]
+        total = [side.total() for side in histograms]
     else:
         bad = [sum(n for b, n in side.items() if b > limit) for side, limit in zip(histograms, limits, strict=True)]
         total = [_count_successes(side) for side in histograms]
     if not all(total):
         return None
-    pooled, weight = sum(bad) / sum(total), 1 / (1 / total[0] + 1 / total[1])
+    pooled = sum(bad) / sum(total)
+    weight = 1 / (1 / total[0] + 1 / total[1])
     return _Difference(bad[0] / total[0] - bad[1] / total[1], pooled * (1 - pooled) / weight, weight)
 
 
@@ -187,7 +189,8 @@ def _test_mean(differences: Sequence[_Difference], tolerance: _Tolerance, finger
     # Longer batches absorb disturbances that last longer. Latency drifts, whereas errors come in short bursts.
     size = math.ceil(len(differences) / (_MAX_ERROR_BATCHES if tolerance.quantile is None else _MAX_BATCHES))
     batches = [_average(differences[start : start + size]) for start in range(0, len(differences), size)]
-    count, excess = len(batches), statistics.fmean(b.value for b in batches)
+    count = len(batches)
+    excess = statistics.fmean(b.value for b in batches)
     # A few batches can agree by chance, so the variance is at least that of independent reads.
     observed = sum((b.value - excess) ** 2 for b in batches) / (count - 1)
     standard_error = math.sqrt(max(observed, statistics.fmean(b.variance for b in batches)) / count)
@@ -207,9 +210,11 @@ def _describe(test: _Test, periods: Sequence[Period]) -> str:
     chosen = [pair for fingerprint, pair in totals.items() if test.fingerprint in (None, fingerprint)]
     sides = [sum((pair[side] for pair in chosen), Counter[int]()) for side in (0, 1)]
     if (quantile := test.tolerance.quantile) is None:
-        metric, values = "error rate", [f"{100 * side[FAILED_BUCKET] / side.total():.1f} %" for side in sides]
+        metric = "error rate"
+        values = [f"{100 * side[FAILED_BUCKET] / side.total():.1f} %" for side in sides]
     else:
-        metric, values = f"p{100 * quantile:.0f}", [f"{_find_quantile_ms(side, quantile):,.1f} ms" for side in sides]
+        metric = f"p{100 * quantile:.0f}"
+        values = [f"{_find_quantile_ms(side, quantile):,.1f} ms" for side in sides]
     subject = "all statements" if test.fingerprint is None else f"statement {test.fingerprint}"
     return f"the {metric} of {subject} was {values[0]} on the canary and {values[1]} on the unchanged standbys"
 

@@ -58,10 +58,14 @@ class TrialService:
     """The owner of the change on a canary. It implements `ChangeTrial`."""
 
     def __init__(self, agent: AgentContext, instance: Instance, controls: AgentControls) -> None:
-        self._agent, self._instance, self._controls = agent, instance, controls
+        self._agent = agent
+        self._instance = instance
+        self._controls = controls
         self._path = instance.state_dir / _FILE
-        self._lock, self._has_trial = asyncio.Lock(), asyncio.Event()
-        self._trial, self._status = _Trial(), _UNKNOWN
+        self._lock = asyncio.Lock()
+        self._has_trial = asyncio.Event()
+        self._trial = _Trial()
+        self._status = _UNKNOWN
         self._expires_ms = self._epoch = 0
         self._needs_reload = self._needs_restart = False
         """True while the server has the change from a reload, or from its start."""
@@ -108,7 +112,8 @@ class TrialService:
         return self._status
 
     async def prepare_start(self, *, standby: bool) -> Installation:
-        instance, trial = self._instance, self._trial
+        instance = self._instance
+        trial = self._trial
         if self._status.state == "active" and standby and instance.restart_pid == trial.postmaster_pid:
             instance.restart_pid = None  # only this start is planned
             self._needs_restart = self._changes_parameters or not trial.is_irreversible
@@ -142,7 +147,9 @@ class TrialService:
             previous = (await self._controls.read_config_status()).previous_bin_dir
             trial = replace(trial, previous_bin_dir=previous, is_irreversible=previous is None)
         await instance.run_disk_io("canary", partial(write_durably, self._path, trial.to_json(), None))
-        self._trial, self._status, self._epoch = trial, TrialStatus("active"), self._agent.epoch
+        self._trial = trial
+        self._status = TrialStatus("active")
+        self._epoch = self._agent.epoch
         self._expires_ms = monotonic_ms() + CanaryTimeouts.trial_timeout_ms
         self._has_trial.set()
         if not self._agent.serves_reads():  # checked last, because a promotion can begin during any await
@@ -156,7 +163,8 @@ class TrialService:
     def _stop(self, reason: str, *, has_crashed: bool = False) -> None:
         """End an active trial, so that every later write of the configuration files omits the change."""
         if self._status.state == "active":
-            self._status, self._needs_reload = TrialStatus("rolling_back", reason, has_crashed), True
+            self._status = TrialStatus("rolling_back", reason, has_crashed)
+            self._needs_reload = True
             self._instance.configuration.set_trial_parameters(None)
 
     async def _reload(self) -> None:
@@ -166,7 +174,8 @@ class TrialService:
 
     async def _roll_back(self) -> None:
         """Take the next step of the rollback."""
-        instance, trial = self._instance, self._trial
+        instance = self._instance
+        trial = self._trial
         if not (instance.running and instance.has_accepted_connection):
             return
         await self._reload()
@@ -181,7 +190,9 @@ class TrialService:
             await self._finish("canary.excluded", "could not be rolled back, so the node is excluded from reads")
 
     async def _finish(self, event: str, outcome: str) -> None:
-        agent, trial, reason = self._agent, self._trial, self._status.reason
+        agent = self._agent
+        trial = self._trial
+        reason = self._status.reason
         await self._instance.run_disk_io("canary", partial(remove_durably, self._path))
         agent.event_log.record(event, agent.epoch, subject=trial.subject, reason=reason)
         text = f"the change of {trial.subject} on {self._instance.node} {outcome}: {reason}"

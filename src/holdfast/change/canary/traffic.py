@@ -32,7 +32,8 @@ class ReadTraffic:
         """Wait for one period, and return the reads that the responding proxies have counted since the last call."""
         await asyncio.sleep(CanaryTimeouts.period_ms / 1000)
         statements: dict[str, Histograms] = {}
-        previous, self._counts = self._counts, {}
+        previous = self._counts
+        self._counts = {}
         for response in await query_proxies(self._cluster):
             report = (response.status or {}).get("canary")
             if report is None or report["canary_id"] != self._route.canary_id:

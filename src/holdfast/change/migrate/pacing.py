@@ -59,10 +59,12 @@ class Pacer:
         """Wait after a batch that took ``batch_s``, and for as long as a standby lags."""
         if self._cluster is None:
             return
-        limits, report = self._session.limits, self._session.report
+        limits = self._session.limits
+        report = self._session.report
         if time.monotonic() - self._sampled_at >= MIGRATION_SAMPLE_INTERVAL_S:
             sample = await sample_load(self._cluster)
-            p99_ms, previous = self._measure_p99_ms(sample), self._ratio
+            p99_ms = self._measure_p99_ms(sample)
+            previous = self._ratio
             self._ratio = choose_pause_ratio(previous, p99_ms, self._baseline_ms, limits.max_p99_ms)
             if previous < 1 <= self._ratio:
                 report(f"slowing down: the clients' p99 exceeds {p99_ms:g} ms")
@@ -84,7 +86,8 @@ class Pacer:
             if name in self._previous
         ]
         own_count = self._session.request_count - self._request_count
-        self._previous, self._request_count = sample.histograms, self._session.request_count
+        self._previous = sample.histograms
+        self._request_count = self._session.request_count
         return estimate_p99_ms([sum(bucket) for bucket in zip(*increases, strict=True)], own_count)
 
 

@@ -65,10 +65,12 @@ async def add_region(
     if standby.name == home.name:
         raise ConfigurationError(f"both regions are named {home.name}: choose another --name for the new one")
     await _wait(lambda: _describe_missing_agents(standby), progress, _TIMEOUTS.start_timeout_ms)
-    view, urls = await _observe(home, _list_urls(home)), _list_urls(standby)
+    view = await _observe(home, _list_urls(home))
+    urls = _list_urls(standby)
     if view is None or view.primary is None:
         raise HoldfastError(f"cannot add a region: {home.location} has no primary; see `holdfast status`")
-    region, existing = view.state.region, await standby.read_cluster_state()
+    region = view.state.region
+    existing = await standby.read_cluster_state()
     warnings = () if view.state.committed.quorum.num_sync else (
         f"{home.name} replicates asynchronously, so a failover there can leave the standby region diverged",
     )  # fmt: skip
@@ -104,7 +106,8 @@ async def _describe_missing_agents(cluster: ClusterClient) -> list[str]:
 
 async def _initialize(home: ClusterClient, standby: ClusterClient) -> None:
     """Fill the DCS of the new region. The cluster state is last, so that the servers start with the other values."""
-    keys, dcs = DcsKeys(standby.name), standby.dcs()
+    keys = DcsKeys(standby.name)
+    dcs = standby.dcs()
     await dcs.put(keys.config, (await read_config(home)).config.to_json())
     own = {"nodes": (await standby.read_policy()).nodes, "paused": False}
     await dcs.put(keys.policy, (await home.read_policy()).model_copy(update=own).to_json())
@@ -224,7 +227,8 @@ async def _fence(
     timeout_s: float, force: bool, dry_run: bool,
 ) -> str:  # fmt: skip
     """Use each available means of fencing, and return the one that the promotion records."""
-    problem, has_fallback = f"{region.peer} does not respond", command is not None or force
+    problem = f"{region.peer} does not respond"
+    has_fallback = command is not None or force
     if other is not None and other.state.committed.leader.node not in other.reports and not has_fallback:
         problem = f"the agent of the last primary of {region.peer} does not respond"
     elif other is not None:
@@ -253,7 +257,8 @@ async def _fence(
 
 async def _wait_for_archive(cluster: ClusterClient, own: RegionView, progress: Progress) -> None:
     """Wait until the relay has replayed the other region's archive. It reports a stall itself, after a timeout."""
-    relay, is_announced = own.state.relay or "", False
+    relay = own.state.relay or ""
+    is_announced = False
     while relay in own.urls and (view := await _observe(cluster, [own.urls[relay]])) is not None:
         report = view.reports[relay]
         if report.streaming or (fallback := report.archive_fallback) is None:
@@ -355,7 +360,8 @@ async def _observe(cluster: ClusterClient, urls: Iterable[str]) -> RegionView | 
 
 async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest) -> tuple[str, ...]:
     """Send a request to an agent that reaches etcd, preferably the primary's or the relay's. Return its lines."""
-    needs_checkpoint, leader = request.operation is RegionOperation.SWITCHOVER, view.state.committed.leader.node
+    needs_checkpoint = request.operation is RegionOperation.SWITCHOVER
+    leader = view.state.committed.leader.node
     name = max(view.urls, key=lambda name: (needs_checkpoint or view.reports[name].dcs_connected, name == leader))
     agent = cluster.client_for(view.urls[name], cluster.auth_headers | build_requester_headers())
     timeout_ms = _TIMEOUTS.progress_timeout_ms if needs_checkpoint else _TIMEOUTS.request_timeout_ms
@@ -400,7 +406,8 @@ async def _wait(
     describe: Callable[[], Awaitable[list[str]]], progress: Progress, timeout_ms: int = _TIMEOUTS.progress_timeout_ms
 ) -> None:
     """Report each new line until there are none. Fail after ``timeout_ms`` without a new line or a running copy."""
-    seen, changed_s = set[str](), time.monotonic()
+    seen = set[str]()
+    changed_s = time.monotonic()
     while lines := await describe():
         for line in lines:
             if line not in seen:

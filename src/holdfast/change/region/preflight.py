@@ -76,7 +76,8 @@ async def _compare_nodes(
     salt = secrets.token_hex(16)
 
     async def inspect(cluster: ClusterClient, name: str, proxies: list[str]) -> tuple[NodeCheck, int | None]:
-        agent, query = cluster.agent_client(name), {"salt": salt, "proxies": " ".join(proxies)}
+        agent = cluster.agent_client(name)
+        query = {"salt": salt, "proxies": " ".join(proxies)}
         check = await agent.call("POST", CHECK_PATH, NodeCheck.from_json, ConfigurationError, _TIMEOUT_MS, query)
         postgres = (await agent.get(HOST_FACTS_PATH, HostFacts.from_json, _TIMEOUT_MS)).postgres
         return check, postgres.version[0] if postgres and postgres.version else None

@@ -61,7 +61,8 @@ def describe_regions(own: RegionView, region: Region, other: RegionView | None) 
     ]
     unknown: dict[str, Any] = {"name": region.peer, "role": "unreachable", "nodes": {}}
     unknown |= dict.fromkeys(("term", "primary", "relay"))
-    health, next_step = select_region_health(view.health for view in views), choose_next_step(own, region, other)
+    health = select_region_health(view.health for view in views)
+    next_step = choose_next_step(own, region, other)
     return {
         "healthy": next_step is None,
         "regions": [*regions, unknown][:2],

@@ -29,7 +29,8 @@ def build_route(settings: NodeSettings | WitnessSettings) -> ServiceRoute:
             secrets = await asyncio.to_thread(_read_secrets, settings)
         except HoldfastError as error:
             return build_error_response(error)
-        password, addresses = secrets["postgres.replication_password_file"], request.query.get("proxies", "").split()
+        password = secrets["postgres.replication_password_file"]
+        addresses = request.query.get("proxies", "").split()
         problems = await asyncio.gather(*(_try_proxy(settings, address, password) for address in addresses))
         digests = {name: hmac.new(salt, value.encode(), "sha256").hexdigest() for name, value in secrets.items()}
         return web.json_response(body=NodeCheck(digests, tuple(filter(None, problems))).to_json())

@@ -98,7 +98,8 @@ async def read_status(upgrade: Upgrade) -> ReplicationStatus:
     """Return the active cluster and the lag of the other. Raises `DcsUnavailableError`."""
     move = await read_move(upgrade.source)
     is_moved = move is not None and move.active == upgrade.target.name
-    active, databases = upgrade.target if is_moved else upgrade.source, []
+    active = upgrade.target if is_moved else upgrade.source
+    databases = []
     try:
         for name, slot in (await replication.read_upgrade_slots(upgrade, active)).items():
             state, lag_bytes = ("missing", None) if slot is None else (slot.state, slot.lag_bytes)
@@ -138,7 +139,9 @@ class _Switch:
     """One change of the writable cluster, in as many attempts as it needs."""
 
     def __init__(self, upgrade: Upgrade, new: ClusterClient, options: CutoverOptions) -> None:
-        self._upgrade, self._new, self._options = upgrade, new, options
+        self._upgrade = upgrade
+        self._new = new
+        self._options = options
         self._old = upgrade.target if new is upgrade.source else upgrade.source
         self._dcs = upgrade.source.dcs()
         self._deadline_s = time.monotonic() + options.timeout_s
@@ -203,7 +206,8 @@ class _Switch:
             await self._check(link)
 
     async def _check(self, link: Link) -> None:
-        upgrade, force = self._upgrade, self._options.force
+        upgrade = self._upgrade
+        force = self._options.force
         if self._new is upgrade.target and (problems := await find_unready_proxies(upgrade.source)):
             raise _NotReadyError(format_names(problems))
         if refusals := await link.publisher.find_untrusted_code():  # it is about to become the subscriber

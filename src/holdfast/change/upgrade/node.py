@@ -55,11 +55,14 @@ class FirstNode:
     """
 
     def __init__(self, settings: NodeSettings, new: Installation) -> None:
-        self.settings, self.new = settings, new
+        self.settings = settings
+        self.new = new
         self.instance = Instance(settings.postgres, settings.node.name, new, settings.timeouts, settings.node.state_dir)
-        self.layout, self.user = self.instance.layout, self.instance.user
+        self.layout = self.instance.layout
+        self.user = self.instance.user
         self.work_dir = self.layout.staging_dir.with_name("upgrade")
-        self.old_dir, self.new_dir = self.work_dir / "old", self.work_dir / "new"
+        self.old_dir = self.work_dir / "old"
+        self.new_dir = self.work_dir / "new"
         self._tablespaces_file = self.work_dir / "tablespaces"
         """The tablespace locations that were empty before the copy began to fill them."""
 
@@ -106,7 +109,8 @@ class FirstNode:
 
     def store_credentials(self, host: str, port: int, password: str, ca_file: Path | None) -> str:
         """Return a connection string for `COPY_ROLE`, which names files that the server's user can read."""
-        passfile, ca_copy = self.work_dir / "source.pass", self.work_dir / "source-ca.crt"
+        passfile = self.work_dir / "source.pass"
+        ca_copy = self.work_dir / "source-ca.crt"
         write_durably(passfile, f"*:*:*:{COPY_ROLE}:{password}\n", self.user)
         if ca_file is not None:
             write_durably(ca_copy, ca_file.read_bytes(), self.user)
@@ -183,7 +187,8 @@ class FirstNode:
 
     async def detach_from_source(self, server: IsolatedServer, databases: Sequence[str]) -> list[str]:
         """Set the target's passwords, remove the source's epochs and collect statistics. Return notices."""
-        session, notices = await server.connect(settings=SUPERUSER_SETTINGS), []
+        session = await server.connect(settings=SUPERUSER_SETTINGS)
+        notices = []
         for role, kind in (("postgres", "superuser"), (REPLICATION_ROLE, "replication")):
             setting = f"{kind}_password_file"
             password = read_secret(getattr(self.settings.postgres, setting), f"postgres.{setting}")

@@ -90,7 +90,8 @@ async def plan_upgrade(
     allow_materialized_views: bool,
 ) -> None:  # fmt: skip
     """Run the preflight, and store the plan in ``procedure``. Raises `UpgradeRefusedError`."""
-    node, dry_run = host.node, procedure.dry_run
+    node = host.node
+    dry_run = procedure.dry_run
     result, server = await preflight.check_source(
         source, node, host.source_bin_dir, procedure.progress, allow_materialized_views=allow_materialized_views
     )
@@ -203,8 +204,11 @@ class _TargetBuilder:
     """The actions that create the target cluster."""
 
     def __init__(self, procedure: Procedure, upgrade: Upgrade, host: TargetHost | None) -> None:
-        self._procedure, self._upgrade, self._optional_host = procedure, upgrade, host
-        self._source, self._target = upgrade.source, upgrade.target
+        self._procedure = procedure
+        self._upgrade = upgrade
+        self._optional_host = host
+        self._source = upgrade.source
+        self._target = upgrade.target
 
     @property
     def _host(self) -> TargetHost:
@@ -213,7 +217,8 @@ class _TargetBuilder:
 
     async def configure(self) -> None:
         """Fill the target's DCS, so that its servers use the values from their first start."""
-        source, target = self._source, self._target
+        source = self._source
+        target = self._target
         async with preflight.open_primary(source) as (_, worker):
             server = await (await worker.open(CopySource, "postgres")).read_server()
         parameters, _base = await preflight.select_parameters(source, server, self._upgrade.plan.omitted_parameters)
@@ -232,16 +237,20 @@ class _TargetBuilder:
 
     async def copy(self) -> None:
         """Build the upgraded data directory. An interrupted attempt is discarded."""
-        upgrade, node, progress = self._upgrade, self._host.node, self._procedure.progress
+        upgrade = self._upgrade
+        node = self._host.node
+        progress = self._procedure.progress
         await node.reset()
         await self._admit_copy(is_admitted=True)
         # This one session retains the WAL and marks the LSN, so a failover in between makes the step fail.
         async with preflight.open_primary(self._source) as (name, worker):
             primary = await worker.open(CopySource, "postgres")
-            server, password = await primary.read_server(), secrets.token_hex(24)
+            server = await primary.read_server()
+            password = secrets.token_hex(24)
             old = preflight.find_old_installation(node, server, self._host.source_bin_dir)
             shared, base = await preflight.select_parameters(self._source, server, upgrade.plan.omitted_parameters)
-            address, tls = (await self._source.node_records())[name], self._source.settings.tls
+            address = (await self._source.node_records())[name]
+            tls = self._source.settings.tls
             conninfo = node.store_credentials(
                 address.postgres_host, address.postgres_port, password, tls.ca_file if tls else None
             )
@@ -291,7 +300,8 @@ class _TargetBuilder:
         await change_config(self._source, base, base.config.parameters, [rule, *others] if is_admitted else others)
 
     async def install(self) -> None:
-        target, name = self._target, self._host.node.settings.node.name
+        target = self._target
+        name = self._host.node.settings.node.name
         await self._host.node.install(self._host.register)
         while not await target.wait_until_healthy(_POLL_S):
             reports = await target.fetch_required_reports(*target.nodes)

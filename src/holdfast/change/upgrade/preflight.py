@@ -74,7 +74,8 @@ async def select_parameters(
     source: ClusterClient, server: ServerFacts, omitted: Sequence[str]
 ) -> tuple[dict[str, str], dict[str, str]]:
     """See `rules.split_parameters`."""
-    shared, defaults = (await read_config(source)).config.parameters, {**DEFAULTS, "synchronous_commit": "on"}
+    shared = (await read_config(source)).config.parameters
+    defaults = {**DEFAULTS, "synchronous_commit": "on"}
     return rules.split_parameters(server, shared, defaults, MANAGED_SETTINGS.union(omitted))
 
 
@@ -141,7 +142,8 @@ async def _rehearse(
         result.notices.append(f"parameter {name} does not exist in version {node.new.major}, and is left out")
     if server.settings["archive_mode"] != "off":
         result.notices.append("archive_mode and archive_command are left out: give the target an archive of its own")
-    old, parameters = find_old_installation(node, server, old_bin_dir), base | cluster_wide
+    old = find_old_installation(node, server, old_bin_dir)
+    parameters = base | cluster_wide
     await node.initialize(old, node.old_dir, server)
     node.configure(node.old_dir, parameters)
     await node.restore_schema(old, server, schema)

@@ -91,7 +91,8 @@ class _Session:
     """A superuser's connection to one database, opened on first use. Its methods raise `PostgresError`."""
 
     def __init__(self, dsn: str, database: str) -> None:
-        self.database, self.slot = database, get_slot_name(database)
+        self.database = database
+        self.slot = get_slot_name(database)
         self._dsn = make_conninfo(dsn, dbname=database, application_name=NAME, connect_timeout=10)
         self._connection: psycopg.AsyncConnection[tuple[Any, ...]] | None = None
 
@@ -103,7 +104,8 @@ class _Session:
         return self._connection
 
     async def close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             await connection.close()
 
@@ -237,7 +239,8 @@ class ReplicatedDatabases:
 
         Returns a position from which all slots can stream, and that survives a failover.
         """
-        position, slot = Lsn(0), "pg_replication_slots WHERE slot_name = %s"
+        position = Lsn(0)
+        slot = "pg_replication_slots WHERE slot_name = %s"
         for session in self._sessions.values():
             drop = f"SELECT pg_drop_replication_slot(slot_name) FROM {slot} AND wal_status = 'lost'"
             await session.fetch(drop, session.slot)

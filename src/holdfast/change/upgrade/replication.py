@@ -105,7 +105,9 @@ async def fence_copy(upgrade: Upgrade, dsn: str) -> None:
 
 async def subscribe(upgrade: Upgrade, lsn: Lsn) -> None:
     """Replicate the commits from ``lsn`` on to the target, prepare the opposite direction, and wait for both."""
-    source, target, password = upgrade.source, upgrade.target, secrets.token_hex(32)
+    source = upgrade.source
+    target = upgrade.target
+    password = secrets.token_hex(32)
     await prepare_move(source, target)
     for cluster in (source, target):
         await _set_hba_rule(cluster, is_present=True)
@@ -163,10 +165,12 @@ async def catch_up(upgrade: Upgrade, link: Link, publisher: ClusterClient, deadl
 
     Raises `HoldfastError` if a slot is lost or stops advancing, or at the `time.monotonic` value ``deadline_s``.
     """
-    began_s, markers = time.monotonic(), await link.publisher.write_markers()
+    began_s = time.monotonic()
+    markers = await link.publisher.write_markers()
     advanced: dict[str, tuple[Lsn, float]] = {}
     while behind := await link.subscriber.wait_for_markers(markers, _TIMEOUTS.settle_interval_ms):
-        slots, now_s = await read_upgrade_slots(upgrade, publisher), time.monotonic()
+        slots = await read_upgrade_slots(upgrade, publisher)
+        now_s = time.monotonic()
         for database in behind:
             if (slot := slots[database]) is None or slot.state == "invalidated":
                 raise HoldfastError(
@@ -194,7 +198,9 @@ async def compare_definitions(link: Link, *, is_shared_only: bool = False) -> li
 
 async def compare_rows(upgrade: Upgrade) -> None:
     """Compare every table in snapshots with the same commits, while writes continue. Raises if they differ."""
-    move, publisher, subscriber = await read_move(upgrade.source), upgrade.source, upgrade.target
+    move = await read_move(upgrade.source)
+    publisher = upgrade.source
+    subscriber = upgrade.target
     if move is not None and move.active != upgrade.source.name:
         publisher, subscriber = subscriber, publisher
     async with open_link(publisher, subscriber, upgrade.plan.databases) as link:

@@ -111,7 +111,8 @@ def split_parameters(
     ``shared`` is the source's cluster-wide configuration, and ``defaults`` are the agent's. The values that override
     these on the primary become cluster-wide, because the target's nodes have configuration files of their own.
     """
-    cluster_wide, base = {"wal_level": "logical"}, {}
+    cluster_wide = {"wal_level": "logical"}
+    base = {}
     for name, (value, file) in server.configured.items():
         if name in excluded or name.startswith(_HOST_SPECIFIC_PREFIXES):
             continue

@@ -33,7 +33,8 @@ class FenceService:
     """The loop of a primary with ``wal_level = logical``. Without an upgrade, it only reads one DCS key."""
 
     def __init__(self, agent: AgentContext, instance: Instance) -> None:
-        self._agent, self._instance = agent, instance
+        self._agent = agent
+        self._instance = instance
         self._name = agent.settings.cluster.name
         self._move: ClusterMove | None = None
         self._due_ms = 0
@@ -60,7 +61,8 @@ class FenceService:
             self._move = None
             return
         if move != self._move:
-            self._move, self._due_ms = move, monotonic_ms() + move.switch_timeout_ms
+            self._move = move
+            self._due_ms = monotonic_ms() + move.switch_timeout_ms
         if monotonic_ms() >= self._due_ms:
             self._due_ms = monotonic_ms() + (0 if move.is_switching else _TIMEOUTS.settle_interval_ms)
             async with limit_attempt(self._timeout):

@@ -46,7 +46,8 @@ async def clear_gap(cluster: ClusterClient, name: str) -> None:
         remaining = tuple(gap for gap in registry.gaps if gap.name != name)
         if remaining == registry.gaps:
             raise ConfigurationError(f'--clear-gap: no gap is recorded for slot "{name}"; see `holdfast slots`')
-        key, value = DcsKeys(cluster.name).logical_slots, replace(registry, gaps=remaining).to_json()
+        key = DcsKeys(cluster.name).logical_slots
+        value = replace(registry, gaps=remaining).to_json()
         if await cluster.dcs().compare_and_swap(key, value, revision) is not None:
             await record_audit_event(cluster, "slots.gap_cleared", slot=name)
             return

@@ -37,8 +37,11 @@ class PrimarySlots:
     def __init__(
         self, agent: AgentContext, instance: Instance, observe: Callable[[], Observation | None], inherited: list[Slot]
     ) -> None:
-        self.epoch, self._inherited = agent.epoch, inherited
-        self._agent, self._instance, self._observe = agent, instance, observe
+        self.epoch = agent.epoch
+        self._inherited = inherited
+        self._agent = agent
+        self._instance = instance
+        self._observe = observe
         self._store = SlotStore(instance)
         self._lock = asyncio.Lock()
         self._position: WalPosition | None = None
@@ -71,9 +74,12 @@ class PrimarySlots:
             flush_lsn = max(p.lsn for p in (observed, self._position, WalPosition(0, Lsn(0))) if p is not None)
             if slots:
                 sample = await sample_quorum_progress(self._instance)
-                flush_lsn, self._quorum_lsn = Lsn(sample.flush_lsn), Lsn(max(self._quorum_lsn, sample.quorum_lsn))
+                flush_lsn = Lsn(sample.flush_lsn)
+                self._quorum_lsn = Lsn(max(self._quorum_lsn, sample.quorum_lsn))
                 self._feedback = await self._store.read_feedback()
-            position, consumers, now_ms = WalPosition(self.epoch, flush_lsn), {}, monotonic_ms()
+            position = WalPosition(self.epoch, flush_lsn)
+            consumers = {}
+            now_ms = monotonic_ms()
             for name, slot in slots.items():
                 if slot.marker is not None and not slot.marker.is_ready:  # the attempt before the promotion failed
                     await self._store.drop(name)
@@ -81,9 +87,11 @@ class PrimarySlots:
                 marker = None if slot.is_table_sync else SlotMarker(slot.slot_id or position, self.epoch, True)
                 if marker is not None and marker != slot.marker:
                     await self._store.write_marker(name, marker)
-                marked, lag_bytes = replace(slot, marker=marker), flush_lsn - slot.confirmed_lsn
+                marked = replace(slot, marker=marker)
+                lag_bytes = flush_lsn - slot.confirmed_lsn
                 consumers[name] = rules.track_consumer(self._consumers.get(name), marked, lag_bytes, now_ms)
-            self._position, self._consumers = position, consumers
+            self._position = position
+            self._consumers = consumers
             # The setting takes effect when this server becomes a standby.
             self._instance.configuration.needs_feedback = bool(rules.select_copied(self.slots))
 
@@ -105,7 +113,9 @@ class PrimarySlots:
         """Record a standby's report, and return what it needs next."""
         if self._position is None:
             await self.refresh()
-        now_ms, slots, files = monotonic_ms(), rules.select_copied(self.slots), {}
+        now_ms = monotonic_ms()
+        slots = rules.select_copied(self.slots)
+        files = {}
         self._requests[request.node] = request, now_ms
         response = SyncResponse(self.epoch, slots, self._quorum_lsn, self._feedback.get(request.node))
         for slot in slots:
@@ -149,7 +159,8 @@ class PrimarySlots:
         return self._build_report()
 
     def _build_report(self) -> SlotsReport:
-        o, statuses = self._require_observation(), list[SlotStatus]()
+        o = self._require_observation()
+        statuses = list[SlotStatus]()
         assert o.cluster_state is not None
         standbys = [node for node in o.cluster_state.data_nodes if node != o.node and o.policy.is_promotable(node)]
         for consumer in self._consumers.values():
@@ -161,7 +172,8 @@ class PrimarySlots:
         return SlotsReport(o.node, is_logical(self._instance), is_async, tuple(statuses), gaps)
 
     def list_findings(self) -> Iterator[HealthFinding]:
-        report, now_ms = self._build_report(), monotonic_ms()
+        report = self._build_report()
+        now_ms = monotonic_ms()
         since_ms = self._not_ready_since_ms = {
             status.name: self._not_ready_since_ms.get(status.name, now_ms)
             for status in report.slots

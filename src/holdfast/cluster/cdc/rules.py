@@ -85,7 +85,8 @@ def update_registry(
         return registry
     slot_ids = {slot.name: slot.slot_id for slot in select_copied(slots) if slot.slot_id is not None}
     invalidated = {slot.name for slot in slots if slot.is_invalidated}
-    epoch, gaps = position.timeline, {gap.name: gap for gap in registry.gaps}
+    epoch = position.timeline
+    gaps = {gap.name: gap for gap in registry.gaps}
     is_new_epoch = epoch != registry.position.timeline
     for name, slot_id in registry.slot_ids.items():
         if name in invalidated:
@@ -104,7 +105,8 @@ def mirror_registry(registry: SlotRegistry, remote_slots: Iterable[Slot], epoch:
 
     It lists the other region's slots, so that `update_registry` records them as lost after a promotion.
     """
-    position, gaps = WalPosition(epoch, _REMOTE_LSN), {gap.name: gap for gap in registry.gaps}
+    position = WalPosition(epoch, _REMOTE_LSN)
+    gaps = {gap.name: gap for gap in registry.gaps}
     if position < registry.position:  # the region has been promoted
         return registry
     if registry.position.lsn != _REMOTE_LSN:
@@ -143,7 +145,8 @@ def track_consumer(before: ConsumerActivity | None, slot: Slot, lag_bytes: int, 
     """Add a sample to a consumer's history, and decide whether the consumer has stalled."""
     if before is None or before.slot.slot_id != slot.slot_id:
         return ConsumerActivity(slot, now_ms, now_ms, now_ms, now_ms)
-    after, previous = replace(before, slot=slot), before.slot
+    after = replace(before, slot=slot)
+    previous = before.slot
     has_confirmed = slot.confirmed_lsn != previous.confirmed_lsn
     if has_confirmed:
         after = replace(after, confirmed_ms=now_ms, has_disconnected=False, stall_reason=None)
@@ -160,7 +163,8 @@ def track_consumer(before: ConsumerActivity | None, slot: Slot, lag_bytes: int, 
 
 
 def _find_stall(activity: ConsumerActivity, lag_bytes: int, now_ms: int) -> str | None:
-    slot, silence_ms = activity.slot, Timeouts.consumer_silence_timeout_ms
+    slot = activity.slot
+    silence_ms = Timeouts.consumer_silence_timeout_ms
     is_unconfirmed = now_ms - activity.confirmed_ms >= Timeouts.consumer_confirm_timeout_ms
     if slot.is_invalidated or slot.is_table_sync:
         return None
@@ -179,7 +183,8 @@ def build_status(activity: ConsumerActivity, flush_lsn: Lsn, problems: dict[str,
     slot = activity.slot
     state = "stalled" if activity.stall_reason else "inactive" if slot.walsender_pid is None else "streaming"
     if slot.is_invalidated:
-        state, problems = "invalidated", {}
+        state = "invalidated"
+        problems = {}
     elif slot.is_table_sync:
         problems = dict.fromkeys(problems, "a subscriber uses it to copy a table; wait until that has finished")
     return SlotStatus(

@@ -54,8 +54,12 @@ class SlotService:
         report: Callable[[Iterable[HealthFinding]], None],
         restart_standby: Callable[[], Awaitable[tuple[bool, str]]],
     ) -> None:
-        self._agent, self._instance, self._client = agent, instance, client
-        self._observe, self._report, self._restart_standby = observe, report, restart_standby
+        self._agent = agent
+        self._instance = instance
+        self._client = client
+        self._observe = observe
+        self._report = report
+        self._restart_standby = restart_standby
         self._primary: PrimarySlots | None = None
         self._standby = StandbySlots(instance)
         self._synchronized_ms = 0
@@ -99,7 +103,8 @@ class SlotService:
         return state if state is not None and state.relay is not None else None
 
     async def _store_registry(self) -> None:
-        o, state = self._observe(), self._find_standby_state()
+        o = self._observe()
+        state = self._find_standby_state()
         if self._agent.serves_writes():
             await self.require_primary().store_registry()
         elif o is not None and state is not None and state.relay == o.node and o.remote is not None:
@@ -111,13 +116,15 @@ class SlotService:
         """Record which slots the other region has, because it may be unreachable when this one is promoted."""
         if remote.state.leader is None or (record := remote.find_node(remote.state.leader.node)) is None:
             return
-        request, key = SyncRequest(REGION_SLOT_NODE), DcsKeys(self._agent.settings.cluster.name).logical_slots
+        request = SyncRequest(REGION_SLOT_NODE)
+        key = DcsKeys(self._agent.settings.cluster.name).logical_slots
         slots = SyncResponse.from_json(await self._client.exchange(record.api_url, SYNC_PATH, request.to_json())).slots
         if self._mirrored == (current := (epoch, [(slot.name, slot.slot_id) for slot in slots])):
             return
         entry = await self._agent.dcs.get(key)
         stored = SlotRegistry() if entry is None else SlotRegistry.from_json(entry.value)
-        value, revision = rules.mirror_registry(stored, slots, epoch), entry.revision if entry else ABSENT_REVISION
+        value = rules.mirror_registry(stored, slots, epoch)
+        revision = entry.revision if entry else ABSENT_REVISION
         if await self._agent.dcs.compare_and_swap(key, value.to_json(), revision):
             self._mirrored = current
 
@@ -144,7 +151,8 @@ class SlotService:
             await self._synchronize()
 
     async def _synchronize(self) -> None:
-        agent, record = self._agent, self._agent.find_leader_record()
+        agent = self._agent
+        record = self._agent.find_leader_record()
         if record is None:
             return
         request = self._standby.build_request()
@@ -165,7 +173,8 @@ class SlotService:
         self._inherited = []
         if not self._instance.configuration.needs_feedback:
             return
-        store, key = SlotStore(self._instance), DcsKeys(self._agent.settings.cluster.name).logical_slots
+        store = SlotStore(self._instance)
+        key = DcsKeys(self._agent.settings.cluster.name).logical_slots
         try:
             async with asyncio.timeout(Timeouts.slot_promotion_timeout_ms / 1000):
                 await self._standby.close()

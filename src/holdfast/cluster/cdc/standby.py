@@ -75,7 +75,8 @@ class StandbySlots:
         """Incarnation and WAL segment size of the data directory."""
 
     def build_request(self) -> SyncRequest:
-        copies, now_ms = self._copies, monotonic_ms()
+        copies = self._copies
+        now_ms = monotonic_ms()
         return SyncRequest(
             self._instance.node,
             problems={name: copy.problem for name, copy in copies.items()},
@@ -98,7 +99,8 @@ class StandbySlots:
 
     def install_staged(self) -> None:
         """Install the staged files in the stopped standby, unless it has been rewound or cloned. The call blocks."""
-        staged, self._staged = self._staged, {}
+        staged = self._staged
+        self._staged = {}
         try:
             if staged and self._instance.layout.read_incarnation() == self._staged_for[0]:
                 self._store.install(staged, self._staged_for[1])
@@ -129,12 +131,14 @@ class StandbySlots:
                 session = self._instance.new_session(database=source.database)
                 self._copies[name] = _Copy((source.slot_id, source.database), session, monotonic_ms())
             if name in local:
-                self._copies[name].wants_files, self._copies[name].missing_since_ms = False, monotonic_ms()
+                self._copies[name].wants_files = False
+                self._copies[name].missing_since_ms = monotonic_ms()
         missing = await self._plan_missing([slot for name, slot in sources.items() if name not in local], response)
         for name, source in sources.items():
             copy = self._copies[name]
             if (name in local or name in missing) and name not in busy:
-                finished, copy.task = copy.task, asyncio.create_task(self._run_step(copy, source, response))
+                finished = copy.task
+                copy.task = asyncio.create_task(self._run_step(copy, source, response))
                 if finished is not None:
                     finished.result()
 
@@ -143,7 +147,8 @@ class StandbySlots:
         slots = await self._store.list_slots()
         replay_lsn = await self._store.read_replay_lsn() if slots else 0
         for name, slot in list(slots.items()):
-            source, copy = sources.get(name), self._copies.get(name)
+            source = sources.get(name)
+            copy = self._copies.get(name)
             if slot.is_temporary or name in busy:
                 continue
             reason = rules.find_drop_reason(slot, source, epoch, replay_lsn)
@@ -154,7 +159,8 @@ class StandbySlots:
             if reason is not None:
                 log.info("slots.dropping_copy", slot=name, reason=reason)
                 if copy is not None:
-                    copy.problem, copy.confirmed_lsn = f"the copy was dropped because {reason}", None
+                    copy.problem = f"the copy was dropped because {reason}"
+                    copy.confirmed_lsn = None
                 try:
                     await self._store.drop(name)
                     del slots[name]
@@ -165,7 +171,8 @@ class StandbySlots:
     async def _set_feedback(self, *, enabled: bool) -> None:
         configuration = self._instance.configuration
         if configuration.needs_feedback != enabled or self._is_reload_pending:
-            configuration.needs_feedback, self._is_reload_pending = enabled, True
+            configuration.needs_feedback = enabled
+            self._is_reload_pending = True
             await self._instance.apply_config()
             self._is_reload_pending = False
 
@@ -174,13 +181,18 @@ class StandbySlots:
         if not missing:
             self._staged = {}
             return set()
-        instance, staged, created = self._instance, {}, set()
+        instance = self._instance
+        staged = {}
+        created = set()
         free, is_limit_pending, segment_bytes = await self._store.read_capacity()
         for index, source in enumerate(missing):
-            copy, files = self._copies[source.name], response.files.get(source.name)
-            copy.problem, copy.confirmed_lsn = copy.problem or _NOT_COPIED, None
+            copy = self._copies[source.name]
+            files = response.files.get(source.name)
+            copy.problem = copy.problem or _NOT_COPIED
+            copy.confirmed_lsn = None
             if index >= free - _RESERVED_SLOTS:
-                copy.problem, copy.wants_files = "too few slots are free: raise max_replication_slots", False
+                copy.problem = "too few slots are free: raise max_replication_slots"
+                copy.wants_files = False
                 continue
             # A new slot would not know which prepared transactions the consumer has received.
             can_create = instance.installation.major >= STANDBY_DECODING_MAJOR and not source.two_phase
@@ -200,7 +212,8 @@ class StandbySlots:
                 blocker = response.restart_blocker
                 copy.problem = "the standby must restart to load it" + (f" ({blocker})" if blocker else "")
         incarnation = await instance.run_disk_io("slot incarnation", instance.layout.read_incarnation)
-        self._staged, self._staged_for = staged, (incarnation, segment_bytes)
+        self._staged = staged
+        self._staged_for = (incarnation, segment_bytes)
         return created
 
     async def _run_step(self, copy: _Copy, source: Slot, response: SyncResponse) -> None:
@@ -220,7 +233,8 @@ class StandbySlots:
         """Create the temporary slot ``name`` and, once the consumer has passed it, the copy. Return True then."""
         temporary = slots.get(name)
         if temporary is None:
-            copy.problem, copy.is_creating = "its creation waits for the transactions that run on the primary", True
+            copy.problem = "its creation waits for the transactions that run on the primary"
+            copy.is_creating = True
             try:
                 create = "SELECT pg_create_logical_replication_slot(%s, %s, true)"
                 await copy.session.fetch(create, (name, source.plugin), deadline_ms=None)
@@ -237,7 +251,8 @@ class StandbySlots:
         return False
 
     async def _advance(self, copy: _Copy, source: Slot, response: SyncResponse) -> None:
-        name, started_ms = source.name, monotonic_ms()
+        name = source.name
+        started_ms = monotonic_ms()
         slot = (await self._store.list_slots(name)).get(name)
         if slot is None or slot.marker is None or slot.slot_id != source.slot_id:
             return
@@ -251,7 +266,8 @@ class StandbySlots:
                 await copy.session.fetch(advance, (name, str(target), str(slot.confirmed_lsn)), deadline_ms=None)
             except PostgresError as error:
                 if getattr(error.__cause__, "sqlstate", None) == _UNDEFINED_FILE:
-                    copy.problem, copy.confirmed_lsn = str(error), None
+                    copy.problem = str(error)
+                    copy.confirmed_lsn = None
                     await self._store.drop(name)
                 raise
         slot = (await self._store.list_slots(name)).get(name)
@@ -260,7 +276,8 @@ class StandbySlots:
         marker, problem = rules.assess_copy(slot, source, response, await self._store.read_replay_lsn())
         if marker != slot.marker:
             await self._store.write_marker(name, marker)
-        copy.problem, copy.confirmed_lsn = problem, slot.confirmed_lsn
+        copy.problem = problem
+        copy.confirmed_lsn = slot.confirmed_lsn
         if problem is None:
             copy.restart_allowed_ms = 0
         await asyncio.sleep(min(_IDLE_FACTOR * (monotonic_ms() - started_ms), Timeouts.slot_report_timeout_ms) / 1000)

@@ -72,7 +72,8 @@ async def fetch_statuses(cluster: ClusterClient) -> NodeStatuses:
 async def read_config(cluster: ClusterClient) -> ConfigSnapshot:
     """Read the DCS and the agents' copies. Raises `DcsUnavailableError` if none of them is available."""
     nodes = await fetch_statuses(cluster)
-    copies, revision = [status.config for status in nodes.values() if status is not None], None
+    copies = [status.config for status in nodes.values() if status is not None]
+    revision = None
     try:
         entry = await cluster.dcs().get(DcsKeys(cluster.name).config)
         revision = ABSENT_REVISION if entry is None else entry.revision
@@ -109,7 +110,8 @@ async def change_config(
     # An adopted cluster may have begun with lower values, which must not block other changes.
     _check_minimums(dict(parameters.items() - base.config.parameters.items()), len(cluster.nodes))
     progress(f"checking the configuration on {', '.join(cluster.nodes)}")
-    unchecked, differences = await _check_on_nodes(cluster, config), config.history[-1].differences
+    unchecked = await _check_on_nodes(cluster, config)
+    differences = config.history[-1].differences
     known = find_hba_warnings(base.config.hba)
     warnings = tuple(warning for warning in find_hba_warnings(config.hba) if warning not in known)
     if dry_run:

@@ -34,7 +34,8 @@ async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> Re
             f"cannot tell whether the cluster has nodes besides {', '.join(cluster.nodes)}: "
             "list all members in cluster.nodes and cluster.witnesses in the configuration file"
         )
-    existing, parse_error = None, None
+    existing = None
+    parse_error = None
     if entry is not None:
         try:
             existing = ClusterState.from_json(entry.value)
@@ -49,7 +50,8 @@ async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> Re
 
 async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> None:
     """Write the proposed cluster state. Raises `HoldfastError` if the state has changed since the proposal."""
-    keys, state = DcsKeys(cluster.name), proposal.recovery.cluster_state
+    keys = DcsKeys(cluster.name)
+    state = proposal.recovery.cluster_state
     dcs = cluster.dcs()
     timestamp = dcs.clock.tick()
     written = await dcs.compare_and_swap(keys.cluster_state, state.to_json(), proposal.revision)

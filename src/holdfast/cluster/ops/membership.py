@@ -226,13 +226,15 @@ async def _wait_for_completion(
     cluster: ClusterClient, operation: NodeOperation, node: str, progress: Callable[[str], None]
 ) -> tuple[ClusterState, NodeChange | None]:
     """Return the first cluster state without the change, and the change if it was seen pending."""
-    watcher, seen = _NodeWatcher(cluster, node, progress), None
+    watcher = _NodeWatcher(cluster, node, progress)
+    seen = None
     while True:
         state = await watcher.read_state()
         change = state.node_change
         if change is None or (change.operation, change.node) != (operation, node):
             return state, seen
-        seen, quorum = change, state.committed.quorum
+        seen = change
+        quorum = state.committed.quorum
         if await watcher.is_paused():
             watcher.show("waiting for `holdfast resume`: the cluster is paused")
         elif quorum.num_sync and any(map(change.retires, quorum.members)):
@@ -246,9 +248,11 @@ async def _wait_for_completion(
 async def _wait_for_streaming(
     cluster: ClusterClient, node: str, change: NodeChange | None, progress: Callable[[str], None]
 ) -> str:
-    watcher, streaming_since = _NodeWatcher(cluster, node, progress), None
+    watcher = _NodeWatcher(cluster, node, progress)
+    streaming_since = None
     while True:
-        state, report = await watcher.read_state(), await watcher.follow_node()
+        state = await watcher.read_state()
+        report = await watcher.follow_node()
         if node not in state.voters or (change is not None and report is not None and change.retires(report.member)):
             raise _build_cancelled_error(NodeOperation.ADD if change is None else change.operation, node)
         if state.committed.leader.node == node:

@@ -79,7 +79,8 @@ def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:
 
 def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
     """Describe an active ramp or limit, if statements are waiting or were recently rejected."""
-    ramp, refused = state["ramp"], state.get("recent_rejected", 0)
+    ramp = state["ramp"]
+    refused = state.get("recent_rejected", 0)
     details = [f"{state['waiting']} waiting"] if ramp is not None or state.get("recent_waiting") else []
     details += [f"{refused} refused in the last minute"] if refused else []
     if ramp is not None:

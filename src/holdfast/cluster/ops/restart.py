@@ -100,7 +100,8 @@ async def restart_rolling(
     initial = replace(ROLLING_RESTART, resume_command=ROLLING_RESTART.resume_command + " --pending" * only_pending)
     async with open_procedure(cluster, initial, progress, dry_run=dry_run) as procedure:
         relay = await _find_relay(cluster)
-        nodes, started_at = await _wait_for_all_nodes(cluster, progress), procedure.data.get("started_at")
+        nodes = await _wait_for_all_nodes(cluster, progress)
+        started_at = procedure.data.get("started_at")
         if only_pending:
             due = []
         elif started_at is None:
@@ -108,7 +109,8 @@ async def restart_rolling(
         else:
             progress("continuing an interrupted rolling restart")
             due = [name for name, status in nodes.items() if started_at.get(name) == status.started_at]
-        primary, policy = await _find_primary(cluster), await cluster.read_policy()
+        primary = await _find_primary(cluster)
+        policy = await cluster.read_policy()
         nodes = dict(sorted(nodes.items(), key=lambda item: item[0] == relay))  # the others keep their upstream
         can_switch_over = any(policy.is_promotable(name) for name in nodes if name != primary)
         steps = plan_rolling_restart(primary, nodes, due, can_switch_over=can_switch_over)
@@ -248,7 +250,8 @@ async def _check_steps(cluster: ClusterClient, steps: list[RestartStep], *, forc
 
 
 async def _check_quorum(cluster: ClusterClient, node: str) -> None:
-    quorum, reports = (await _require_serving(cluster)).committed.quorum, await cluster.fetch_voter_reports()
+    quorum = (await _require_serving(cluster)).committed.quorum
+    reports = await cluster.fetch_voter_reports()
     streaming = [r.member for r in reports.values() if r is not None and r.member is not None and is_receiving(r)]
     if is_needed_by_quorum(node, quorum, streaming):
         raise HoldfastError(
@@ -312,7 +315,8 @@ async def _wait_until_serving(
         if (await cluster.agent_client(node).fetch_config_status()).started_at in (None, old_start):
             start_failures.observe((await cluster.agent_client(node).fetch_report()).findings)
             return False
-        state, primary = await cluster.read_cluster_state(), await cluster.find_serving_primary()
+        state = await cluster.read_cluster_state()
+        primary = await cluster.find_serving_primary()
         if state is not None and state.relay is not None:
             own, source = [await cluster.agent_client(name).fetch_report() for name in (node, state.relay)]
             target_lsn = target_lsn or source.replay_lsn

@@ -199,14 +199,17 @@ async def _read_last_canary(cluster: ClusterClient) -> str | None:
 
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
     """Query the DCS, the agents and the proxies. An unavailable component is reported in the result, not raised."""
-    supervised, running = cluster.is_supervised(), cluster.is_running()
+    supervised = cluster.is_supervised()
+    running = cluster.is_running()
     reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
     cluster_state, records, policy, plan, lease, reachable = await _read_dcs(cluster) if running else _DcsContents()
-    topology, addresses = cluster.topology, cluster.topology.addresses
+    topology = cluster.topology
+    addresses = cluster.topology.addresses
     nodes = tuple(
         _build_node_status(n, records.get(n), cluster_state, reports, addresses.get(n)) for n in cluster.nodes
     )
-    leader, region = cluster_state.leader if cluster_state else None, summarize_region(cluster_state, reports)
+    leader = cluster_state.leader if cluster_state else None
+    region = summarize_region(cluster_state, reports)
     is_following = region is not None and region.role is not RegionRole.PRIMARY
     voters = cluster_state.voters if cluster_state else cluster.nodes
     snapshot = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
@@ -274,7 +277,9 @@ def is_healthy(forecast_input: ClusterSnapshot) -> bool:
 
     In a standby region, all nodes must stream instead.
     """
-    cluster_state, reports, policy = forecast_input.cluster_state, forecast_input.reports, forecast_input.policy
+    cluster_state = forecast_input.cluster_state
+    reports = forecast_input.reports
+    policy = forecast_input.policy
     if (
         cluster_state.upstream_node is None
         or policy.paused

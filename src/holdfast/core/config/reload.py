@@ -36,11 +36,13 @@ def merge_reloadable(
 
 
 def describe_failed_reload(error: Exception) -> list[HealthFinding]:
-    message, detail = "could not reload the configuration file", f"The previous settings stay in effect: {error}."
+    message = "could not reload the configuration file"
+    detail = f"The previous settings stay in effect: {error}."
     return [HealthFinding("reload_failed", Severity.WARNING, message, detail, "Correct the file, and reload again.")]
 
 
 def describe_deferred_settings(names: Sequence[str], hint: str) -> list[HealthFinding]:
     """Return the finding for changed settings that need a restart of the process; none if there are no such names."""
-    message, detail = "changed settings are not in effect", f"A reload does not apply {', '.join(names)}."
+    message = "changed settings are not in effect"
+    detail = f"A reload does not apply {', '.join(names)}."
     return [HealthFinding("settings_need_restart", Severity.WARNING, message, detail, hint)] if names else []

@@ -823,7 +823,8 @@ def build_client_settings(voter: NodeSettings | WitnessSettings) -> ClientSettin
 
 
 def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
-    name, value = ".".join(map(str, error["loc"])), error.get("input")
+    name = ".".join(map(str, error["loc"]))
+    value = error.get("input")
     if error["type"] == "extra_forbidden":
         return f"unknown setting {name}: {suggest_setting(model, error['loc'])}"
     if not name:  # a conflict between sections

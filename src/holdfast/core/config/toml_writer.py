@@ -14,7 +14,8 @@ def to_toml(settings: BaseModel, title: str) -> str:
     for line in title.splitlines():
         document.add(tomlkit.comment(line))
     for section, values in settings.model_dump(mode="json", exclude_unset=True, exclude_none=True).items():
-        table, fields = tomlkit.table(), type(getattr(settings, section)).model_fields
+        table = tomlkit.table()
+        fields = type(getattr(settings, section)).model_fields
         for name, value in values.items():
             if description := fields[name].description:
                 table.add(tomlkit.comment(description))

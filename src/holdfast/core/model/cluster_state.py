@@ -318,9 +318,12 @@ class ClusterState(JsonRecord):
 
     def complete_node_change(self) -> ClusterState:
         """Apply the pending change to the voters."""
-        change, voters, witnesses = self.node_change, self.voters, self.witnesses
+        change = self.node_change
+        voters = self.voters
+        witnesses = self.witnesses
         if change is not None and change.operation is NodeOperation.ADD:
-            voters, witnesses = (*voters, change.node), (*witnesses, change.node) if change.is_witness else witnesses
+            voters = (*voters, change.node)
+            witnesses = (*witnesses, change.node) if change.is_witness else witnesses
         elif change is not None and change.operation is NodeOperation.REMOVE:
             voters, witnesses = (tuple(name for name in names if name != change.node) for names in (voters, witnesses))
         return self._next_generation(voters=voters, witnesses=witnesses, node_change=None)

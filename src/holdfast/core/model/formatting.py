@@ -26,9 +26,12 @@ def format_period(seconds: float) -> str:
 def format_utc(unix_ms: int) -> str:
     """Return text such as ``2026-03-01 12:00:00.000+00:00``, for the pure modules, which may not import datetime."""
     days, ms = divmod(unix_ms, 86_400_000)
-    year, month = 1970, 1
+    year = 1970
+    month = 1
     while days >= (length := _count_days(year, month)):
-        days, year, month = days - length, year + month // 12, month % 12 + 1
+        days = days - length
+        year = year + month // 12
+        month = month % 12 + 1
     return (
         f"{year}-{month:02}-{days + 1:02} {ms // 3_600_000:02}:{ms // 60_000 % 60:02}:{ms % 60_000 / 1000:06.3f}+00:00"
     )

@@ -100,7 +100,8 @@ def _rejects_all(rule: _Rule) -> bool:
 def _covers(first: _Rule, second: _Rule) -> bool:
     """Return whether ``first`` matches every connection that ``second`` does."""
     databases = second.databases - first.databases
-    outer, inner = first.address, second.address
+    outer = first.address
+    inner = second.address
     if isinstance(outer, str) or isinstance(inner, str):
         covers_address = outer in ("all", inner)
     else:

@@ -7,7 +7,9 @@ from collections.abc import Mapping, Sequence
 
 def find_root_blockers(pid: int, waits_for: Mapping[int, Sequence[int]]) -> set[int]:
     """Return the processes that block ``pid``, directly or indirectly, and do not wait themselves."""
-    seen, todo, roots = {pid}, [pid], set()
+    seen = {pid}
+    todo = [pid]
+    roots = set()
     while todo:
         for blocker in waits_for.get(todo.pop(), ()):
             if blocker not in waits_for:

@@ -37,7 +37,8 @@ def quote_regclass(*parts: str) -> str:
 
 def quote_statement(statement: str) -> str:
     """Return a statement as a dollar-quoted constant, which keeps its own quotes readable."""
-    number, tag = 0, "$$"
+    number = 0
+    tag = "$$"
     while tag in f"{statement}$":
         number += 1
         tag = f"$q{number}$"

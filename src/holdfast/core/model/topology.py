@@ -76,9 +76,11 @@ class ProxyRecord(JsonRecord):
     ) -> ProxyRecord:
         """Describe a proxy that listens on ``host``. ``hostname`` replaces an address that every machine has."""
         try:
-            is_wildcard, is_loopback = ip_address(host).is_unspecified, ip_address(host).is_loopback
+            is_wildcard = ip_address(host).is_unspecified
+            is_loopback = ip_address(host).is_loopback
         except ValueError:
-            is_wildcard, is_loopback = not host, host == "localhost"
+            is_wildcard = not host
+            is_loopback = host == "localhost"
         host = hostname if is_wildcard else f"[{host}]" if ":" in host else host
         return cls(
             f"{hostname if is_loopback else host}:{write_port}",

@@ -43,7 +43,8 @@ class TrafficSeries:
         """Parse the result of `to_detail`; return None if it is malformed."""
         if not isinstance(detail, dict):
             return None
-        since_ms, step_ms = detail.get("since_ms"), detail.get("step_ms")
+        since_ms = detail.get("since_ms")
+        step_ms = detail.get("step_ms")
         rows = [_parse_counts(detail.get(name)) for name in ("done", "failed", "held")]
         if not isinstance(since_ms, int | float) or not isinstance(step_ms, int) or not 0 < step_ms <= 3_600_000:
             return None
@@ -118,11 +119,13 @@ class _Buckets:
         n = min(last, max(0, int((from_ms - self.since_ms) // self.step_ms)))
         self.failed[n] += max(0, failed)
         self.held[n] = max(self.held[n], held)
-        done, added = max(0, done), 0
+        done = max(0, done)
+        added = 0
         while n < last and from_ms < (end_ms := self.since_ms + (n + 1) * self.step_ms) < to_ms:
             share = int(done * (end_ms - from_ms) / (to_ms - from_ms) + 0.5)
             self.done[n] += share - added
-            n, added = n + 1, share
+            n = n + 1
+            added = share
         self.done[n] += done - added
 
     def merge(self, other: _Buckets) -> None:

@@ -111,7 +111,8 @@ class FrameDecoder:
 
     def take(self) -> bytes:
         """Remove and return the buffered data."""
-        data, self._buffer = bytes(self._buffer), bytearray()
+        data = bytes(self._buffer)
+        self._buffer = bytearray()
         return data
 
     def append(self, data: bytes) -> None:

@@ -19,7 +19,8 @@ V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
 _V1_BYTES_MAX: Final = 107
 _V1_FAMILIES: Final[dict[str, type[IPv4Address | IPv6Address]]] = {"TCP4": IPv4Address, "TCP6": IPv6Address}
 _V2_PREFIX: Final = struct.Struct("!12sBBH")
-_V2_LOCAL, _V2_PROXY = 0x20, 0x21
+_V2_LOCAL = 0x20
+_V2_PROXY = 0x21
 _V2_ADDRESSES: Final = {0x11: struct.Struct("!4s4xH2x"), 0x21: struct.Struct("!16s16xH2x")}
 """Source address and port, by family: TCP over IPv4 and over IPv6."""
 
@@ -54,7 +55,8 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
         return ProxyHeader(len(line) + 2, None)
     try:
         source, destination, *ports = fields
-        host, _ = _V1_FAMILIES[family](source), _V1_FAMILIES[family](destination)
+        host = _V1_FAMILIES[family](source)
+        _ = _V1_FAMILIES[family](destination)
         port, _ = (int(text) for text in ports if text.isdecimal() and int(text) <= 0xFFFF)
     except (KeyError, ValueError):
         raise ProtocolViolationError("invalid PROXY protocol header") from None

@@ -222,7 +222,8 @@ class ScramClient:
             self._binding = self._header.encode() + self._end_point
             return PLUS_MECHANISM
         if self._end_point is not None:  # "y" lets the server detect that an attacker removed the offer
-            self._header, self._binding = "y,,", b"y,,"
+            self._header = "y,,"
+            self._binding = b"y,,"
         return MECHANISM if MECHANISM in offered else None
 
     def build_client_first(self) -> bytes:

@@ -126,7 +126,8 @@ def _read_packet(packet: bytes) -> StartupPacket:
         if not 5 <= len(body) <= 4 + CANCEL_KEY_BYTES_MAX:
             raise ProtocolViolationError("invalid length of cancel request key")
         return CancelRequest(int.from_bytes(body[:4], "big"), body[4:])
-    major, minor = code >> 16, code & 0xFFFF
+    major = code >> 16
+    minor = code & 0xFFFF
     if major != 3:
         return UnsupportedVersion(major, minor)
     return _read_startup_message(minor, body)

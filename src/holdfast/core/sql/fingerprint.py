@@ -83,7 +83,9 @@ def _normalize(sql: bytes) -> str:
 
 
 def _normalize_tokens(tokens: tuple[SqlToken, ...]) -> Iterator[str]:
-    previous, sign, before_sign = "", "", ""
+    previous = ""
+    sign = ""
+    before_sign = ""
     in_exponent = False
     for index, token in enumerate(tokens):
         if index and token.kind is tokens[index - 1].kind is TokenKind.STRING:
@@ -106,7 +108,9 @@ def _normalize_tokens(tokens: tuple[SqlToken, ...]) -> Iterator[str]:
         elif token.kind is TokenKind.QUOTED:
             word = f'"{word}"'
         elif token.kind is TokenKind.SYMBOL and word in "+-":
-            sign, before_sign, previous = word, previous, word
+            sign = word
+            before_sign = previous
+            previous = word
             continue
         yield word
         previous = word

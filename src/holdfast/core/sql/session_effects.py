@@ -119,7 +119,8 @@ def _depends_on_settings(key: str, text: str) -> bool:
 def _set_characteristics(statement: Statement) -> Iterator[SessionEffect]:
     """Translate SET SESSION CHARACTERISTICS to the parameters that it sets, so that RESET finds them."""
     for index in range(1, len(statement.tokens)):
-        before, word = statement.word(index - 1), statement.word(index)
+        before = statement.word(index - 1)
+        word = statement.word(index)
         mode = _TRANSACTION_MODES.get((before, word))
         if word == "deferrable":
             mode = ("default_transaction_deferrable", "off" if before == "not" else "on")

@@ -80,7 +80,9 @@ _ANY_ADDRESS = ("0.0.0.0/0", "::/0")
 
 async def plan_adoption(settings: NodeSettings, agent_file: Path, server: RunningServer, dcs: Dcs) -> Plan:
     """Return the remaining changes for this node, without making any. Raises `HoldfastError` and OSError."""
-    facts, keys, node = await server.read_facts(), DcsKeys(settings.cluster.name), settings.node.name
+    facts = await server.read_facts()
+    keys = DcsKeys(settings.cluster.name)
+    node = settings.node.name
     plan = Plan(node, "standby" if facts.is_standby else "primary")
     # The agent may run as another user than this command.
     owner = files.find_owner(settings.node.state_dir if settings.node.state_dir.exists() else agent_file)
@@ -166,7 +168,9 @@ class _NodeAdoption:
 
     async def check_settings(self) -> list[str]:
         """Return the reasons why the agent could not manage the server as it is running."""
-        postgres, facts, reasons = self.settings.postgres, self.facts, []
+        postgres = self.settings.postgres
+        facts = self.facts
+        reasons = []
         if self.plan.node not in self.settings.cluster.nodes:
             reasons.append(f"cluster.nodes does not list {self.plan.node}: list the primary and all standbys to adopt")
         if not await is_listening(postgres.host, postgres.port):
@@ -191,7 +195,9 @@ class _NodeAdoption:
         return reasons
 
     def plan_primary(self, *, is_new: bool) -> None:
-        plan, facts, record = self.plan, self.facts, self.record
+        plan = self.plan
+        facts = self.facts
+        record = self.record
         slots = [*map(get_slot_name, self.standbys), REWIND_SLOT]
         plan.refusals += rules.check_primary(facts, record.nodes, len({*slots} - {s.name for s in facts.slots}))
         current = facts.get_value("synchronous_standby_names")
@@ -218,7 +224,8 @@ class _NodeAdoption:
         plan.next_step = f"Run `holdfast adopt` on {', '.join(self.standbys)}, and then on this host again."
 
     async def plan_standby(self, *, is_checked: bool) -> None:
-        plan, record = self.plan, self.record
+        plan = self.plan
+        record = self.record
         runtime = RuntimeConfig(BARRIER, record.primary, str(record.get_member(plan.node)))
         if is_checked:
             plan.refusals += await self._check_upstream()
@@ -235,7 +242,8 @@ class _NodeAdoption:
         self._plan_registration(rules.find_patroni_member_slots(self.facts))
 
     async def plan_completion(self) -> None:
-        plan, record = self.plan, self.record
+        plan = self.plan
+        record = self.record
         entry = await self.dcs.get(self.keys.policy)
         policy = DEFAULT_POLICY if entry is None else Policy.from_json(entry.value)
         streaming = {sender.application_name for sender in self.facts.senders if sender.is_streaming}
@@ -261,7 +269,8 @@ class _NodeAdoption:
 
     async def _plan_former_slot(self) -> FormerSlot | None:
         """Return the slot that the standby leaves. It is stored first, because a rerun could no longer find it."""
-        key, name = f"{self.keys.adoption_slots}{self.plan.node}", self.facts.get_value("primary_slot_name")
+        key = f"{self.keys.adoption_slots}{self.plan.node}"
+        name = self.facts.get_value("primary_slot_name")
         if (entry := await self.dcs.get(key)) is not None:
             return FormerSlot.from_json(entry.value)
         if self.facts.upstream is None or name in ("", get_slot_name(self.plan.node)):
@@ -274,7 +283,9 @@ class _NodeAdoption:
 
     def _select_own_settings(self, hba: list[str]) -> dict[str, Any]:
         """Return the values of ``[postgres]`` with which this node keeps its behavior. Parameters are additions."""
-        facts, postgres, shared = self.facts, self.settings.postgres, self.record.config.parameters
+        facts = self.facts
+        postgres = self.settings.postgres
+        shared = self.record.config.parameters
         kept = {n: v for n, v in rules.select_parameters(facts, DEFAULTS).items() if v != shared.get(n)}
         values: dict[str, Any] = {}
         listening = tuple(address.strip() for address in facts.get_value("listen_addresses").split(","))
@@ -290,14 +301,18 @@ class _NodeAdoption:
 
     def _plan_configuration(self, runtime: RuntimeConfig) -> Instance:
         """Add the steps that hand the configuration to Holdfast; return the instance with the preserved settings."""
-        plan, facts, postgres, layout = self.plan, self.facts, self.settings.postgres, self.server.instance.layout
+        plan = self.plan
+        facts = self.facts
+        postgres = self.settings.postgres
+        layout = self.server.instance.layout
         existing = rules.parse_hba(files.read_original(facts, layout, "hba_file").decode(errors="replace"))
         values = self._select_own_settings(existing)
         postgres = postgres.model_copy(update={**values, "parameters": {**postgres.parameters, **values["parameters"]}})
         instance = create_instance(self.settings.model_copy(update={"postgres": postgres}))
         instance.configuration.configure(postgres, self.record.config)
         instance.configuration.peer_addresses = self.sender_addresses if facts.is_standby else _ANY_ADDRESS
-        managed, external = instance.configuration.render(runtime), files.get_external_files(facts, layout)
+        managed = instance.configuration.render(runtime)
+        external = files.get_external_files(facts, layout)
         plan.refusals += [
             f"pg_hba.conf moves into the data directory, but {rule!r} has a relative path: use an absolute one"
             for rule in (rules.find_relative_references(existing) if "hba_file" in external else ())
@@ -328,7 +343,8 @@ class _NodeAdoption:
         return instance
 
     def _list_access_overrides(self, *, require_tls: bool) -> list[str]:
-        facts, tls = self.facts, self.settings.tls
+        facts = self.facts
+        tls = self.settings.tls
         sources = "the local subnets and cascading standbys" if facts.is_standby else "any address until the last run"
         overrides = [
             f"pg_hba.conf: rules come first that admit {REPLICATION_ROLE}, with its password, from {sources}",
@@ -342,7 +358,8 @@ class _NodeAdoption:
         return overrides
 
     def _plan_registration(self, obsolete_slots: list[str]) -> None:
-        plan, layout = self.plan, self.server.instance.layout
+        plan = self.plan
+        layout = self.server.instance.layout
         if obsolete_slots:
             drop = partial(self.server.drop_unused_slots, obsolete_slots)
             plan.add(f"drop Patroni's unused member slots {', '.join(obsolete_slots)}", drop)
@@ -439,7 +456,9 @@ class _NodeAdoption:
         await wait_until(is_streaming, "the standby does not stream: see its log and correct the cause")
 
     async def _register(self) -> None:
-        settings, layout, member = self.settings, self.server.instance.layout, self.record.get_member(self.plan.node)
+        settings = self.settings
+        layout = self.server.instance.layout
+        member = self.record.get_member(self.plan.node)
         address = NodeRecord(
             member, NodeState.UNRESPONSIVE, 0, settings.postgres.host, settings.postgres.port, settings.api.url
         )
@@ -456,8 +475,10 @@ class _NodeAdoption:
 
     async def _set_quorum(self, quorum: Quorum) -> None:
         """Enable the quorum, and wait until it has flushed every commit that was acknowledged without it."""
-        instance, timeout_ms = self.server.instance, self.settings.timeouts.stop_timeout_ms
-        names, flush_lsn = {str(member) for member in quorum.members}, None
+        instance = self.server.instance
+        timeout_ms = self.settings.timeouts.stop_timeout_ms
+        names = {str(member) for member in quorum.members}
+        flush_lsn = None
 
         async def has_caught_up() -> bool:
             senders = [s for s in await self.server.list_senders() if s.lag_bytes is not None]
@@ -480,7 +501,8 @@ class _NodeAdoption:
         await wait_until(is_confirmed, "the standbys did not confirm the primary's WAL: see their logs")
 
     async def _create_cluster(self, quorum: Quorum) -> None:
-        record, cluster = self.record, self.settings.cluster
+        record = self.record
+        cluster = self.settings.cluster
         state = ClusterState(
             cluster=cluster.name,
             cluster_id=record.cluster_id,

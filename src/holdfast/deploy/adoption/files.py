@@ -101,7 +101,8 @@ def install_configuration(facts: ServerFacts, layout: InstanceLayout, managed: s
     Includes and command-line options are merged into one file, because a clone or a rewind copies only the data
     directory, and the agent starts the server without those options.
     """
-    data_dir, external = layout.data_dir, get_external_files(facts, layout)
+    data_dir = layout.data_dir
+    external = get_external_files(facts, layout)
     stripped = {name: value for name, value in facts.auto_settings.items() if name in STRIPPED_SETTINGS}  # for release
     settings = {
         n: v

@@ -128,7 +128,8 @@ class RunningServer:
         else:
             position = WalPosition(int(segment[:8], 16), Lsn.parse(lsn))
             history = _require_history(layout, position.timeline)
-        parameters, rows = await self.fetch(_PARAMETERS_QUERY), await self.fetch(_FILE_SETTINGS_QUERY)
+        parameters = await self.fetch(_PARAMETERS_QUERY)
+        rows = await self.fetch(_FILE_SETTINGS_QUERY)
         roles = await self.fetch(_LOGIN_ROLES_QUERY)
         ((hba_errors, unencrypted_count),) = await self.fetch(_ACCESS_QUERY)
         entries = [(Path(file).name, name, value) for file, name, value, _ in rows if name]

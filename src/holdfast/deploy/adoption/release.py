@@ -52,7 +52,9 @@ _TITLE: Final = "Added by holdfast release."
 
 async def plan_release(settings: NodeSettings, server: RunningServer, dcs: Dcs) -> Plan:
     """Return the remaining changes for this node, without making any. Raises `HoldfastError` and OSError."""
-    facts, layout, state_dir = await server.read_facts(), server.instance.layout, settings.node.state_dir
+    facts = await server.read_facts()
+    layout = server.instance.layout
+    state_dir = settings.node.state_dir
     plan = Plan(settings.node.name, "standby" if facts.is_standby else "primary")
     plan.next_step = (
         "Release the other nodes, point the clients at the primary, and enable a service that starts PostgreSQL."
@@ -97,10 +99,12 @@ async def plan_release(settings: NodeSettings, server: RunningServer, dcs: Dcs) 
 
 
 async def _check_cluster(settings: NodeSettings, facts: ServerFacts, dcs: Dcs) -> list[str]:
-    keys, reasons = DcsKeys(settings.cluster.name), []
+    keys = DcsKeys(settings.cluster.name)
+    reasons = []
     has_agent = APPLICATION_NAME in facts.applications
     if (entry := await dcs.get(keys.cluster_state)) is not None:  # there is none during an adoption
-        state, stored = ClusterState.from_json(entry.value), await dcs.get(keys.policy)
+        state = ClusterState.from_json(entry.value)
+        stored = await dcs.get(keys.policy)
         if state.region is not None:
             reasons.append(f"the cluster is paired with region {state.region.peer}: run `holdfast region remove` first")
         elif state.leader is None or facts.is_standby == (state.leader.node == settings.node.name):

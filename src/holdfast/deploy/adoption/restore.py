@@ -105,7 +105,8 @@ async def describe_plan(
     repository: Repository, target: RestoreTarget, plan: RestorePlan, *, restores_configuration: bool
 ) -> tuple[RestoreReport, StoredConfiguration | None]:
     """Return the report of a dry run, and the stored configuration to restore, if any. Raises `BackupError`."""
-    backup, stop = plan.backup, plan.stop.position
+    backup = plan.backup
+    stop = plan.stop.position
     end_lsn = stop if isinstance(stop, Lsn) else plan.end_lsn
     test = (await repository.list_verifications()).get(backup.label)
     notes = [f"the last test of this backup failed, so consider --backup: {test.error}"] if test and test.error else []
@@ -151,7 +152,8 @@ def require_agent_user(config: Path, settings: NodeSettings) -> None:
 
 def check_destination(request: RestoreRequest) -> None:
     """Raise `ConfigurationError` unless the node is empty, or holds only what an interrupted restore left."""
-    postgres, state_file = request.settings.postgres, request.settings.node.state_dir / STATE_FILE
+    postgres = request.settings.postgres
+    state_file = request.settings.node.state_dir / STATE_FILE
     layout = InstanceLayout(postgres.data_dir.resolve(), postgres.socket_dir, None)
     _read_passwords(request.settings)
     try:
@@ -178,12 +180,15 @@ async def restore_node(
 
     Raises `BackupError`, `ConfigurationError` or `HostEnvironmentError`, and then leaves the node empty.
     """
-    settings, postgres, state_dir = request.settings, request.settings.postgres, request.settings.node.state_dir
+    settings = request.settings
+    postgres = request.settings.postgres
+    state_dir = request.settings.node.state_dir
     make_directory(state_dir, None)
     major = repository.record.cluster.major
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
     instance = Instance(postgres, settings.node.name, installation, settings.timeouts, state_dir)
-    layout, tablespace_dir = instance.layout, _get_tablespace_dir(request)
+    layout = instance.layout
+    tablespace_dir = _get_tablespace_dir(request)
     layout.prepare()
     with _lock(layout):
         check_destination(request)
@@ -364,7 +369,8 @@ async def register_first_node(
     The agent first writes ``entries`` to the DCS, below the cluster's prefix.
     """
     cluster_id = cluster_id or IdGenerator().new_cluster_id()
-    incarnation, state_dir = IdGenerator().new_incarnation(), instance.state_dir
+    incarnation = IdGenerator().new_incarnation()
+    state_dir = instance.state_dir
     instance.layout.set_incarnation(incarnation)
     for stale in (instance.layout.standby_record, instance.layout.incomplete_marker):
         remove_durably(stale)

@@ -80,7 +80,8 @@ def check_primary(facts: ServerFacts, nodes: Sequence[str], missing_slots: int) 
 
 def check_against_record(facts: ServerFacts, node: str, nodes: Sequence[str], record: AdoptionRecord) -> list[str]:
     """Return the reasons why a server does not belong to the adoption that ``record`` describes."""
-    primary, position = record.primary.node, facts.position
+    primary = record.primary.node
+    position = facts.position
     rebuild = f"correct postgres.data_dir and cluster.name, or replace the directory with a base backup of {primary}"
     if facts.system_identifier != record.system_identifier:
         return [
@@ -187,7 +188,8 @@ def list_content_notes(facts: ServerFacts) -> list[str]:
 
 def list_overrides(facts: ServerFacts, desired: Mapping[str, str]) -> list[str]:
     """Describe each setting whose value changes to that in ``desired``, except those of replication."""
-    overrides, configured = [], facts.configured
+    overrides = []
+    configured = facts.configured
     for name, value in sorted(desired.items()):
         parameter = facts.parameters.get(name)
         current = configured.get(name, "" if parameter is None else parameter.value)

@@ -174,7 +174,8 @@ class LocalCluster(ClusterClient):
         return name in make_node_names(MAX_NODES) and name not in self.file.nodes
 
     def start_node(self, name: str) -> None:
-        supervisor, ports = self.read_supervisor_state().supervisor, self.file.ports
+        supervisor = self.read_supervisor_state().supervisor
+        ports = self.file.ports
         if supervisor is None or not supervisor.is_alive():
             raise HoldfastError(f"could not start {name}: the supervisor is not running; run `holdfast up`")
         spare = iter_free_ports(ports.seed, taken=(port for _, port in ports.iter_labelled()))
@@ -187,7 +188,8 @@ class LocalCluster(ClusterClient):
     async def release_node(self, name: str) -> None:
         from holdfast.deploy.sandbox.supervisor import wait_for_exit
 
-        file, ports = self.file, self.file.ports
+        file = self.file
+        ports = self.file.ports
         if name == file.witness:
             file = replace(file, witness=None, ports=replace(ports, witness_api=None))
         else:
@@ -210,7 +212,8 @@ class LocalCluster(ClusterClient):
             await wait_for_exit(postmaster, self.timeouts.local_stop_timeout_ms / 1000)
 
     def _replace_file(self, file: ClusterFile) -> None:
-        self.file, self._known = file, build_topology(file)
+        self._known = build_topology(file)
+        self.file = file
         self.topology = replace(self.topology, addresses={**self.topology.addresses, **self._known.addresses})
         write_configs(self.layout, file)
         self.layout.save(file)
@@ -312,7 +315,8 @@ class LocalCluster(ClusterClient):
 
     async def wait_until_joined(self, progress: StartupProgressCallback) -> None:
         """Wait for all nodes to join. Raises `ClusterStartupError` if one cannot join without intervention."""
-        monitor, prefix = StartupMonitor(self.diagnostics, progress, fatal_grace_s=0), "the cluster is running without "
+        monitor = StartupMonitor(self.diagnostics, progress, fatal_grace_s=0)
+        prefix = "the cluster is running without "
         while not await self.wait_until_healthy(0):
             self._check_processes()
             if await self.awaits_rejoin():
@@ -368,7 +372,8 @@ class LocalCluster(ClusterClient):
                 verifier = connection.pgconn.encrypt_password(
                     self.layout.read_secret("app").encode(), APP_USER.encode(), b"scram-sha-256"
                 ).decode()
-                role, database = sql.Identifier(APP_USER), sql.Identifier(APP_DATABASE)
+                role = sql.Identifier(APP_USER)
+                database = sql.Identifier(APP_DATABASE)
                 cursor = await connection.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (APP_USER,))
                 verb = "ALTER" if await cursor.fetchone() else "CREATE"
                 await connection.execute(

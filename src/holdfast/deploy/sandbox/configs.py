@@ -56,7 +56,8 @@ def build_dcs_settings(layout: ClusterLayout, file: ClusterFile) -> DcsSettings:
 
 def build_topology(file: ClusterFile) -> ClusterTopology:
     """Return the processes that cluster.json defines, which are known even while they are stopped."""
-    ports, hostname = file.ports, socket.gethostname()
+    ports = file.ports
+    hostname = socket.gethostname()
     addresses = {
         name: AgentAddress(file.url(LOOPBACK, ports.nodes[name].api), ports.nodes[name].postgres) for name in file.nodes
     }

@@ -66,7 +66,8 @@ class PrivateEtcd:
         return process.pid if process is not None and process.returncode is None else None
 
     def build_command(self) -> list[str]:
-        client, peer = self.endpoint, f"http://127.0.0.1:{self.peer_port}"
+        client = self.endpoint
+        peer = f"http://127.0.0.1:{self.peer_port}"
         options = {
             "name": "holdfast",
             "data-dir": str(self.data_dir),

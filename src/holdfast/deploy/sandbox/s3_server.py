@@ -40,7 +40,8 @@ class S3Server:
                 "SeaweedFS is not installed: put `weed` on PATH (conda-forge: seaweedfs), "
                 "or run ./holdfast with micromamba installed"
             )
-        self._program, self._directory = program, directory
+        self._program = program
+        self._directory = directory
         self._process: subprocess.Popen[bytes] | None = None
         options = [f"{service}.{port}" for service in _SERVICES for port in ("port", "port.grpc")]
         self._ports = dict(zip(options, islice(iter_free_ports(secrets.randbits(32)), len(options)), strict=True))

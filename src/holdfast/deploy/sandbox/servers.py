@@ -10,7 +10,9 @@ from holdfast.core.config.timeouts import LocalTimeouts, Timeouts
 from holdfast.deploy.sandbox.layout import ETCD_NAME, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout, ServerProgram
 from holdfast.deploy.sandbox.supervisor_plan import ProcessSpec, SupervisorPlan
 
-PROXY_STAGE, AGENT_STAGE, DCS_STAGE = 0, 1, 2
+PROXY_STAGE = 0
+AGENT_STAGE = 1
+DCS_STAGE = 2
 
 
 def _format_version(version: object) -> str:

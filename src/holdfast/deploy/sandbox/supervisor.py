@@ -191,7 +191,9 @@ class Supervisor:
         state = self._state.processes.setdefault(name, ProcessState())
         while True:
             if orphan is not None:
-                state.process, state.adopted, orphan = orphan, True, None
+                state.process = orphan
+                state.adopted = True
+                orphan = None
             else:
                 with contextlib.suppress(OSError, ValueError):  # keep the last valid plan
                     self._plan = SupervisorPlan.load(self._files.plan)
@@ -209,7 +211,8 @@ class Supervisor:
             if state.process is not None:
                 await wait_for_exit(state.process)
             state.last_status = self._reap(name)
-            state.process, state.restarts = None, state.restarts + 1
+            state.process = None
+            state.restarts = state.restarts + 1
             if loop.time() - started_at >= STABLE_UPTIME_S:
                 delay_ms = 0
                 state.quick_exits *= state.last_status == EXIT_BAD_INPUT
@@ -270,7 +273,8 @@ async def stop_processes(files: RunFiles) -> bool:
         state.supervisor.send_signal(signal.SIGTERM)
         await wait_for_exit(state.supervisor)
     if files.plan.exists():
-        plan, state = SupervisorPlan.load(files.plan), SupervisorState.load(files.state)
+        plan = SupervisorPlan.load(files.plan)
+        state = SupervisorState.load(files.state)
         if _find_running(plan, state) or any(s.data_dir and find_postmaster(Path(s.data_dir)) for s in plan.processes):
             await stop_in_order(plan, state, lambda event, **detail: None)
             files.state.unlink(missing_ok=True)

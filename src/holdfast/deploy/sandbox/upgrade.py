@@ -36,7 +36,8 @@ def inherit_ports(layout: ClusterLayout) -> None:
     retired = ClusterLayout(layout.root.parent)
     if retired.upgrade_target != layout or not retired.retired_marker.exists():
         return
-    previous, current = LocalCluster(retired, retired.load()), LocalCluster(layout, layout.load())
+    previous = LocalCluster(retired, retired.load())
+    current = LocalCluster(layout, layout.load())
     inherited = layout.root / "inherited-ports"
     if not (inherited.exists() or previous.is_running() or current.is_running()):
         ports = replace(current.file.ports, write=previous.file.ports.write, read=previous.file.ports.read)

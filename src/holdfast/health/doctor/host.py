@@ -27,9 +27,11 @@ _ENCRYPTING_TARGETS: Final = ("CRYPT-LUKS", "CRYPT-PLAIN")
 def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
     """Examine the host as the calling process sees it."""
     started_at_s = time.time()
-    postgres, disks = None, dict[object, DiskFacts]()
+    postgres = None
+    disks = dict[object, DiskFacts]()
     if isinstance(settings, NodeSettings):
-        postgres, data_dir = _inspect_postgres(settings.postgres), settings.postgres.data_dir
+        postgres = _inspect_postgres(settings.postgres)
+        data_dir = settings.postgres.data_dir
         if settings.backup.repository is not None and settings.backup.scheduled and postgres.version is not None:
             major = postgres.version[0]
             uses_http = settings.backup.uses_http or settings.backup.second.uses_http
@@ -78,11 +80,13 @@ def _inspect_disk(path: Path) -> tuple[object, DiskFacts]:
     try:
         real = path.resolve()
         existing = next(candidate for candidate in (real, *real.parents) if candidate.exists())
-        usage, device = os.statvfs(existing), existing.stat().st_dev
+        usage = os.statvfs(existing)
+        device = existing.stat().st_dev
         is_encrypted = is_on_dm_crypt(_find_block_device(existing, device))
     except OSError:
         return path, DiskFacts(str(path))
-    free_bytes, total_bytes = usage.f_bavail * usage.f_frsize, usage.f_blocks * usage.f_frsize
+    free_bytes = usage.f_bavail * usage.f_frsize
+    total_bytes = usage.f_blocks * usage.f_frsize
     return device, DiskFacts(str(path), free_bytes, total_bytes, usage.f_favail, usage.f_files, is_encrypted)
 
 

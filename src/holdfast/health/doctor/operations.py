@@ -42,7 +42,8 @@ async def collect_cluster_facts(cluster: ClusterClient, own: VoterSettings | Non
         problem = str(error)
     if cluster.settings.dcs.managed:
         await cluster.use_dcs_endpoints(await find_endpoints(cluster.settings.dcs))
-    topology, dcs = cluster.settings.cluster.to_topology().merge(cluster.topology), cluster.settings.dcs
+    topology = cluster.settings.cluster.to_topology().merge(cluster.topology)
+    dcs = cluster.settings.dcs
     if problem is None and not topology.is_complete:
         problem = "neither etcd nor the configuration file has the list of members"
     names = dict.fromkeys((*topology.nodes, *topology.witnesses, *([_get_name(own)] if own else [])))
@@ -103,7 +104,8 @@ def _list_listeners(
     cluster: ClusterClient, agents: Mapping[str, AgentFacts]
 ) -> Iterator[tuple[str, str | None, TlsFiles]]:
     """Yield the name, URL and TLS files of every listener. The URL is None if it is unknown or not usable here."""
-    tls, dcs = cluster.settings.tls, cluster.settings.dcs
+    tls = cluster.settings.tls
+    dcs = cluster.settings.dcs
     files = TlsFiles() if tls is None else TlsFiles(tls.ca_file, tls.cert_file, tls.key_file)
     for name, agent in agents.items():
         address = cluster.topology.addresses.get(name)

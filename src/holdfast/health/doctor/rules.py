@@ -129,7 +129,9 @@ def _check_proxy(name: str, proxy: ProxyFacts) -> Results:
     hint = "Make the proxy's API reachable."
     if proxy.holdfast_version is None:
         yield _Check(CheckArea.VERSIONS, "not_checked", name).unknown("the proxy did not report its version", hint)
-    check, limit, needed = _Check(CheckArea.LIMITS, "open_files", name), proxy.open_file_limit, proxy.needed_files
+    check = _Check(CheckArea.LIMITS, "open_files", name)
+    limit = proxy.open_file_limit
+    needed = proxy.needed_files
     if limit is None or needed is None:
         yield check.unknown("the proxy did not report its open file limit", hint)
     elif limit < needed:
@@ -172,7 +174,8 @@ def _check_listener_tls(listener: ListenerFacts, now_s: float) -> Results:
 
 
 def _check_expiry(subject: str, name: str, expires_at_s: float | None, now_s: float) -> CheckResult:
-    check, hint = _Check(CheckArea.TLS, "certificate_expiry", subject), "Issue a new certificate and install it."
+    check = _Check(CheckArea.TLS, "certificate_expiry", subject)
+    hint = "Issue a new certificate and install it."
     if expires_at_s is None:
         return check.unknown(f"the expiry of {name} could not be read", "Check it with `openssl x509 -enddate`.")
     if expires_at_s <= now_s:
@@ -224,7 +227,8 @@ def _check_clocks(offsets_s: Mapping[str, tuple[float, float]]) -> CheckResult:
 
 
 def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
-    check, message = _Check(CheckArea.LIMITS, "open_files", name), f"may open {host.open_file_limit} files"
+    check = _Check(CheckArea.LIMITS, "open_files", name)
+    message = f"may open {host.open_file_limit} files"
     hint = f"Set LimitNOFILE= in the agent's unit to at least {MIN_OPEN_FILES}. PostgreSQL inherits the limit."
     yield check.warning(message, hint) if host.open_file_limit < MIN_OPEN_FILES else check.passed(message)
     if host.certificate is not None:
@@ -257,7 +261,8 @@ def _describe_repositories(host: HostFacts) -> str | None:
 
 def _check_repositories(repositories: Mapping[str, str | None]) -> Results:
     """Compare the repositories of the nodes whose agents have responded."""
-    check, distinct = _Check(CheckArea.BACKUPS, "backup_repository", "cluster"), set(repositories.values())
+    check = _Check(CheckArea.BACKUPS, "backup_repository", "cluster")
+    distinct = set(repositories.values())
     hint = "Set the same backup.repository, and any [backup.second], on every node, and restart the agents."
     if not distinct:
         yield check.unknown("no node reported its repository", "Make an agent reachable.")
@@ -308,11 +313,13 @@ def _check_overcommit(name: str, mode: int | None) -> CheckResult:
 
 
 def _check_space(subject: str, disk: DiskFacts) -> CheckResult:
-    check, thresholds = _Check(CheckArea.DISKS, "disk_space", subject), Thresholds()
+    check = _Check(CheckArea.DISKS, "disk_space", subject)
+    thresholds = Thresholds()
     if disk.free_bytes is None or not disk.total_bytes:
         return check.unknown("the free space could not be read", "Check the directory's permissions, and run `df`.")
     percent = 100 * disk.free_bytes / disk.total_bytes
-    message, hint = f"{disk.free_bytes // 2**20:,} MiB ({percent:.0f} %) are free", "Free space or extend the volume."
+    message = f"{disk.free_bytes // 2**20:,} MiB ({percent:.0f} %) are free"
+    hint = "Free space or extend the volume."
     if disk.free_bytes < thresholds.disk_full_bytes:
         return check.error(message, hint)
     is_low = disk.free_bytes < thresholds.disk_low_bytes or percent < LOW_FREE_PERCENT

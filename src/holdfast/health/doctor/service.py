@@ -18,7 +18,8 @@ from holdfast.system.disk import DiskExecutor
 
 def build_route(settings: NodeSettings | WitnessSettings) -> ServiceRoute:
     """Return the route. It collects the facts on a thread, so that stalled storage cannot block the HA loop."""
-    disk, lock = DiskExecutor(), asyncio.Lock()
+    disk = DiskExecutor()
+    lock = asyncio.Lock()
 
     async def handle(request: web.Request) -> web.Response:
         try:

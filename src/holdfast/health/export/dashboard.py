@@ -6,7 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-_COLUMNS, _WIDTH, _HEIGHT = 3, 8, 7
+_COLUMNS = 3
+_WIDTH = 8
+_HEIGHT = 7
 _DATASOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 _SELECTOR: Final = re.compile(r"\b(holdfast[_:]\w+|up)\b(?:\{(.*?)\})?")
 _DURATION: Final = "holdfast_proxy_transaction_duration_seconds"

@@ -76,7 +76,8 @@ def export_monitoring(
     """
     try:
         before = _read_manifest(directory / MANIFEST_FILE)
-        options, targets = replace(before.options, **changes), list_targets(topology)
+        options = replace(before.options, **changes)
+        targets = list_targets(topology)
         clusters = {**before.clusters, label: ExportedCluster(ca_file is not None, tuple(targets))}
         texts = render_shared_files({name: cluster.uses_tls for name, cluster in clusters.items()}, options)
         texts |= render_cluster_files(label, targets, None if ca_file is None else _read_certificates(ca_file))
@@ -112,8 +113,10 @@ def _hash(content: bytes) -> str:
 
 
 def _update_file(path: Path, text: str, generated_hash: str | None) -> FileState:
-    state, current_hash = FileState.WRITTEN, _hash(path.read_bytes()) if path.exists() else None
-    new_path, new_hash = path.with_name(f"{path.name}.new"), _hash(text.encode())
+    state = FileState.WRITTEN
+    current_hash = _hash(path.read_bytes()) if path.exists() else None
+    new_path = path.with_name(f"{path.name}.new")
+    new_hash = _hash(text.encode())
     if current_hash == new_hash:
         return FileState.UNCHANGED
     if current_hash not in (None, generated_hash):

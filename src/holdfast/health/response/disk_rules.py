@@ -16,7 +16,10 @@ from holdfast.health.response.types import Problem, SlotUsage, SpaceUsage, Volum
 
 WARNING_S: Final = 6 * 3600
 """Forecast below which a volume is reported."""
-LOW, REJECTING, RESUMING, STOPPING = 2.0, 1.0, 1.25, 0.5
+LOW = 2.0
+REJECTING = 1.0
+RESUMING = 1.25
+STOPPING = 0.5
 """Free space, in reserves, at which the stages begin, and at which rejected writes resume."""
 
 _WINDOWS_S: Final = (10, 100, 1000, 10_000)
@@ -112,10 +115,13 @@ class VolumeMonitor:
         """Set `state` from a sample. The reserve lies above the free space at which the primary would be replaced."""
         usable_bytes = max(0, sample.free_bytes - self.thresholds.disk_full_bytes)
         reserve_bytes = compute_reserve_bytes(sample.total_bytes, self.thresholds)
-        by_bytes, bytes_s = usable_bytes / max(1, reserve_bytes), self._bytes.update(now_s, sample.free_bytes)
-        by_inodes, inodes_s = math.inf, None
+        by_bytes = usable_bytes / max(1, reserve_bytes)
+        bytes_s = self._bytes.update(now_s, sample.free_bytes)
+        by_inodes = math.inf
+        inodes_s = None
         if sample.free_inodes is not None:
-            by_inodes, inodes_s = sample.free_inodes / _RESERVE_INODES, self._inodes.update(now_s, sample.free_inodes)
+            by_inodes = sample.free_inodes / _RESERVE_INODES
+            inodes_s = self._inodes.update(now_s, sample.free_inodes)
         full_in_s = min((time_s for time_s in (bytes_s, inodes_s) if time_s is not None), default=None)
         reserves = min(by_bytes, by_inodes)
         lacks_inodes = by_inodes < by_bytes if full_in_s is None or reserves < LOW else full_in_s == inodes_s

@@ -17,9 +17,11 @@ STEP_S: Final = 2.0
 _WINDOW_STEPS: Final = 3
 _TARGET_SHARE: Final = 0.5
 """Rate of writes as a share of the rate of replay. The rest reduces the backlog."""
-_FIRST_SLOWDOWN, _MAX_SLOWDOWN = 4.0, 200.0
+_FIRST_SLOWDOWN = 4.0
+_MAX_SLOWDOWN = 200.0
 _RESUMING_SHARE: Final = 0.2
-_FUTILE_S, _SUSPENSION_S = 20, 600
+_FUTILE_S = 20
+_SUSPENSION_S = 600
 """Time for which the lag may rise despite the longest delay, and time for which writes are then left alone."""
 
 
@@ -56,12 +58,16 @@ class LagController:
         if len(samples) <= _WINDOW_STEPS:
             return
         start_s, start_lsn, earlier = samples[0]
-        catch_up_s, replay_rate, is_too_slow = math.inf, 0.0, False
+        catch_up_s = math.inf
+        replay_rate = 0.0
+        is_too_slow = False
         for node in standbys.keys() & earlier.keys():
-            position, rate = standbys[node], (standbys[node].lsn - earlier[node].lsn) / (now_s - start_s)
+            position = standbys[node]
+            rate = (standbys[node].lsn - earlier[node].lsn) / (now_s - start_s)
             is_working = rate > 0 and (STALE_DATA - TOO_SLOW).isdisjoint(position.findings)
             if is_working and (lsn - position.lsn) / rate < catch_up_s:
-                catch_up_s, replay_rate = (lsn - position.lsn) / rate, rate
+                catch_up_s = (lsn - position.lsn) / rate
+                replay_rate = rate
                 is_too_slow = not TOO_SLOW.isdisjoint(position.findings)
         is_rising = (lsn - start_lsn) / (now_s - start_s) > replay_rate
         if self._slowdown < _MAX_SLOWDOWN or not is_rising:

@@ -23,7 +23,8 @@ async def diagnose(cluster: ClusterClient) -> Diagnosis:
     status, facts = await asyncio.gather(
         read_status(cluster), asyncio.gather(*(_read_node(cluster, name) for name in cluster.nodes))
     )
-    nodes, unchecked = {}, []
+    nodes = {}
+    unchecked = []
     for name, node in zip(cluster.nodes, facts, strict=True):
         if isinstance(node, str):
             unchecked.append(f"{name}: the agent does not respond ({node})")
@@ -37,7 +38,8 @@ async def diagnose(cluster: ClusterClient) -> Diagnosis:
         for finding in findings
         if finding.code in ("proxy_unavailable", "proxy_not_checked")
     )
-    primary, lag_ms = status.primary, status.policy.get("max_read_lag_ms", DEFAULT_POLICY.max_read_lag_ms)
+    primary = status.primary
+    lag_ms = status.policy.get("max_read_lag_ms", DEFAULT_POLICY.max_read_lag_ms)
     if not status.dcs_reachable:
         unchecked.append("etcd does not respond; if it is down, no failover is possible")
     is_primary_unknown = False

@@ -84,7 +84,8 @@ def read_volumes(layout: InstanceLayout) -> list[VolumeState]:
     volumes: dict[int, VolumeState] = {}
     for name, path in (("data", layout.data_dir), ("wal", layout.wal_dir)):
         stat = os.statvfs(path)
-        free_bytes, total_bytes = stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize
+        free_bytes = stat.f_bavail * stat.f_frsize
+        total_bytes = stat.f_blocks * stat.f_frsize
         if total_bytes:  # a file system without a size limit reports zero
             volume = VolumeState(name, free_bytes, total_bytes, stat.f_favail if stat.f_files else None)
             volumes.setdefault(path.stat().st_dev, volume)
@@ -110,13 +111,15 @@ async def read_space_usage(session: SuperuserSession, temp_bytes: int) -> SpaceU
 
 async def sample_server(instance: Instance, temp_bytes: int) -> ServerEvidence:
     """Sample the server for about a second on a connection of its own. Raises `PostgresError`."""
-    session, cpus = instance.new_session(is_probe=True), 1.0
+    session = instance.new_session(is_probe=True)
+    cpus = 1.0
     waits: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     sessions: list[SessionSample] = []
     checkpoint_samples = 0
     try:
         for remaining in reversed(range(_SAMPLES)):
-            rows, sessions = await session.fetch(_SESSIONS_QUERY, (not remaining, not remaining, APPLICATION_NAME)), []
+            rows = await session.fetch(_SESSIONS_QUERY, (not remaining, not remaining, APPLICATION_NAME))
+            sessions = []
             for pid, kind, user, database, application, query, wait, age_ms, blocked_by, blocked_ms in rows:
                 if kind == "checkpointer":
                     checkpoint_samples += 1

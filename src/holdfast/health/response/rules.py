@@ -20,7 +20,8 @@ from holdfast.health.response.disk_rules import LOW, WARNING_S, diagnose_volume
 from holdfast.health.response.types import NodeEvidence, Problem, ServerEvidence, SessionSample, StandbyProgress
 
 _OUTAGE, _DISK, _MEMORY, _LAG, _LATENCY = IncidentKind
-_C, _R = HealthCondition, RegionCondition
+_C = HealthCondition
+_R = RegionCondition
 
 _BLOCKED_MS: Final = 1000
 _SLOW_CONFIRMATION_MS: Final = 100
@@ -110,7 +111,8 @@ def find_problems(facts: ClusterFacts) -> tuple[Problem, ...]:
 
 
 def _describe_actions(problem: Problem, node: str, facts: ClusterFacts) -> str:
-    rules, texts = set(facts.nodes[node].evidence.actions), []
+    rules = set(facts.nodes[node].evidence.actions)
+    texts = []
     if problem.incident is _LAG:
         rules.update(facts.primary_evidence.actions)
         if any(line.startswith(f"{node} is excluded from reads") for line in facts.restrictions):
@@ -126,9 +128,11 @@ def _diagnose_outage(facts: ClusterFacts) -> Iterator[Problem]:
         if facts.wait_reason is not None:
             yield Problem(_OUTAGE, facts.primary, "writes_blocked", facts.wait_reason, hint)
         return
-    cause, message = "no_primary", "there is no primary"
+    cause = "no_primary"
+    message = "there is no primary"
     if facts.failure is not None:
-        cause, message = facts.failure[0].replace(" ", "_"), "the primary has failed ({}): {}".format(*facts.failure)
+        cause = facts.failure[0].replace(" ", "_")
+        message = "the primary has failed ({}): {}".format(*facts.failure)
     if facts.wait_reason is not None:
         yield Problem(_OUTAGE, facts.primary, cause, f"{message}; {facts.wait_reason}", hint)
     else:
@@ -202,7 +206,8 @@ def _diagnose_locks(name: str, server: ServerEvidence) -> Iterator[Problem]:
         holder = _describe_session(sessions[pid]) if pid in sessions else f"backend {pid}"
         hint = f"End the transaction, or run SELECT pg_terminate_backend({pid}). max_blocking_ms automates this."
         if pid == 0:
-            holder, hint = "a prepared transaction", "Commit or roll back the transaction; see pg_prepared_xacts."
+            holder = "a prepared transaction"
+            hint = "Commit or roll back the transaction; see pg_prepared_xacts."
         message = f"{pluralize(len(waits_ms), 'session')} waited up to {format_duration(max(waits_ms))} for {holder}"
         yield Problem(_LATENCY, name, "lock_holder", message, hint)
 
@@ -213,9 +218,11 @@ def _describe_session(session: SessionSample) -> str:
 
 
 def _diagnose_load(name: str, server: ServerEvidence, health: NodeHealth) -> Iterator[Problem]:
-    cpu, io = Counter(server.waits.get("cpu", {})), Counter(server.waits.get("io", {}))
+    cpu = Counter(server.waits.get("cpu", {}))
+    io = Counter(server.waits.get("io", {}))
     io.update(server.waits.get("wal", {}))
-    running, waiting = sum(cpu.values()), sum(io.values())
+    running = sum(cpu.values())
+    waiting = sum(io.values())
     if running > max(server.cpus + 1, 1.25 * server.cpus):
         ((label, count),) = cpu.most_common(1)
         message = f"{running:.0f} processes compete for {server.cpus:g} CPUs, {count:.0f} of them for {label}"
@@ -235,7 +242,8 @@ def _diagnose_load(name: str, server: ServerEvidence, health: NodeHealth) -> Ite
 
 
 def _diagnose_commits(name: str, server: ServerEvidence, health: NodeHealth) -> Iterator[Problem]:
-    waiting, heartbeat = sum(server.waits.get("standby", {}).values()), health.quorum_heartbeat
+    waiting = sum(server.waits.get("standby", {}).values())
+    heartbeat = health.quorum_heartbeat
     added_ms = max(heartbeat.latency_ms or 0, heartbeat.pending_ms or 0) - (health.local_heartbeat.latency_ms or 0)
     if waiting >= 0.5 and added_ms >= _SLOW_CONFIRMATION_MS:
         standbys = [s for s in server.standbys if s.is_synchronous]
@@ -250,7 +258,8 @@ def _diagnose_lag(name: str, node: NodeFacts, facts: ClusterFacts) -> Iterator[P
     standbys = {s.node: s for s in primary.server.standbys} if primary.server else {}
     lagging = {n for n, other in facts.nodes.items() if other.findings & STALE_DATA}
     lagging |= {n for n, s in standbys.items() if s.replay_lag_ms >= facts.max_lag_ms and s.unreplayed_bytes}
-    server, progress = node.evidence.server, standbys.get(name)
+    server = node.evidence.server
+    progress = standbys.get(name)
     if name in lagging or (server is not None and server.recovery is not None and server.recovery.paused):
         cause, text, hint = _find_lag_cause(node, progress, primary, is_alone=bool(standbys.keys() - lagging))
         behind = format_bytes(progress.unreceived_bytes + progress.unreplayed_bytes) if progress else None

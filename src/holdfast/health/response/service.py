@@ -42,7 +42,9 @@ log = structlog.get_logger(__name__)
 
 _FASTEST_BYTES_PER_S: Final = 1024**3
 """Rate of writes for which the interval between checks is short enough."""
-_WAL_SAMPLE_S, _RECENT_WAL_SAMPLES, _WAL_SAMPLES = 10, 6, 96
+_WAL_SAMPLE_S = 10
+_RECENT_WAL_SAMPLES = 6
+_WAL_SAMPLES = 96
 _MIN_REMOVABLE_BYTES: Final = 32 * 1024**2
 _LONG_WRITE_MS: Final = 1000
 
@@ -58,8 +60,11 @@ class FirstResponder:
         build_report: Callable[[], NodeReport],
         report_findings: Callable[[Iterable[HealthFinding]], None],
     ) -> None:
-        self._agent, self._instance = agent, instance
-        self._observe, self._build_report, self._report_findings = observe, build_report, report_findings
+        self._agent = agent
+        self._instance = instance
+        self._observe = observe
+        self._build_report = build_report
+        self._report_findings = report_findings
         self._volumes: dict[str, disk_rules.VolumeMonitor] = {}
         self._space: SpaceUsage | None = None
         self._memory: MemoryState | None = None
@@ -97,7 +102,8 @@ class FirstResponder:
         return max(Timeouts.min_response_interval_ms, min(Timeouts.response_interval_ms, interval_ms)) / 1000
 
     async def _check(self) -> None:
-        instance, now_s = self._instance, time.monotonic()
+        instance = self._instance
+        now_s = time.monotonic()
         try:
             samples = await instance.run_disk_io("free space", partial(queries.read_volumes, instance.layout))
         except DiskTimeoutError:  # an overloaded disk must not lift a restriction
@@ -120,7 +126,8 @@ class FirstResponder:
         self._report_findings(self._list_findings())
 
     def _track_lag(self, now_s: float, report: NodeReport) -> None:
-        o, policy = self._observe(), self._agent.policy
+        o = self._observe()
+        policy = self._agent.policy
         if o is None or report.position is None or not self._agent.serves_writes():
             self._lag.reset()
             self._wal_positions.clear()
@@ -174,7 +181,9 @@ class FirstResponder:
                 yield HealthFinding("disk_filling", Severity.WARNING, "a volume is filling", detail, problem.hint)
 
     def _record_changes(self, actions: dict[str, str]) -> None:
-        before, self._actions, agent = self._actions, actions, self._agent
+        before = self._actions
+        self._actions = actions
+        agent = self._agent
         for rule in sorted(before.keys() - actions.keys()):
             agent.event_log.record("response.ended", agent.epoch, rule, action=rule)
         for rule in sorted(actions.keys() - before.keys()):
@@ -206,7 +215,8 @@ class FirstResponder:
 
     async def _stop_statements(self, temp_sizes: Mapping[int, int]) -> None:
         """Stop sessions that bypass the proxies, or whose statements began before the restriction."""
-        memory, volumes = self._memory, self._volumes.values() if "disk.pause-background" in self._actions else ()
+        memory = self._memory
+        volumes = self._volumes.values() if "disk.pause-background" in self._actions else ()
         largest_bytes = max(temp_sizes.values(), default=0)
         stops_for_disk = any(volume.must_stop(is_writing=True, temp_bytes=largest_bytes) for volume in volumes)
         large_pid = 0
@@ -215,7 +225,8 @@ class FirstResponder:
         for session in await list_client_sessions(self._instance) if stops_for_disk or large_pid else ():
             if not session.is_active or session.is_waiting_for_standbys:
                 continue
-            sql, temp_bytes = session.query.encode(errors="replace"), temp_sizes.get(session.id[0], 0)
+            sql = session.query.encode(errors="replace")
+            temp_bytes = temp_sizes.get(session.id[0], 0)
             is_writing = session.has_written and session.elapsed_ms >= _LONG_WRITE_MS
             fills_disk = any(volume.must_stop(is_writing=is_writing, temp_bytes=temp_bytes) for volume in volumes)
             if session.id[0] == large_pid:
@@ -231,7 +242,8 @@ class FirstResponder:
 
     async def _free_wal(self) -> None:
         """While space is low, return unneeded WAL to the file system. PostgreSQL decides which WAL that is."""
-        instance, configuration = self._instance, self._instance.configuration
+        instance = self._instance
+        configuration = self._instance.configuration
         while True:
             await asyncio.sleep(Timeouts.response_interval_ms / 1000)
             is_low = "disk.free-wal" in self._actions
@@ -260,9 +272,11 @@ class FirstResponder:
 
     def _summarize(self) -> NodeEvidence:
         volumes = tuple(volume.state for volume in self._volumes.values() if volume.state is not None)
-        positions, rates = self._wal_positions, None
+        positions = self._wal_positions
+        rates = None
         if len(positions) > 2 * _RECENT_WAL_SAMPLES:
-            (first_s, first), (then_s, then) = positions[0], positions[-1 - _RECENT_WAL_SAMPLES]
+            first_s, first = positions[0]
+            then_s, then = positions[-1 - _RECENT_WAL_SAMPLES]
             rates = (positions[-1][1] - then) / (positions[-1][0] - then_s), (then - first) / (then_s - first_s)
         return NodeEvidence(volumes, self._memory, wal_bytes_per_s=rates, actions=tuple(self._actions))
 

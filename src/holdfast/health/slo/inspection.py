@@ -28,7 +28,8 @@ from holdfast.incident.outage import OutageBasis
 
 async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str]:
     """Return the reasons why ``fault`` must not be injected now. Raises `HoldfastError` if that cannot be checked."""
-    status, state = await read_status(cluster), await cluster.read_cluster_state()
+    status = await read_status(cluster)
+    state = await cluster.read_cluster_state()
     if status.paused:
         return ["the cluster is paused: run `holdfast resume`"]
     if state is None or not status.healthy:
@@ -52,7 +53,8 @@ async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str
 
 
 async def _list_procedures(cluster: ClusterClient, status: ClusterStatus, state: ClusterState) -> list[str]:
-    dcs, keys = cluster.dcs(), DcsKeys(cluster.name)
+    dcs = cluster.dcs()
+    keys = DcsKeys(cluster.name)
     jobs = [JobStatus.from_json(entry.value) for entry in (await dcs.list(keys.backup_jobs)).entries]
     procedures = {
         **{f"a {job.kind} is running on {job.node}": True for job in jobs},
@@ -81,10 +83,12 @@ def _list_findings(status: ClusterStatus) -> list[tuple[str, HealthFinding]]:
 
 async def find_result(cluster: ClusterClient, day: GameDay, now_ms: int) -> GameDay | None:
     """Return the final state of a running game day, or None if it is too early. Raises `HoldfastError`."""
-    age_ms, state = now_ms - day.started_at_ms, await cluster.read_cluster_state()
+    age_ms = now_ms - day.started_at_ms
+    state = await cluster.read_cluster_state()
     if age_ms < GAME_DAY_SETTLE_MS or state is None or state.leader is None or state.switchover_target is not None:
         return None
-    policy, is_overdue = await cluster.read_policy(), age_ms > GAME_DAY_RECOVERY_TIMEOUT_MS
+    policy = await cluster.read_policy()
+    is_overdue = age_ms > GAME_DAY_RECOVERY_TIMEOUT_MS
     is_healthy = (await read_status(cluster)).healthy
     if not is_healthy and not is_overdue:
         return None

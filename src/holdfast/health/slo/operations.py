@@ -21,7 +21,8 @@ from holdfast.health.slo.types import GAME_DAY_PATH, GameDay, GameDayHistory, Ga
 
 async def read_slo_report(cluster: ClusterClient) -> SloReport:
     """Evaluate the objectives from the records in the DCS, updated by the proxies that respond."""
-    policy, now_ms = await cluster.read_policy(), round(time.time() * 1000)
+    policy = await cluster.read_policy()
+    now_ms = round(time.time() * 1000)
     # In this order, a record that a proxy saves and forgets in between is not missed.
     statuses = [response.status.get("slo", {}) for response in await query_proxies(cluster) if response.status]
     stored = await cluster.dcs().list(DcsKeys(cluster.name).error_budget)
@@ -44,7 +45,8 @@ async def read_game_days(cluster: ClusterClient) -> tuple[GameDay, ...]:
 async def start_game_day(cluster: ClusterClient, fault: GameDayFault, *, dry_run: bool = False) -> str:
     """Have the primary's agent inject a fault, and return its message. Raises `HoldfastError` if it refuses."""
     primary = await cluster.require_serving_primary("start a game day")
-    agent, body = cluster.agent_client(primary, build_requester_headers()), {"fault": fault.value, "dry_run": dry_run}
+    agent = cluster.agent_client(primary, build_requester_headers())
+    body = {"fault": fault.value, "dry_run": dry_run}
     try:
         reply = await agent.submit(GAME_DAY_PATH, body, cluster.timeouts.local_start_timeout_ms)
     except AgentUnavailableError as error:

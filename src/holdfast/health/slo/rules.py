@@ -53,7 +53,9 @@ def evaluate_game_day(
     """Return the final state of a game day. As in an incident report, an unknown value misses no objective."""
     if incident is None:
         return replace(day, result=GameDayResult.FAILED, reason="no change of primary was recorded")
-    new_primary, rto_ms, rpo_ms = incident.history.new_primary, incident.outage_ms, incident.losses.loss_window_ms
+    new_primary = incident.history.new_primary
+    rto_ms = incident.outage_ms
+    rpo_ms = incident.losses.loss_window_ms
     problems = [
         f"the {name} was {format_duration(measured_ms)}, and the objective is {format_duration(objective_ms)}"
         for name, measured_ms, objective_ms in (
@@ -66,7 +68,8 @@ def evaluate_game_day(
         problems.append("no standby took over")
     if not has_recovered:
         problems.append(f"the cluster was not healthy again within {GAME_DAY_RECOVERY_TIMEOUT_MS // 60_000} minutes")
-    max_rpo_ms, notes = None, [f"the RPO is unknown: {doubt}" for doubt in incident.losses.doubts[:1] if rpo_ms is None]
+    max_rpo_ms = None
+    notes = [f"the RPO is unknown: {doubt}" for doubt in incident.losses.doubts[:1] if rpo_ms is None]
     with_commits = [report for report in remove_duplicates(lost_reports) if report.client_transactions]
     if rpo_ms is None and 0 < len(with_commits) == len(incident.losses.doubts):  # each such report causes one doubt
         committed_at = [t.committed_at for report in with_commits for t in report.client_transactions]

@@ -52,11 +52,15 @@ class GameDayService:
         get_cluster_state: Callable[[], ClusterState | None],
     ) -> None:
         """``switch_over`` returns whether a switchover has started, and a message. ``crash`` kills the server."""
-        self._agent, self._switch_over, self._crash = agent, switch_over, crash
-        self._list_unlogged_tables, self._get_cluster_state = list_unlogged_tables, get_cluster_state
+        self._agent = agent
+        self._switch_over = switch_over
+        self._crash = crash
+        self._list_unlogged_tables = list_unlogged_tables
+        self._get_cluster_state = get_cluster_state
         self._key = DcsKeys(agent.settings.cluster.name).game_days
         self._lock = asyncio.Lock()
-        self._history, self._revision = GameDayHistory(), ABSENT_REVISION
+        self._history = GameDayHistory()
+        self._revision = ABSENT_REVISION
         self._read_in_epoch: int | None = None
         """The epoch in which ``_history`` was read, if it is known to be current. Only the primary changes it."""
 
@@ -138,19 +142,22 @@ class GameDayService:
 
     async def _start(self, history: GameDayHistory, day: GameDay, requester: Requester | None = None) -> GameDay:
         """Inject the fault unless it is refused. The record is written first, so that this happens at most once."""
-        agent, checked = self._agent, (day.epoch, self._agent.policy, self._get_cluster_state())
+        agent = self._agent
+        checked = (day.epoch, self._agent.policy, self._get_cluster_state())
         day = await self._record(history, await self._check(day), requester)
         if day.result is not GameDayResult.RUNNING:
             return day
         if not agent.serves_writes() or (agent.epoch, agent.policy, self._get_cluster_state()) != checked:
-            has_started, message = False, "the cluster state or the policy changed during the checks"
+            has_started = False
+            message = "the cluster state or the policy changed during the checks"
         elif day.fault is GameDayFault.SWITCHOVER:
             has_started, message = await self._switch_over()
         else:
             try:
                 self._crash()
             except PostgresError as error:  # a real failure came first, and must not be recorded as a game day
-                has_started, message = False, str(error)
+                has_started = False
+                message = str(error)
             else:
                 return day
         return day if has_started else await self._record(self._history, _refuse(day, message), requester)
@@ -168,19 +175,24 @@ class GameDayService:
         return day
 
     async def _read(self) -> None:
-        epoch, entry = self._agent.epoch, await self._agent.dcs.get(self._key)
+        epoch = self._agent.epoch
+        entry = await self._agent.dcs.get(self._key)
         self._history = GameDayHistory() if entry is None else GameDayHistory.from_json(entry.value)
-        self._revision, self._read_in_epoch = ABSENT_REVISION if entry is None else entry.revision, epoch
+        self._revision = ABSENT_REVISION if entry is None else entry.revision
+        self._read_in_epoch = epoch
 
     async def _write(self, history: GameDayHistory) -> None:
         """Replace the history that was read. Raises `DcsUnavailableError`, also after a concurrent change."""
         if history == self._history:
             return
-        epoch, self._read_in_epoch = self._read_in_epoch, None
+        epoch = self._read_in_epoch
+        self._read_in_epoch = None
         revision = await self._agent.dcs.compare_and_swap(self._key, history.to_json(), self._revision)
         if revision is None:
             raise DcsUnavailableError("another agent changed the history of game days: try again")
-        self._history, self._revision, self._read_in_epoch = history, revision, epoch
+        self._history = history
+        self._revision = revision
+        self._read_in_epoch = epoch
 
     async def _inspect(self, operation: Callable[[ClusterClient], Awaitable[T]]) -> T:
         """Run ``operation`` like a command. It has a thread, because parsing the event log would delay the HA loop."""

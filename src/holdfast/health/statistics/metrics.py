@@ -31,7 +31,8 @@ class CounterTotals:
 
     def add(self, readings: Iterable[Reading]) -> list[Reading]:
         """Return the gauges among ``readings``, and each counter's increase since the first call."""
-        previous, self._previous = self._previous, {}
+        previous = self._previous
+        self._previous = {}
         gauges = []
         for reading in readings:
             name, value, labels, source = reading

@@ -98,7 +98,10 @@ class HostReader:
     def _measure_cpu(self) -> float | None:
         times = psutil.cpu_times()
         # The kernel includes guest time in user time.
-        idle_s, total_s = times.idle + times.iowait, sum(times) - times.guest - times.guest_nice
-        elapsed_s, elapsed_idle_s = total_s - self._total_s, idle_s - self._idle_s
-        self._idle_s, self._total_s = idle_s, total_s
+        idle_s = times.idle + times.iowait
+        total_s = sum(times) - times.guest - times.guest_nice
+        elapsed_s = total_s - self._total_s
+        elapsed_idle_s = idle_s - self._idle_s
+        self._idle_s = idle_s
+        self._total_s = total_s
         return min(1, max(0, 1 - elapsed_idle_s / elapsed_s)) if elapsed_s > 0 else None

@@ -111,11 +111,13 @@ SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
 async def _answer(cluster: ClusterClient, key: str) -> None:
     """Write the answer. An unexpected exception is answered too, and asyncio then logs it to the agent's log."""
     name, *arguments = key.split("/")
-    status, value = "error", json.dumps("an internal error occurred: see the agent's log")
+    status = "error"
+    value = json.dumps("an internal error occurred: see the agent's log")
     try:
         async with CpuAwareTimeout(CONSOLE_SECTION_TIMEOUT_S):
             data = await SECTIONS[name](cluster, *map(int, arguments))
-        status, value = "ok", json.dumps(data, allow_nan=False)
+        value = json.dumps(data, allow_nan=False)
+        status = "ok"
     except (HoldfastError, TimeoutError) as error:
         value = json.dumps(str(error) or f"timed out after {CONSOLE_SECTION_TIMEOUT_S:g} s")
     finally:

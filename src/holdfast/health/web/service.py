@@ -83,7 +83,8 @@ class Collector:
         finally:
             for future in self.pending.values():
                 future.set_result((False, b'"the collector process has ended: see the agent\'s log"'))
-            self._requests, self.pending = None, {}
+            self._requests = None
+            self.pending = {}
             if process is not None and writer is not None:
                 writer.cancel()
                 with contextlib.suppress(ProcessLookupError):
@@ -112,12 +113,17 @@ class _Section:
     def store(self, result: asyncio.Future[Result]) -> None:
         is_ok, value = result.result()
         if is_ok:
-            self.data, self.error, self.collected_s = value, b"null", time.monotonic()
+            self.data = value
+            self.error = b"null"
+            self.collected_s = time.monotonic()
         else:
             self.error = value
 
     def clear(self) -> None:
-        self.requested_s, self.collected_s, self.data, self.error = None, None, b"null", b"null"
+        self.requested_s = None
+        self.collected_s = None
+        self.data = b"null"
+        self.error = b"null"
 
     def to_json(self) -> bytes:
         age_s = None if self.collected_s is None else time.monotonic() - self.collected_s
@@ -140,7 +146,9 @@ class ConsoleService:
         )
 
     async def _handle_state(self, request: web.Request) -> web.Response:
-        topology, now_s, started = self._get_topology(), time.monotonic(), []
+        topology = self._get_topology()
+        now_s = time.monotonic()
+        started = []
         if now_s - self._polled_s > CONSOLE_VIEWING_GAP_S:  # nothing was collected while there was no viewer
             for section in self._sections.values():
                 section.clear()

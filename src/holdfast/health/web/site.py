@@ -45,7 +45,8 @@ def build_site(get_topology: Callable[[], ClusterTopology], scheme: str) -> Site
         return list(list_member_origins(get_topology(), scheme).values())
 
     def serve(name: str) -> web.Response:
-        body, policy = files[name], _BASE_POLICY
+        body = files[name]
+        policy = _BASE_POLICY
         if name == "index.html":
             policy += "; script-src 'self'; style-src 'self'; img-src 'self'; require-trusted-types-for 'script'"
             policy += f"; connect-src 'self' {_format_sources(list_origins())}"

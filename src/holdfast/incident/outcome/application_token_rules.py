@@ -80,7 +80,8 @@ def plan_app_token_scan(
     """
     check_epoch(query.epoch or 0, current_epoch)
     ranges: list[WalRange] = []
-    remaining_bytes, next_epoch = MAX_SCAN_BYTES, None
+    remaining_bytes = MAX_SCAN_BYTES
+    next_epoch = None
     for epoch, start_lsn, end_lsn in _iter_epoch_ranges(current_epoch, history, end, epoch_starts):
         start = Lsn(max(start_lsn, _get_scan_start(query), end_lsn - remaining_bytes))
         if query.epoch in (None, epoch) and start < end_lsn:
@@ -160,7 +161,8 @@ def decide_absent(
         return _build_answer(query, "unknown.token-not-found", *read)
     is_read = epoch not in ranges
     if not is_read:
-        start_lsn, end_lsn = max(ranges[epoch][0], _get_scan_start(query)), ranges[epoch][1]
+        start_lsn = max(ranges[epoch][0], _get_scan_start(query))
+        end_lsn = ranges[epoch][1]
         is_read = start_lsn >= end_lsn or (epoch in scans and scans[epoch].start <= start_lsn)
     if epoch == evidence.current_epoch:
         return _build_answer(query, "unknown.token-not-yet", *read, is_present=False if is_read else None)

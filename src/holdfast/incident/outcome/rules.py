@@ -99,7 +99,8 @@ def decide_outcome(xid: int, epoch: int | None, evidence: OutcomeEvidence) -> Ou
     """
     resolver = _OutcomeResolver(xid, evidence)
     if epoch is None:
-        assigned_in, possible = resolver.find_assigning_epochs(), resolver.find_possible_epochs()
+        assigned_in = resolver.find_assigning_epochs()
+        possible = resolver.find_possible_epochs()
         epochs = tuple(sorted({*assigned_in, *possible}))
         if len(epochs) == 1:
             return resolver.resolve_in_epoch(epochs[0])
@@ -237,7 +238,8 @@ class _OutcomeResolver:
         If it was still running there, the former primary may have committed it afterwards. If it was prepared, any
         later primary may have.
         """
-        status, divergence_text = self._evidence.status, self._describe_divergence(epoch)
+        status = self._evidence.status
+        divergence_text = self._describe_divergence(epoch)
         if status is XactStatus.COMMITTED:
             return self._resolve_committed("committed.confirmed", epoch, divergence_text)
         if status is XactStatus.IN_PROGRESS:
@@ -306,7 +308,8 @@ class _OutcomeResolver:
 
     def _prove_wal_examined(self, epoch: int) -> str | None:
         """Return the proof that all divergent WAL of the epoch's primary is accounted for, or None."""
-        leader, switch = self._find_leader(epoch), self._switch_lsns.get(epoch)
+        leader = self._find_leader(epoch)
+        switch = self._switch_lsns.get(epoch)
         for report in self._evidence.lost_reports:
             is_from_leader = report.timeline == epoch and report.member.node == leader
             begins = report.epoch in self._lineage if switch is None else report.divergence_lsn <= switch

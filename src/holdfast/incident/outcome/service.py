@@ -86,7 +86,8 @@ class OutcomeService:
 
     async def _resolve_application_token(self, lookup: outcome.AppTokenQuery) -> outcome.OutcomeResult:
         epoch = await self._read_leader_epoch()
-        starts, history = await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch)
+        starts = await read_epoch_starts(self._instance)
+        history = await read_timeline_history(self._instance, epoch)
         end_lsn = await read_flush_lsn(self._instance)
         start_lsns = {start.epoch: start.divergence_lsn for start in starts}
         wal_ranges = application_token_rules.plan_app_token_scan(lookup, epoch, history, end_lsn, start_lsns)
@@ -158,7 +159,8 @@ class OutcomeService:
     async def _collect_evidence(self, xid: int) -> OutcomeEvidence:
         epoch = await self._read_leader_epoch()
         status = await read_transaction_status(self._instance, xid)
-        starts, history = await read_epoch_starts(self._instance), await read_timeline_history(self._instance, epoch)
+        starts = await read_epoch_starts(self._instance)
+        history = await read_timeline_history(self._instance, epoch)
         is_confirmed = status is outcome.XactStatus.COMMITTED and await self._is_confirmed(epoch)
         lost_reports, unreachable = await self._fetch_lost_reports()
         if await self._read_leader_epoch() != epoch:  # checked last, to cover all reads above
@@ -189,7 +191,8 @@ class OutcomeService:
         await asyncio.wait({self._confirm_task}, timeout=deadline_s)
         if not self._confirm_task.done():
             return False
-        done, self._confirm_task = self._confirm_task, None
+        done = self._confirm_task
+        self._confirm_task = None
         return not done.cancelled() and done.exception() is None
 
     async def _fetch_lost_reports(self) -> tuple[tuple[LostTransactionReport, ...], tuple[str, ...]]:
@@ -217,7 +220,8 @@ def build_routes(service: OutcomeService | None) -> list[ServiceRoute]:
         return service
 
     async def resolve(query: Mapping[str, str]) -> outcome.OutcomeResult:
-        epoch, lsn = outcome.parse_epoch(query["epoch"]) if "epoch" in query else None, query.get("lsn")
+        epoch = outcome.parse_epoch(query["epoch"]) if "epoch" in query else None
+        lsn = query.get("lsn")
         if ("xid" in query) == ("token" in query) or ("xid" in query and lsn is not None):
             raise ConfigurationError("invalid parameters: use ?xid=XID[&epoch=N] or ?token=TOKEN[&epoch=N][&lsn=LSN]")
         if "xid" in query:

@@ -91,7 +91,8 @@ async def _watch(dsn: str, seen: Counter[bool]) -> None:
 async def _set_with_canary(cluster: LocalCluster, values: dict[str, str]) -> tuple[dict[str, Any], float]:
     """Run the command, and return the canary's part of its output and the duration in seconds."""
     command = ["config", "set", "--canary", "--json", "--dir", str(cluster.layout.root), *map("=".join, values.items())]
-    started_s, pipe = time.monotonic(), asyncio.subprocess.PIPE
+    started_s = time.monotonic()
+    pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(sys.executable, "-m", "holdfast.cli", *command, stdout=pipe)
     try:
         output, _ = await process.communicate()
@@ -105,14 +106,16 @@ async def _set_with_canary(cluster: LocalCluster, values: dict[str, str]) -> tup
 
 
 async def _try_harmful(cluster: LocalCluster, options: StandaloneOptions, result: CanaryDrillResult) -> None:
-    primary, seen = await wait_for_primary(cluster), {node: Counter[bool]() for node in cluster.nodes}
+    primary = await wait_for_primary(cluster)
+    seen = {node: Counter[bool]() for node in cluster.nodes}
     watchers = [asyncio.create_task(_watch(await cluster.direct_dsn(node), seen[node])) for node in cluster.nodes]
     try:
         canary, result.rollback_s = await _set_with_canary(cluster, _HARMFUL)
         is_watched = not any(watcher.done() for watcher in watchers)
     finally:
         await cancel_and_wait(*watchers)
-    result.primary_checks, changed = seen[primary].total(), [node for node in cluster.nodes if seen[node][True]]
+    result.primary_checks = seen[primary].total()
+    changed = [node for node in cluster.nodes if seen[node][True]]
     options.report(f"{', '.join(_HARMFUL)} = off: {canary['result']} in {result.rollback_s:.1f} s: {canary['reason']}")
     options.report(f"the primary {primary} had it in {seen[primary][True]} of {result.primary_checks} checks")
     remaining = [value for name in _HARMFUL for value in await _show(cluster, name)]
@@ -139,7 +142,8 @@ async def _try_harmless(cluster: LocalCluster, options: StandaloneOptions, resul
 
 async def _run(options: StandaloneOptions) -> CanaryDrillResult:
     async with temporary_cluster(nodes=3, progress=options.report) as cluster:
-        result, counts = CanaryDrillResult(cluster.postgresql_version), Counter[str]()
+        result = CanaryDrillResult(cluster.postgresql_version)
+        counts = Counter[str]()
         async with await connect(await cluster.direct_dsn(await wait_for_primary(cluster))) as session:
             await session.execute(
                 f"CREATE TABLE public.items AS SELECT id, id / 10 AS category, md5(id::text) AS name "
@@ -158,7 +162,8 @@ async def _run(options: StandaloneOptions) -> CanaryDrillResult:
             await _try_harmless(cluster, options, result)
         finally:
             await cancel_and_wait(*readers)
-        result.reads, result.errors = counts.pop("ok", 0), dict(counts)
+        result.reads = counts.pop("ok", 0)
+        result.errors = dict(counts)
         options.report(f"kept {result.kept} of {len(_HARMLESS)}; {result.reads:,} reads, {counts.total()} errors")
         if counts:
             result.problems.append(f"the readers had errors: {result.errors}")

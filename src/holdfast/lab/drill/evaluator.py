@@ -228,7 +228,8 @@ class Evaluator:
             return
         missing = set(check_result.lost)
         ends_ms = sorted(a.end_ms for a in self._workload.history if (a.writer, a.sequence) in missing)
-        first_ms, last_ms = ends_ms[0] - self.fault_at_ms, ends_ms[-1] - self.fault_at_ms
+        first_ms = ends_ms[0] - self.fault_at_ms
+        last_ms = ends_ms[-1] - self.fault_at_ms
         self._evidence.append(
             f"{len(missing)} acknowledged writes are lost, acknowledged from {first_ms:+.0f} ms to {last_ms:+.0f} ms"
         )
@@ -266,7 +267,8 @@ class Evaluator:
             self._problems.append("the cluster reports zero data loss, but acknowledged writes are missing")
 
     def _check_expectations(self, check_result: HistoryCheckResult, failovers: int) -> None:
-        expect, counters = self._drill.expect, self._workload.connection_counters
+        expect = self._drill.expect
+        counters = self._workload.connection_counters
         if expect.failover is False and failovers:
             self._problems.append(f"the cluster failed over {failovers} times, but no failover was expected")
         if expect.failover and not failovers:
@@ -319,7 +321,9 @@ class Evaluator:
     def _build_result(
         self, events: Sequence[Event], effective_check: HistoryCheckResult, rows_checked: bool, failovers: int
     ) -> DrillResult:
-        load, counters, history = self._drill.load, self._workload.connection_counters, self._workload.history
+        load = self._drill.load
+        counters = self._workload.connection_counters
+        history = self._workload.history
         rejoin_at_ms = find_rejoin_time_ms(events, self._old_primary, epoch_before=self.epoch_before)
         if rejoin_at_ms is None:
             rejoin_at_ms = self._healthy_at_ms

@@ -56,7 +56,8 @@ class _Scenario:
     """State of one run."""
 
     def __init__(self, cluster: LocalCluster, report: Callable[[str], None]) -> None:
-        self._cluster, self._report = cluster, report
+        self._cluster = cluster
+        self._report = report
         self._acknowledged: dict[tuple[int, int], float] = {}
         """Unix time of each acknowledgement, by row."""
         self._result = GameDayDrillResult(cluster.postgresql_version)
@@ -66,7 +67,8 @@ class _Scenario:
             self._result.problems.append(problem)
 
     async def run(self) -> GameDayDrillResult:
-        cluster, result = self._cluster, self._result
+        cluster = self._cluster
+        result = self._result
         await fetch(cluster.write_dsn, "CREATE TABLE writes (writer int, number int, PRIMARY KEY (writer, number))")
         await self._repeat("SELECT 1", _EARLIER_REQUESTS)
         await self._expect_refusal("does not permit")
@@ -79,7 +81,8 @@ class _Scenario:
         finally:
             await cancel_and_wait(*writers)
         await self._check_spent_budget()
-        result.history, result.acknowledged = await read_game_days(cluster), len(self._acknowledged)
+        result.history = await read_game_days(cluster)
+        result.acknowledged = len(self._acknowledged)
         result.lost = len(self._acknowledged.keys() - set(await fetch(cluster.write_dsn, "SELECT * FROM writes")))
         self._require(not result.lost, f"{result.lost} acknowledged writes are missing")
         results = [day.result.value for day in result.history]
@@ -132,7 +135,8 @@ class _Scenario:
     async def _check_scheduled(self, fault: GameDayFault) -> None:
         cluster = self._cluster
         await self._wait_for_health(is_healthy=True)
-        count, due_s = len(await read_game_days(cluster)), int(time.time()) + _SCHEDULE_LEAD_S
+        count = len(await read_game_days(cluster))
+        due_s = int(time.time()) + _SCHEDULE_LEAD_S
         schedule = time.strftime("%H:%M:%S", time.gmtime(due_s))
         await send_request(cluster, "/policy", {"game_day_schedule": schedule})
         self._report(f"a {fault} is scheduled for {schedule} UTC")

@@ -88,7 +88,8 @@ class _Pgbench:
     """The runs of pgbench. Its clients neither reconnect nor retry: an error fails a transaction or ends a client."""
 
     def __init__(self, program: str, cluster: LocalCluster) -> None:
-        self._program, self._directory = program, cluster.layout.root
+        self._program = program
+        self._directory = cluster.layout.root
         variables = {
             "host": "PGHOST",
             "port": "PGPORT",
@@ -149,7 +150,9 @@ class _Scenario:
     def __init__(
         self, source: LocalCluster, old: Installation, new: Installation, report: Callable[[str], None]
     ) -> None:
-        self._source, self._new, self._report = source, new, report
+        self._source = source
+        self._new = new
+        self._report = report
         self._pgbench = _Pgbench(old.get_program_path("pgbench"), source)
         self._result = MajorUpgradeResult(f"{source.postgresql_version} to {new.version[0]}.{new.version[1]}")
         self._rows: list[tuple[int, int, int]] = []
@@ -194,7 +197,8 @@ class _Scenario:
             await self._pgbench.stop()
 
     async def _write(self) -> None:
-        numbers, major = itertools.count(1), "current_setting('server_version_num')::int / 10000"
+        numbers = itertools.count(1)
+        major = "current_setting('server_version_num')::int / 10000"
         while True:
             try:
                 async with await psycopg.AsyncConnection.connect(self._source.write_dsn, autocommit=True) as session:
@@ -210,7 +214,8 @@ class _Scenario:
 
     async def _run_command(self, name: str, *arguments: str) -> None:
         self._report(f"holdfast upgrade major {name}")
-        command, line = (*HOLDFAST, "upgrade", "major", name, "--dir", str(self._source.layout.root), *arguments), ""
+        command = (*HOLDFAST, "upgrade", "major", name, "--dir", str(self._source.layout.root), *arguments)
+        line = ""
         process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         assert process.stdout is not None
         try:
@@ -240,7 +245,9 @@ class _Scenario:
         return [*self._errors, *self._pgbench.list_errors()]
 
     async def _crash(self, target: LocalCluster) -> None:
-        primary, errors, aborted = await wait_for_primary(target), self._list_errors(), self._pgbench.list_errors()
+        primary = await wait_for_primary(target)
+        errors = self._list_errors()
+        aborted = self._pgbench.list_errors()
         self._report(f"SIGKILL of {primary}, the primary of {target.name}")
         killed_s = await target.kill_postgres(primary) / 1000
         await wait_for_successor(target, primary)
@@ -253,7 +260,8 @@ class _Scenario:
             await self._pgbench.start()
 
     def _evaluate_clients(self) -> None:
-        result, (commits, failures) = self._result, self._pgbench.read_log()
+        result = self._result
+        commits, failures = self._pgbench.read_log()
         result.acknowledged = len(commits) + len(self._rows)
         result.failed_in_crash += sum(self._crash_window[0] <= at_s <= self._crash_window[1] for at_s in failures)
         result.failed = len(self._list_errors()) + len(failures) - result.failed_in_crash
@@ -287,7 +295,8 @@ class _Scenario:
         await self._check_data("the target", dsn)
 
     async def _check_data(self, name: str, dsn: str) -> None:
-        result, (commits, _) = self._result, self._pgbench.read_log()
+        result = self._result
+        commits, _ = self._pgbench.read_log()
         ((*balances, count),) = await fetch(dsn, _BALANCES)
         lost = len(set(self._rows) - set(await fetch(dsn, "SELECT * FROM writes"))) + max(0, len(commits) - count)
         result.lost = max(result.lost, lost)

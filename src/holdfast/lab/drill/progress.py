@@ -125,7 +125,8 @@ class PlainProgress:
         if counters.at_ms - self._printed_ms < PLAIN_INTERVAL_MS:
             return
         rate = _rate(self._previous, counters)
-        self._printed_ms, self._previous = counters.at_ms, counters
+        self._printed_ms = counters.at_ms
+        self._previous = counters
         self._print(
             f"          {format_count(counters.acknowledged)} writes acknowledged ({rate:.0f}/s), "
             f"{counters.errors} errors, {counters.unknown} unknown, {counters.dropped} connections dropped"
@@ -166,7 +167,8 @@ class LiveProgress:
         self._live.start()
 
     def on_stage(self, stage: DrillStage, detail: str = "") -> None:
-        self._stage, self._detail = stage, detail
+        self._stage = stage
+        self._detail = detail
         if self._live is None:
             self._console.print(Text(f"{stage.value}…", style="dim"))
         self._draw()
@@ -196,7 +198,8 @@ class LiveProgress:
         self._console.print(_render_result(result))
 
     def close(self) -> None:
-        live, self._live = self._live, None
+        live = self._live
+        self._live = None
         if live is not None:
             live.stop()
 

@@ -100,7 +100,8 @@ def _fault_label(result: DrillResult) -> str:
 def _build_tiles(result: DrillResult) -> list[_SummaryTile]:
     if result.protected is not None and result.unprotected is not None:
         return _build_comparison_tiles(result.protected.critical, result.unprotected.critical, result.writes)
-    writes, connections = result.writes, result.connections
+    writes = result.writes
+    connections = result.connections
     lost = "unknown" if writes.lost is None else format_count(writes.lost)
     rejoin = "no" if result.rejoin_ms is None else format_duration(result.rejoin_ms)
     return [
@@ -204,7 +205,10 @@ def _format_offset(ms: float) -> str:
 
 
 def _build_figures(result: DrillResult) -> list[list[tuple[str, str]]]:
-    writes, reads, connections, cluster = result.writes, result.reads, result.connections, result.cluster
+    writes = result.writes
+    reads = result.reads
+    connections = result.connections
+    cluster = result.cluster
 
     def known(value: int | None) -> str:
         return "unknown" if value is None else format_count(value)

@@ -57,7 +57,8 @@ class DrillRunner:
         self._first_write_reported = False
 
     def _make_workload(self) -> Workload:
-        load, cluster = self._drill.load, self._cluster
+        load = self._drill.load
+        cluster = self._cluster
         return Workload(
             cluster.write_dsns if isinstance(cluster, HostCluster) else cluster.write_dsn,
             cluster.read_dsn,
@@ -114,7 +115,8 @@ class DrillRunner:
         return cluster_state
 
     async def _prepare(self, cluster_state: ClusterState) -> DrillContext:
-        drill, load = self._drill, self._drill.load
+        drill = self._drill
+        load = self._drill.load
         primary = cluster_state.committed.leader.node
         self._evaluator.record_initial_state(cluster_state)
         self._observer.on_start(

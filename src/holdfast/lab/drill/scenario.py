@@ -130,7 +130,8 @@ class DrillContext:
 
     def count_client_errors(self) -> int:
         """Return the number of failed statements, dropped connections and failed connection attempts so far."""
-        counters, connections = self.workload.counters(), self.workload.connection_counters
+        counters = self.workload.counters()
+        connections = self.workload.connection_counters
         failures = connections.failed_connects + connections.primary_read_errors
         return counters.errors + counters.unknown + counters.read_errors + counters.dropped + failures
 

@@ -164,7 +164,8 @@ class SimulatedReadLease(ReadLease):
         primary = self._routing.get_primary()
         if primary is None:
             return
-        world, host = self.world, self.world.hosts[primary.node]
+        world = self.world
+        host = self.world.hosts[primary.node]
         started_s = world.loop.time()
         future: asyncio.Future[tuple[int, int]] = world.loop.create_future()
         world.network.send("p1", host.name, self._on_request, host, future)
@@ -176,7 +177,9 @@ class SimulatedReadLease(ReadLease):
             self._extend_deadline(started_s + CLOCK_DRIFT_FACTOR * fresh_for_ms / 1000)
 
     def _on_request(self, host: SimulatedHost, future: asyncio.Future[tuple[int, int]]) -> None:
-        process, agent, world = host.process, host.agent, self.world
+        process = host.process
+        agent = host.agent
+        world = self.world
         if process is None or agent is None:
             return
         if process.frozen:

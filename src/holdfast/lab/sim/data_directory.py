@@ -72,7 +72,10 @@ class SimulatedDataDirectory:
         if count == len(self.wal):
             return
         kept = self.wal[:count]
-        self.wal, self.history, self.timeline, self.writes = [], (), kept[0].timeline, {}
+        self.wal = []
+        self.history = ()
+        self.timeline = kept[0].timeline
+        self.writes = {}
         for record in kept:
             self.append(record)
         self.flushed_count = min(self.flushed_count, count)

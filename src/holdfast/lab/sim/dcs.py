@@ -80,9 +80,11 @@ class SimulatedDcsServer:
         return not self.refuses_connections and not self.is_unresponsive
 
     def set_available(self, *, refuses: bool = False, unresponsive: bool = False) -> None:
-        self.refuses_connections, self.is_unresponsive = refuses, unresponsive
+        self.refuses_connections = refuses
+        self.is_unresponsive = unresponsive
         if self.available:
-            deferred, self._deferred_writes = self._deferred_writes, []
+            deferred = self._deferred_writes
+            self._deferred_writes = []
             for operation in deferred:
                 if self.random.random() < 0.3:
                     self.apply_late(operation)
@@ -227,7 +229,8 @@ class SimulatedWatch:
             except StopIteration as stop:
                 yield stop.value
                 continue
-            self._step, self._seen_revision = step, self._service.backend.revision
+            self._step = step
+            self._seen_revision = self._service.backend.revision
             return
 
     def on_restored(self) -> None:

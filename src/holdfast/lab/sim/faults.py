@@ -69,7 +69,8 @@ def _freeze_agent(world: World, args: tuple[str, ...]) -> Undo:
 
 
 def _freeze_host(world: World, args: tuple[str, ...]) -> Undo:
-    thaw_agent, thaw_postgres = _freeze_agent(world, args), _freeze_postgres(world, args)
+    thaw_agent = _freeze_agent(world, args)
+    thaw_postgres = _freeze_postgres(world, args)
 
     def undo() -> None:
         thaw_postgres()
@@ -180,7 +181,8 @@ def _restore_dcs(world: World, args: tuple[str, ...]) -> None:
 
 
 def _delay(world: World, args: tuple[str, ...]) -> Undo:
-    previous, world.network.delay_ms = world.network.delay_ms, float(args[0])
+    previous = world.network.delay_ms
+    world.network.delay_ms = float(args[0])
 
     def undo() -> None:
         world.network.delay_ms = previous
@@ -291,7 +293,8 @@ def _set_zones(world: World, args: tuple[str, ...]) -> None:
 
 def _set_timeouts(world: World, args: tuple[str, ...]) -> None:
     """Change a node's timeouts, effective when its agent restarts: ``timeouts n1 leader_lease_ms=9000``."""
-    host, changes = world.hosts[args[0]], dict(arg.split("=", 1) for arg in args[1:])
+    host = world.hosts[args[0]]
+    changes = dict(arg.split("=", 1) for arg in args[1:])
     timeouts = Timeouts.model_validate({**host.settings.timeouts.model_dump(), **changes})
     host.settings = host.settings.model_copy(update={"timeouts": timeouts})
 

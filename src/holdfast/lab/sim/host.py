@@ -90,7 +90,8 @@ class SimulatedHost(SimulatedMachine):
         return self.agent
 
     def _create_voter(self, dcs: SimulatedDcsClient, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
-        env, timeouts = self.env, self.settings.timeouts
+        env = self.env
+        timeouts = self.settings.timeouts
         dependencies = AgentDependencies(
             server=self._factory.create_server(self.postgres, timeouts),
             dcs=dcs,
@@ -172,7 +173,8 @@ class SimulatedWitnessHost(SimulatedMachine):
 
     def _create_voter(self, dcs: SimulatedDcsClient, *, bootstrap: bool) -> Coroutine[Any, Any, None]:
         timeouts = self.settings.timeouts
-        peers, sql_probe = SimulatedPeerClient(self, timeouts), SimulatedSqlProbe(self)
+        peers = SimulatedPeerClient(self, timeouts)
+        sql_probe = SimulatedSqlProbe(self)
         self.witness = Witness(self.settings, dcs, peers, sql_probe, TraceEventLog(self, dcs, timeouts))
         return self.witness.run()
 
@@ -236,7 +238,8 @@ class SimulatedPeerClient:
     def _on_request(self, target: SimulatedMachine, future: asyncio.Future[NodeReport]) -> None:
         if not target.up:
             return
-        process, voter = target.process, target.voter
+        process = target.process
+        voter = target.voter
         if process is None or voter is None:
             refusal = ConnectionRefusedError("connection refused")
             self._host.env.network.send(target.name, self._host.name, reject_future, future, refusal)
@@ -261,7 +264,8 @@ class SimulatedPeerClient:
     def _on_lease_grant_request(
         self, target: SimulatedMachine, leader: Member, epoch: int, future: asyncio.Future[bool]
     ) -> None:
-        process, voter = target.process, target.voter
+        process = target.process
+        voter = target.voter
         if not target.up or process is None or voter is None:
             return
         if process.frozen:
@@ -296,17 +300,16 @@ class SimulatedSqlProbe:
         return await future
 
     async def check_existing_connection(self, record: NodeRecord) -> bool:
-        previous, self._kept_connection = (
-            self._kept_connection,
-            (record.member.node, self._host.env.servers[record.postgres_host].process_generation),
-        )
+        previous = self._kept_connection
+        self._kept_connection = (record.member.node, self._host.env.servers[record.postgres_host].process_generation)
         return previous == self._kept_connection and await self.check_new_connection(record)
 
     async def close(self) -> None:
         self._kept_connection = None
 
     def _on_request(self, target: SimulatedMachine, future: asyncio.Future[bool]) -> None:
-        postgres, network = self._host.env.servers[target.name], self._host.env.network
+        postgres = self._host.env.servers[target.name]
+        network = self._host.env.network
         if not target.up:
             return
         if not postgres.running:

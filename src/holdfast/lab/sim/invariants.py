@@ -129,7 +129,8 @@ class InvariantChecker:
 
     def _check_zones(self, state: ClusterState, primary: str, record: SimulatedWalRecord) -> None:
         """Check that a write has left the primary's zone, from the first quorum that was chosen for the zones."""
-        zone, quorum = self.zones[primary], state.committed.quorum
+        zone = self.zones[primary]
+        quorum = state.committed.quorum
         outside = [member for member in quorum.members if self.zones[member.node] != zone]
         self._are_zones_in_effect |= quorum.num_sync > 0 and len(outside) == len(quorum.members)
         self._are_zones_in_effect &= not self.async_allowed() and not self.restored
@@ -174,7 +175,8 @@ class InvariantChecker:
 
     def on_connected(self, upstream: ObservedServer, standby: ObservedServer, count: int) -> None:
         """Check a standby that starts streaming with `count` records."""
-        upstream_directory, standby_directory = upstream.directory, standby.directory
+        upstream_directory = upstream.directory
+        standby_directory = standby.directory
         if upstream_directory is None or standby_directory is None:
             return
         if (
@@ -252,7 +254,8 @@ class InvariantChecker:
             and directory is not None
             and directory.incarnation is not None
         ):
-            member, existing = Member(host, directory.incarnation), self.existing_members()
+            member = Member(host, directory.incarnation)
+            existing = self.existing_members()
             if has_enough_participants(cluster_state.committed, existing) and not has_enough_participants(
                 cluster_state.committed, existing - {member}
             ):
@@ -306,7 +309,8 @@ class InvariantChecker:
 
     def on_cluster_state_changed(self, new: ClusterState, sent_s: float) -> None:
         """Check an update of the cluster state that was sent at `sent_s`."""
-        old, phases = self.cluster_state, (EpochPhase.ELECTING, EpochPhase.PROMOTING, EpochPhase.SERVING)
+        old = self.cluster_state
+        phases = (EpochPhase.ELECTING, EpochPhase.PROMOTING, EpochPhase.SERVING)
         is_behind = new.epoch < self._newest_epoch or max(self.serving_since_s, default=0) > new.committed.epoch
         regressed = old is not None and new.epoch == old.epoch and phases.index(new.phase) < phases.index(old.phase)
         if sent_s < self._restored_at_s and self.is_state_stale and (is_behind or regressed):

@@ -136,7 +136,8 @@ class RecoveryChecker:
 
     def _find_blocker(self) -> FailoverBlocker | None:
         world = self._world
-        cluster_state, reports = world.dcs.read_cluster_state(), world.collect_reports()
+        cluster_state = world.dcs.read_cluster_state()
+        reports = world.collect_reports()
         if cluster_state is None:
             return find_bootstrap_blocker(reports)
         return find_cluster_blocker(

@@ -127,7 +127,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def run_until(self, until_s: float) -> None:
         """Run until `until_s` or until `stopping` is set. Exceptions from callbacks propagate."""
         events._set_running_loop(self)
-        ready, timers = self._ready, self._timers
+        ready = self._ready
+        timers = self._timers
         process_var = CURRENT_PROCESS
         try:
             while not self.stopping:

@@ -74,7 +74,8 @@ def _generate_membership_plan(seed: int) -> FaultPlan:
     spares = (*(f"n{nodes + number}" for number in range(1, rng.randint(1, 2) + 1)), *["w1"] * (rng.random() < 0.3))
     hosts = [name for name in (*members, *spares) if name[0] == "n"]
     durability = rng.choice(("strict", "strict", "degrading", "asynchronous"))
-    faults, at_ms = [Fault(700, "policy", (f"durability={durability}",))], FIRST_FAULT_MS + rng.randrange(600)
+    faults = [Fault(700, "policy", (f"durability={durability}",))]
+    at_ms = FIRST_FAULT_MS + rng.randrange(600)
     for _ in range(rng.randint(2, 5)):
         outside = [name for name in (*hosts, *spares) if name not in members]
         operation = rng.choice(
@@ -237,7 +238,8 @@ def _membership_churn(rng: random.Random, names: list[str], at_ms: int) -> list[
     faults: list[Fault] = []
     standbys = names[1:]
     for _ in range(rng.randint(1, 3)):
-        node, downtime_ms = rng.choice(standbys), rng.choice((1500, 3300, 4500)) + rng.randrange(900)
+        node = rng.choice(standbys)
+        downtime_ms = rng.choice((1500, 3300, 4500)) + rng.randrange(900)
         kind = rng.choice(("crash-host", "isolate", "freeze-postgres", "partition", "lose-disk"))
         args = ("n1", node) if kind == "partition" else (node,)
         faults.append(Fault(at_ms, kind, args, downtime_ms))

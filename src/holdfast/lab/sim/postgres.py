@@ -135,7 +135,8 @@ class SimulatedPostgres:
         self.last_receive_s = self.loop.time()
         self.status = ServerStatus.STARTING
         self.frozen = self.stopping = self.promoting = self.replay_paused = False
-        self.sync_names, self.sync_standbys_defined = BARRIER, True
+        self.sync_names = BARRIER
+        self.sync_standbys_defined = True
         self.released_lsn = Lsn(0)
         self.effective_sync_names = None
         self.upstream = self.walreceiver = None
@@ -180,7 +181,9 @@ class SimulatedPostgres:
         self.status = ServerStatus.STOPPED
         self.frozen = self.stopping = False
         self._backlog.clear()
-        commits, self.unflushed_commits, self.waiting_commits = self.unflushed_commits + self.waiting_commits, [], []
+        commits = self.unflushed_commits + self.waiting_commits
+        self.unflushed_commits = []
+        self.waiting_commits = []
         for commit in commits:
             if commit.on_done is not None and not power_loss:
                 commit.on_done(SimulatedCommitResult.UNKNOWN)
@@ -199,7 +202,8 @@ class SimulatedPostgres:
         """Resume the server and handle everything that arrived while it was frozen."""
         if self.frozen:
             self.frozen = False
-            backlog, self._backlog = self._backlog, []
+            backlog = self._backlog
+            self._backlog = []
             for callback, args in backlog:
                 self.schedule(0, callback, *args)
 
@@ -286,7 +290,8 @@ class SimulatedPostgres:
     def terminate_sessions(self) -> None:
         """Terminate waiting sessions as a fast shutdown does, leaving their outcome unknown."""
         self.stopping = True
-        commits, self.waiting_commits = self.waiting_commits, []
+        commits = self.waiting_commits
+        self.waiting_commits = []
         for commit in commits:
             if commit.on_done is not None:
                 commit.on_done(SimulatedCommitResult.UNKNOWN)
@@ -303,7 +308,8 @@ class SimulatedPostgres:
         if len(flushed) < k:
             return
         self.released_lsn = max(self.released_lsn, flushed[k - 1])
-        waiting, self.waiting_commits = self.waiting_commits, []
+        waiting = self.waiting_commits
+        self.waiting_commits = []
         for commit in waiting:
             if commit.record.end <= self.released_lsn:
                 self._acknowledge(commit)
@@ -327,13 +333,15 @@ class SimulatedPostgres:
             return  # superseded by a later reload
         self.sync_standbys_defined = names[0] > 0
         if not self.sync_standbys_defined:
-            waiting, self.waiting_commits = self.waiting_commits, []
+            waiting = self.waiting_commits
+            self.waiting_commits = []
             for commit in waiting:
                 self._acknowledge(commit)
 
     def follow(self, upstream: Upstream | None, name: str) -> None:
         """Change primary_conninfo. The walreceiver is restarted only after all available WAL is replayed."""
-        self.upstream, self.application_name = upstream, name
+        self.upstream = upstream
+        self.application_name = name
         self.schedule(self.random.uniform(1, 6), self._reconcile_walreceiver)
 
     def _reconcile_walreceiver(self) -> None:
@@ -433,7 +441,8 @@ class SimulatedPostgres:
             self.terminate()
             return
         self.stop_walreceiver()
-        self.promoting, self._replayed = False, None
+        self.promoting = False
+        self._replayed = None
         start = directory.end_lsn()
         first = SimulatedWalRecord(start, Lsn(start + 48), timeline, 0, self.loop.time())
         self.checks.on_promoted(self, timeline, first)
@@ -516,7 +525,9 @@ class SimulatedWalSender:
         self.is_open = True
         server.walsender_count += 1
         self.pid = server.walsender_count
-        loop, network, standby_host = server.loop, server.network, receiver.server.host
+        loop = server.loop
+        network = server.network
+        standby_host = receiver.server.host
         self.to_standby = OrderedChannel(network, loop, server.host, standby_host)
         self.to_upstream = OrderedChannel(network, loop, standby_host, server.host)
 
@@ -590,7 +601,8 @@ class SimulatedWalReceiver:
         upstream.schedule(0, self._accept_connection)
 
     def _accept_connection(self) -> None:
-        upstream, directory = self.upstream, self.server.directory
+        upstream = self.upstream
+        directory = self.server.directory
         if not self.is_open or self.sender is not None or directory is None or upstream.directory is None:
             return
         if upstream.status not in (ServerStatus.PRIMARY, ServerStatus.STANDBY) or upstream.stopping:
@@ -638,7 +650,8 @@ class SimulatedWalReceiver:
             self.server.schedule(0, self._write, sender, records)
 
     def _write(self, sender: SimulatedWalSender, records: list[SimulatedWalRecord]) -> None:
-        server, directory = self.server, self.server.directory
+        server = self.server
+        directory = self.server.directory
         if not self.is_open or self.sender is not sender or directory is None:
             return
         server.last_receive_s = server.loop.time()
@@ -648,7 +661,8 @@ class SimulatedWalReceiver:
         server.schedule_flush()
 
     def send_feedback(self) -> None:
-        sender, directory = self.sender, self.server.directory
+        sender = self.sender
+        directory = self.server.directory
         if self.streaming and sender is not None and directory is not None:
             sender.to_upstream.send(self._deliver_feedback, sender, directory.flushed_position().lsn)
 
@@ -662,7 +676,8 @@ class SimulatedWalReceiver:
 
     def _handle_disconnect(self, sender: SimulatedWalSender) -> None:
         if self.sender is sender and self.is_open:
-            self.sender, self.streaming = None, False
+            self.sender = None
+            self.streaming = False
             self.server.schedule(RETRY_MS, self.connect)
 
     def close(self, *, silently: bool = False) -> None:

@@ -74,7 +74,8 @@ class _Simulation:
         self._violation: InvariantViolation | None = None
 
     def execute(self) -> SimulationResult:
-        world, plan = self._world, self._plan
+        world = self._world
+        plan = self._plan
         loop = world.loop
         loop.schedule(0, self._start)
         loop.schedule(_SAMPLE_INTERVAL_MS, self._sample)

@@ -103,7 +103,8 @@ class SimulatedServer:
 
     async def _stop_fast(self, deadline_s: float) -> None:
         """Simulate a fast shutdown: end sessions, write a checkpoint, and wait for the walsenders to send all WAL."""
-        postgres, process_generation = self.postgres, self.postgres.process_generation
+        postgres = self.postgres
+        process_generation = self.postgres.process_generation
         postgres.terminate_sessions()
         if postgres.status is ServerStatus.PRIMARY and not postgres.frozen:
             postgres.insert(0)
@@ -157,7 +158,8 @@ class SimulatedServer:
 
     async def find_end_of_wal(self) -> WalPosition:
         await self._sleep(10, 60)
-        postgres, directory = self.postgres, self.postgres.directory
+        postgres = self.postgres
+        directory = self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
             raise PostgresError("could not determine end of WAL")
         directory.flushed_count = len(directory.wal)
@@ -338,7 +340,8 @@ class SimulatedServer:
     async def rewind(
         self, source: Upstream, local_end: WalPosition, progress: Callable[[str, float | None], None]
     ) -> None:
-        postgres, directory = self.postgres, self.postgres.directory
+        postgres = self.postgres
+        directory = self.postgres.directory
         if postgres.running or directory is None or not directory.complete:
             raise PostgresError("could not rewind: the server is running or has no complete data directory")
         source_dir = await self._get_source_directory(source)
@@ -397,7 +400,8 @@ class SimulatedServer:
 
     async def _wait_until_thawed(self, deadline_ms: float) -> bool:
         """Wait for a frozen server to resume. Return False on timeout or if it exited."""
-        postgres, process_generation = self.postgres, self.postgres.process_generation
+        postgres = self.postgres
+        process_generation = self.postgres.process_generation
         deadline_s = postgres.loop.time() + deadline_ms / 1000
         while postgres.frozen and postgres.process_generation == process_generation:
             if postgres.loop.time() >= deadline_s:
@@ -407,7 +411,8 @@ class SimulatedServer:
 
     async def _simulate_statement(self, *, no_timeout: bool = False) -> SimulatedDataDirectory:
         """Simulate the latency and failure modes of one statement on the agent's connection."""
-        postgres, process_generation = self.postgres, self.postgres.process_generation
+        postgres = self.postgres
+        process_generation = self.postgres.process_generation
         if not postgres.running or postgres.status is ServerStatus.STARTING:
             raise PostgresError("the server does not accept sessions")
         await self._sleep(0.5, 3)

@@ -16,7 +16,8 @@ def shrink(result: SimulationResult, factory: ComponentFactory) -> SimulationRes
     """Return the result of the smallest plan found that violates the same invariant."""
     if result.violation is None:
         return result
-    kind, runs = result.violation.kind, 0
+    kind = result.violation.kind
+    runs = 0
     improved = True
     while improved:
         improved = False
@@ -26,7 +27,8 @@ def shrink(result: SimulationResult, factory: ComponentFactory) -> SimulationRes
             runs += 1
             attempt = run_simulation(plan, factory)
             if attempt.violation is not None and attempt.violation.kind == kind:
-                result, improved = attempt, True
+                result = attempt
+                improved = True
                 break
     return result
 

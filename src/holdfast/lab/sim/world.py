@@ -37,8 +37,12 @@ class World:
         spares: tuple[str, ...] = (),
     ) -> None:
         self.env = env = Environment(seed, timeouts)
-        self.loop, self.random, self.network = env.loop, env.random, env.network
-        self.checks, self.dcs, self.servers = env.checks, env.dcs, env.servers
+        self.loop = env.loop
+        self.random = env.random
+        self.network = env.network
+        self.checks = env.checks
+        self.dcs = env.dcs
+        self.servers = env.servers
         self.factory = factory
         self._spares = spares
         self.dcs.on_cluster_state_change.append(self._on_cluster_state_changed)
@@ -142,7 +146,8 @@ class World:
         return frozenset(member for member in members if member is not None)
 
     def _on_cluster_state_changed(self, state: ClusterState) -> None:
-        phase, committed = state.phase, state.committed
+        phase = state.phase
+        committed = state.committed
         leader = state.candidate if phase is EpochPhase.PROMOTING else state.leader
         if phase is EpochPhase.SERVING and state.epoch > 1 and state.epoch in self.checks.serving_since_s:
             self.failovers += self.checks.serving_since_s[state.epoch] == self.loop.time()

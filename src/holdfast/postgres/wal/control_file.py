@@ -205,7 +205,8 @@ class _WalRecord:
 
     def compute_end(self, segment_bytes: int) -> Lsn:
         """Return the LSN after the record, as `XLogDecodeNextRecord` in xlogreader.c computes it."""
-        lsn, remaining = int(self.start), self.total_bytes
+        lsn = int(self.start)
+        remaining = self.total_bytes
         while remaining > _PAGE_BYTES - lsn % _PAGE_BYTES:
             remaining -= _PAGE_BYTES - lsn % _PAGE_BYTES
             lsn += _PAGE_BYTES - lsn % _PAGE_BYTES

@@ -27,7 +27,9 @@ _CRC_OFFSET = 20
 _MAIN_DATA = struct.Struct("=BBQI")
 """``XLR_BLOCK_ID_DATA_SHORT``, length, and the beginning of ``CheckPoint``: redo location, timeline."""
 _DATA_SHORT = 255
-_XLOG_MANAGER, _CHECKPOINT_SHUTDOWN, _INFO_MASK = 0, 0x00, 0xF0
+_XLOG_MANAGER = 0
+_CHECKPOINT_SHUTDOWN = 0x00
+_INFO_MASK = 0xF0
 _SEGMENT_NAME_LENGTH = 24
 _MIN_SEGMENT_BYTES = 1 << 20
 

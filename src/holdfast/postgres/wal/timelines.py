@@ -141,7 +141,8 @@ def is_placeholder(wal_dir: Path, timeline: int) -> bool:
 
 
 def format_segment_name(timeline: int, lsn: int, segment_bytes: int) -> str:
-    number, per_id = lsn // segment_bytes, 0x1_0000_0000 // segment_bytes
+    number = lsn // segment_bytes
+    per_id = 0x1_0000_0000 // segment_bytes
     return f"{timeline:08X}{number // per_id:08X}{number % per_id:08X}"
 
 

@@ -119,7 +119,9 @@ class DivergentWalParser:
         match = _RECORD.match(line)
         if match is None:
             return
-        xid, desc, lsn = int(match["xid"]), match["desc"], Lsn.parse(match["lsn"])
+        xid = int(match["xid"])
+        desc = match["desc"]
+        lsn = Lsn.parse(match["lsn"])
         if self.committed and self.committed[-1].lsn not in self.next_record and lsn > self.committed[-1].lsn:
             self.next_record[self.committed[-1].lsn] = lsn
         xid_match = _NEXT_XID.search(desc) if match["rmgr"] in ("Standby", "XLOG") else None

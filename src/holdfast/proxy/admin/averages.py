@@ -80,7 +80,8 @@ class StatsAverager:
             for name, counters in current.items()
         }
         self.overall = sum_counters(current.values()).compute_averages(sum_counters(self._previous.values()), elapsed_s)
-        self._previous, self._previous_s = current, now_s
+        self._previous = current
+        self._previous_s = now_s
 
     def get(self, name: str) -> StatsCounters:
         return self._averages.get(name, StatsCounters())

@@ -38,7 +38,8 @@ class AdminCommands:
                 self._drain_servers(self._should_close)
             else:
                 self._work_pending.clear()
-            polled, self._polled = self._polled, asyncio.Event()
+            polled = self._polled
+            self._polled = asyncio.Event()
             polled.set()
             await asyncio.sleep(ProxyTimeouts().pause_poll_interval_ms / 1000)
 

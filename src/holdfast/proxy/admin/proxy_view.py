@@ -108,7 +108,9 @@ def get_socket_info(transport: asyncio.Transport | None, client_address: str = "
     if transport is None or sock is None:
         return SocketInfo()
     try:
-        peer, local, descriptor = _split_address(sock.getpeername()), _split_address(sock.getsockname()), sock.fileno()
+        peer = _split_address(sock.getpeername())
+        local = _split_address(sock.getsockname())
+        descriptor = sock.fileno()
     except OSError:
         return SocketInfo()
     if client_address:

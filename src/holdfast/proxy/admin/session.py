@@ -216,7 +216,8 @@ class ConsoleSession:
         if not commands:
             self._client.write(m.message(m.EMPTY_QUERY))
         for command in commands:
-            response, columns = await self._run_command(command, ()), _get_columns(command)
+            response = await self._run_command(command, ())
+            columns = _get_columns(command)
             self._client.write(response if columns is None else row_description(columns) + response)
 
     async def _handle_parse(self, body: bytes) -> None:
@@ -238,7 +239,8 @@ class ConsoleSession:
         self._client.write(m.message(m.BIND_COMPLETE))
 
     async def _handle_describe(self, body: bytes) -> None:
-        kind, name = body[:1], body[1:].rstrip(b"\0")
+        kind = body[:1]
+        name = body[1:].rstrip(b"\0")
         sql, formats = self._portals.get(name, (b"", ())) if kind == b"P" else (self._prepared.get(name, b""), ())
         if kind == b"S":
             self._client.write(m.message(m.PARAMETER_DESCRIPTION, struct.pack("!H", 0)))

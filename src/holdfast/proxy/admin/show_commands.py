@@ -99,7 +99,8 @@ class ShowCommands:
             )  # fmt: skip
 
     def show_pools(self) -> Iterator[ConsoleRow]:
-        now_s, pools = time.monotonic(), dict[tuple[str, str], _PoolRow]()
+        now_s = time.monotonic()
+        pools = dict[tuple[str, str], _PoolRow]()
         for session in self._proxy.sessions.values():
             pool = pools.setdefault((session.login.database, session.login.user), _PoolRow())
             since_s = session.waiting_since_s
@@ -137,7 +138,8 @@ class ShowCommands:
             yield (sock.fileno(), "pooler", None, None, *sock.getsockname()[:2], 0, 0, *[None] * 7)
         for session in list(self._proxy.sessions.values()):
             link = get_socket_info(session.server.transport).descriptor if session.server is not None else 0
-            login, client = session.login, session.client
+            login = session.login
+            client = session.client
             info = get_socket_info(client.transport, client.build_identity(login).address)
             yield _build_fd_row("client", login.user, login.database, info, link, session.reported_parameters)
         for server, server_session, _ in self._proxy.servers():
@@ -149,7 +151,8 @@ class ShowCommands:
 
     def show_databases(self) -> Iterator[ConsoleRow]:
         """Yield the databases that have been used, paused or disabled. Clients may also connect to others."""
-        view, settings = self._proxy, self._proxy.settings().proxy
+        view = self._proxy
+        settings = self._proxy.settings().proxy
         connections = Counter(usage.server.database for usage in view.servers())
         primary = view.routing.get_primary()
         host, port = (None, 0) if primary is None else (primary.host, primary.port)

@@ -90,7 +90,8 @@ class CircuitBreaker:
         if outcome is AttemptOutcome.ALIVE:
             self._close()
         elif attempt is self._probe:
-            self._probe, self.state = None, BreakerState.OPEN
+            self._probe = None
+            self.state = BreakerState.OPEN
             if outcome is AttemptOutcome.FAILED:
                 self.failures += 1
                 self._back_off(now_ms)
@@ -115,7 +116,8 @@ class CircuitBreaker:
             self._close()
 
     def _open(self, now_ms: float) -> None:
-        self.state, self.opened_ms = BreakerState.OPEN, now_ms
+        self.state = BreakerState.OPEN
+        self.opened_ms = now_ms
         self._generation += 1
         self._back_off(now_ms)
 
@@ -126,5 +128,6 @@ class CircuitBreaker:
     def _close(self) -> None:
         self.failures = self._backoff_exponent = 0
         if self.state is not BreakerState.CLOSED:
-            self.state, self._probe = BreakerState.CLOSED, None
+            self.state = BreakerState.CLOSED
+            self._probe = None
             self._generation += 1

@@ -42,9 +42,13 @@ def check_deadline(
 ) -> DeadlineViolation | None:
     """Return the violation, if the wait exceeds the class's timeout plus the time that the agent needs to act."""
     if wait.statements:
-        rule, setting, limit_ms = "limit.no-response", "statement_timeout_ms", limits.statement_timeout_ms
+        rule = "limit.no-response"
+        setting = "statement_timeout_ms"
+        limit_ms = limits.statement_timeout_ms
     else:
-        rule, setting, limit_ms = "limit.idle", "idle_in_transaction_timeout_ms", limits.idle_in_transaction_timeout_ms
+        rule = "limit.idle"
+        setting = "idle_in_transaction_timeout_ms"
+        limit_ms = limits.idle_in_transaction_timeout_ms
     agent_ms = timeouts.cancel_grace_ms + AGENT_POLLS * timeouts.limit_check_interval_ms
     if limit_ms is None or elapsed_ms <= limit_ms * max(1, wait.statements) + agent_ms:
         return None

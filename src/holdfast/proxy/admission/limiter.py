@@ -83,7 +83,8 @@ class Permit(ListNode):
 
     def restart_timer(self, now_ms: float) -> bool:
         """Restart the timer once a server is available. Return False if the permit has lost its slot meanwhile."""
-        linked_list, self.since_ms = self.linked_list, now_ms
+        linked_list = self.linked_list
+        self.since_ms = now_ms
         if linked_list is not None:
             linked_list.remove(self)
             linked_list.append(self)
@@ -132,7 +133,8 @@ class ClassQueue:
 
     def update_settings(self, settings: TrafficClass) -> None:
         """Apply new settings, including to statements that are already waiting."""
-        self.settings, self.quota = settings, Quota.from_class(settings)
+        self.settings = settings
+        self.quota = Quota.from_class(settings)
         self.max_concurrency_percent = settings.max_concurrency_percent
         for tenant in self.tenants.values():
             tenant.waiting.clear()
@@ -153,7 +155,8 @@ class ClassQueue:
         """Return whether `throttle_limit` recent transactions are running."""
         if not self.throttle_limit:
             return False
-        permit, count = self.short_running.last, 0
+        permit = self.short_running.last
+        count = 0
         while permit is not None and count < self.throttle_limit and now_ms - permit.since_ms < _RECENT_MS:
             permit, count = permit.prev_node, count + (not permit.is_throttled)
         return count == self.throttle_limit
@@ -277,7 +280,8 @@ class ConcurrencyLimiter:
 
     def take_peak(self) -> int:
         """Return the highest concurrency since the last call."""
-        peak, self.peak = max(self.peak, self.in_flight), self.in_flight
+        peak = max(self.peak, self.in_flight)
+        self.peak = self.in_flight
         return peak
 
     def try_admit(self, permit: Permit, now_ms: float, *, force: bool = False) -> bool:
@@ -374,7 +378,8 @@ class ConcurrencyLimiter:
         if ahead >= queue.settings.max_queue_length:
             return self._reject(permit, queue, now_ms, None, jitter)
         if not self.waiting:
-            self._queueing_since_ms, self._completed_before_queueing = now_ms, self.completed
+            self._queueing_since_ms = now_ms
+            self._completed_before_queueing = self.completed
         permit.since_ms = now_ms
         queue.waiting[permit] = None
         if queue.quota is not None:
@@ -473,7 +478,8 @@ class ConcurrencyLimiter:
                 permit.traffic_class, ahead, waited_ms, compute_retry_ms(self._estimate_wait_ms(ahead, now_ms), jitter)
             )
         tenant = queue.get_tenant(permit, now_ms)
-        ahead, per_s = len(tenant.waiting), queue.quota.max_statements_per_s
+        ahead = len(tenant.waiting)
+        per_s = queue.quota.max_statements_per_s
         wait_ms = self._estimate_wait_ms(ahead, now_ms) if per_s is None else (ahead + 1) * 1000 / per_s
         subject = f"{queue.quota.scope} {tenant.name}" if tenant.name else "the class"
         text = f"{subject} is limited to {exceeded}"

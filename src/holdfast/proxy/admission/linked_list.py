@@ -40,7 +40,8 @@ class LinkedList:
     def append(self, node: ListNode) -> None:
         """Add a node that is not in any list at the end."""
         last = self.last
-        node.linked_list, node.prev_node = self, last
+        node.linked_list = self
+        node.prev_node = last
         if last is None:
             self.first = node
         else:
@@ -51,7 +52,8 @@ class LinkedList:
     def prepend(self, node: ListNode) -> None:
         """Add a node that is not in any list at the front."""
         first = self.first
-        node.linked_list, node.next_node = self, first
+        node.linked_list = self
+        node.next_node = first
         if first is None:
             self.last = node
         else:
@@ -63,7 +65,8 @@ class LinkedList:
         """Remove the node if it is in this list."""
         if node.linked_list is not self:
             return
-        prev_node, next_node = node.prev_node, node.next_node
+        prev_node = node.prev_node
+        next_node = node.next_node
         if prev_node is None:
             self.first = next_node
         else:

@@ -64,5 +64,7 @@ class Probation:
         self.completed += 1
         if self.completed < self.limit or now_ms - self.step_started_ms < STEP_MIN_MS:
             return False
-        self.limit, self.completed, self.step_started_ms = 2 * self.limit, 0, now_ms
+        self.limit = 2 * self.limit
+        self.completed = 0
+        self.step_started_ms = now_ms
         return self.limit > max(MIN_CONCURRENCY, self.sessions)

@@ -82,7 +82,8 @@ class QueryLimit:
 
     def advance(self, now_ms: float) -> None:
         """Account for the time since the last change."""
-        elapsed_ms, self._updated_ms = now_ms - self._updated_ms, now_ms
+        elapsed_ms = now_ms - self._updated_ms
+        self._updated_ms = now_ms
         load = min(self._load, self.cpus)
         self._used_ms += load * elapsed_ms
         credit_ms = self._credit_ms + (self.share - load) * elapsed_ms
@@ -93,7 +94,8 @@ class QueryLimit:
 
     def take_used_ms(self) -> float:
         """Return the load integrated over the time since the last call."""
-        used_ms, self._used_ms = self._used_ms, 0.0
+        used_ms = self._used_ms
+        self._used_ms = 0.0
         return used_ms
 
     def set_share(self, share: float, *, is_alone: bool) -> None:
@@ -108,7 +110,9 @@ class QueryLimit:
     def start(self, permit: ThrottlePermit, now_ms: float) -> None:
         """Count an execution, whether or not there is capacity."""
         self.advance(now_ms)
-        permit.limit, permit.since_ms, permit.load = self, now_ms, max(self.load_per_execution, _MIN_LOAD)
+        permit.limit = self
+        permit.since_ms = now_ms
+        permit.load = max(self.load_per_execution, _MIN_LOAD)
         self.running.add(permit)
 
     def try_start(self, permit: ThrottlePermit, now_ms: float) -> bool:
@@ -118,7 +122,9 @@ class QueryLimit:
         if not (queue or self.waiting_with_locks) and self._has_capacity(permit):
             self.start(permit, now_ms)
             return True
-        permit.limit, permit.since_ms, self.needed_ms = self, now_ms, now_ms
+        permit.limit = self
+        permit.since_ms = now_ms
+        self.needed_ms = now_ms
         queue[permit] = None
         return False
 

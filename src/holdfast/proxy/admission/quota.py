@@ -65,7 +65,8 @@ class Tenant(Generic[_Waiter]):
         self.in_flight += 1
         if quota.max_statements_per_s is None:
             return
-        self.tokens, self.refilled_ms = self._get_available_tokens(quota, now_ms), now_ms
+        self.tokens = self._get_available_tokens(quota, now_ms)
+        self.refilled_ms = now_ms
         if not force or (self.tokens >= _ALMOST_ONE and not self.waiting):
             self.tokens -= 1
 

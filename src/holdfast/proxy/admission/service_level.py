@@ -67,7 +67,10 @@ class ServiceMonitor:
         """Recent throughput; 0 if the class is inactive."""
         self.ratio = TARGET_RATIO
         self._baseline: deque[ServiceSample] = deque(maxlen=_BASELINE_SAMPLES)
-        self._transactions, self._total_ms, self._window_s, self._is_quiet = 0, 0.0, 0.0, True
+        self._transactions = 0
+        self._total_ms = 0.0
+        self._window_s = 0.0
+        self._is_quiet = True
 
     def add(self, transactions: int, total_ms: float, interval_s: float, *, is_quiet: bool, is_blocked: bool) -> None:
         """Add the transactions that completed in an interval, and their total duration.
@@ -90,12 +93,16 @@ class ServiceMonitor:
         else:
             self.per_s = min(self.per_s, max(1, self._transactions) / self._window_s)
             return
-        self._transactions, self._total_ms, self._window_s, self._is_quiet = 0, 0.0, 0.0, True
+        self._transactions = 0
+        self._total_ms = 0.0
+        self._window_s = 0.0
+        self._is_quiet = True
 
     def on_overload(self) -> None:
         """Keep only the best samples, because the others may be from the time in which the overload went unnoticed."""
         best = sorted(self._baseline, key=lambda sample: sample.latency_ms)[:_ESTABLISHED_SAMPLES]
-        self._baseline, self._is_quiet = deque(best, maxlen=_BASELINE_SAMPLES), False
+        self._baseline = deque(best, maxlen=_BASELINE_SAMPLES)
+        self._is_quiet = False
 
     @property
     def _is_overdue(self) -> bool:

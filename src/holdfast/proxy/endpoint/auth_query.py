@@ -70,7 +70,8 @@ class _AuthRequester:
 
     def __init__(self, endpoint: ConnectionProvider) -> None:
         proxy = endpoint.settings.proxy
-        user, database = proxy.auth_user or "", proxy.auth_dbname
+        user = proxy.auth_user or ""
+        database = proxy.auth_dbname
         name_parameter = {"application_name": _APPLICATION_NAME}
         self.server_parameters = {**build_parameters(), "user": user, "database": database, **name_parameter}
         if proxy.auth_query != type(proxy).model_fields["auth_query"].default:
@@ -117,7 +118,8 @@ class AuthQueryRunner:
 
     async def refresh_user(self, name: str, login_steps: LoginSteps) -> None:
         """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
-        users, proxy = self._endpoint.users, self._endpoint.settings.proxy
+        users = self._endpoint.users
+        proxy = self._endpoint.settings.proxy
         if not self.is_enabled:
             users.clear_cache()
             return
@@ -168,8 +170,10 @@ class AuthQueryRunner:
 
     async def _run_query(self, name: str, query: _PendingAuthQuery, login_steps: LoginSteps) -> None:
         await login_steps.wait()  # lets simultaneous logins join this query
-        is_cached, timeouts = self._is_cached(name), self._endpoint.settings.timeouts
-        token, access = self._endpoint.routing.auth_token, None
+        is_cached = self._is_cached(name)
+        timeouts = self._endpoint.settings.timeouts
+        token = self._endpoint.routing.auth_token
+        access = None
         # A second agent must get its turn after the first one has timed out.
         cached_timeout_ms = timeouts.server_connect_timeout_ms * (1 if token is None else 2)
         limit_ms = cached_timeout_ms if is_cached else timeouts.hold_timeout_ms
@@ -182,7 +186,8 @@ class AuthQueryRunner:
                     self._mark_sent(name, query)
                     timeout_ms = timeouts.server_connect_timeout_ms
                     role = await self.agents.fetch(name, token, timeout_ms, retry=not is_cached)
-                    secret, access = role.secret, role.access
+                    secret = role.secret
+                    access = role.access
                     valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
                     self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:
@@ -208,7 +213,8 @@ class AuthQueryRunner:
 
     async def _fetch_rows(self, name: str, query: _PendingAuthQuery) -> Rows:
         """Run the query. Raises `HoldFailedError`, `ServerRefusedError`, or `ServerUnavailableError` if it fails."""
-        endpoint, attempts = self._endpoint, 0
+        endpoint = self._endpoint
+        attempts = 0
         while True:
             self._requester = requester = _AuthRequester(endpoint)
             try:

@@ -88,7 +88,8 @@ class CommitTracker(TokenSource):
         timeouts = ProxyTimeouts()
         delay_ms = timeouts.min_reconnect_delay_ms
         while self._pending_lookups:
-            version, target = self.routing.version, self.routing.get_primary()
+            version = self.routing.version
+            target = self.routing.get_primary()
             results: tuple[TokenResult, ...] = ()
             if target is not None:
                 results = self._resolve_discarded(target) or await self._query_while_primary(target)
@@ -108,7 +109,8 @@ class CommitTracker(TokenSource):
 
     def _resolve_discarded(self, primary: ServerTarget) -> tuple[TokenResult, ...]:
         """Resolve the tokens of a deposed region's higher epochs, which the agent would take for future ones."""
-        rule, reason = "token.abandoned-timeline", "its epoch is not in the primary's timeline history"
+        rule = "token.abandoned-timeline"
+        reason = "its epoch is not in the primary's timeline history"
         discarded = [query for query, _ in self._pending_lookups.values() if query.epoch > primary.epoch]
         return tuple(TokenResult(query.token, TransactionOutcome.ABORTED, rule, reason) for query in discarded)
 
@@ -122,7 +124,8 @@ class CommitTracker(TokenSource):
         if self._http_session is None:
             timeout = aiohttp.ClientTimeout(total=ProxyTimeouts().outcome_request_timeout_ms / 1000)
             self._http_session = create_session(self.routing.agent_tls, timeout)
-        url, headers = build_api_url(target.api_url, "/outcomes"), self.routing.agent_token.headers
+        url = build_api_url(target.api_url, "/outcomes")
+        headers = self.routing.agent_token.headers
         try:
             async with self._http_session.post(url, data=serialize_token_queries(queries), headers=headers) as response:
                 raw = await response.read()

@@ -95,7 +95,8 @@ class CommitVerifier:
         ``is_read`` tells whether its text only reads; a view may still hide a write.
         """
         flags |= server.commit_flags
-        is_cancelled, is_hidden = server.cancelled_s >= sent_s, bool(flags & HIDES_WARNINGS)
+        is_cancelled = server.cancelled_s >= sent_s
+        is_hidden = bool(flags & HIDES_WARNINGS)
         network_s = min(self._routing.remote_round_trips_s) if server.target.is_remote else 0.0
         is_slow = time.monotonic() - max(sent_s + network_s, self._replicated_s) >= SLOW_COMMIT_S
         if not (is_cancelled or is_hidden or is_slow):
@@ -141,7 +142,8 @@ class CommitVerifier:
 
     async def _run(self, target: ServerTarget) -> None:
         while True:
-            batch, self._pending = self._pending, []
+            batch = self._pending
+            self._pending = []
             progress = await self._fetch(self._routing.get_primary() or target, batch)
             must_pause = True
             for verification in batch:
@@ -164,7 +166,8 @@ class CommitVerifier:
     async def _fetch(self, target: ServerTarget, batch: list[_Verification]) -> ReplicationProgress | None:
         if self._http_session is None:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        requested_s, token = time.monotonic(), self._routing.agent_token
+        requested_s = time.monotonic()
+        token = self._routing.agent_token
         url = build_api_url(target.api_url, "/replication")
         try:
             async with (

@@ -280,7 +280,8 @@ class Endpoint:
         """Return a cached `can_serve`. False is inconclusive."""
         route_cache = self.route_cache
         if route_cache.cached_version != self.routing.version:
-            route_cache.cached_version, route_cache.has_target = self.routing.version, self.has_target()
+            route_cache.has_target = self.has_target()
+            route_cache.cached_version = self.routing.version
         return route_cache.is_known_available(time.monotonic())
 
     def _get_primary(self) -> ServerTarget | None:
@@ -408,7 +409,8 @@ class Endpoint:
         hold_timeout_ms = self.settings.timeouts.hold_timeout_ms
         self.counters.record_hold_failure(traffic_class)
         if pool is not None:
-            database, user = pool.key.database, pool.key.user
+            database = pool.key.database
+            user = pool.key.user
         if self.databases.is_database_paused(database):
             return build_database_paused_error(database, hold_timeout_ms)
         pauses = self.users.get_credentials({"user": user, "database": database}).pauses
@@ -552,7 +554,8 @@ class Endpoint:
     async def _try_all_targets(self, requester: ServerRequester, preconnect: Preconnect) -> ServerConnection | None:
         """Return the first connection that succeeds. If none does, raise any limit or credentials error."""
         refusal = None
-        version, limit_error = self.routing.version, None
+        version = self.routing.version
+        limit_error = None
         self._round_robin_index += 1
         for target in self._list_targets():
             current = requester.server
@@ -568,7 +571,8 @@ class Endpoint:
             try:
                 server = await self._try_while_routed(target, requester, preconnect)
             except ServerFullError as error:
-                server, limit_error = None, error
+                server = None
+                limit_error = error
             except CredentialsRefusedError as error:
                 server = None
                 refusal = error

@@ -102,7 +102,9 @@ class StatementHold:
     def continue_from(self, waiter: PoolWaiter) -> None:
         """Take over a hold that began in the pool's wait queue."""
         if waiter.is_held:
-            waiter.is_held, self._is_held, self._began_s = False, True, waiter.since_s
+            waiter.is_held = False
+            self._is_held = True
+            self._began_s = waiter.since_s
 
     @contextmanager
     def track(self) -> Iterator[None]:
@@ -133,7 +135,8 @@ class FirstAttemptLatch:
             yield
             return
         # Each session waits for its predecessor, so that a later one cannot overtake those that are being woken.
-        previous, passed = self._last_passed, asyncio.Event()
+        previous = self._last_passed
+        passed = asyncio.Event()
         self._last_passed = passed
         try:
             if previous is not None:

@@ -114,9 +114,11 @@ class CommitGapMonitor:
         if epoch == self._epoch:
             return
         self.report(is_final=True)
-        commits, self._serving_s = self._commits, time.monotonic()
+        commits = self._commits
+        self._serving_s = time.monotonic()
         if self._epoch:
-            self._detail, commits.first_commit_s = {}, 0.0
+            self._detail = {}
+            commits.first_commit_s = 0.0
             if commits.last_commit_s:
                 self._detail["before_ms"] = round(1000 * (self._serving_s - commits.last_commit_s))
                 self._detail["interval_ms"] = round(1000 * commits.commit_interval_s)
@@ -159,7 +161,8 @@ class ImpactMonitor:
 
     def sample(self) -> bool:
         """Take a sample. Return whether the counters are unchanged and no statement is held."""
-        previous, self._latest = self._latest, ImpactCounters.from_endpoints(self._endpoints)
+        previous = self._latest
+        self._latest = ImpactCounters.from_endpoints(self._endpoints)
         held = sum(endpoint.held_count for endpoint in self._endpoints)
         done = sum(endpoint.admission.limiter.completed for endpoint in self._endpoints)
         self._samples.append(TrafficSample(time.time() * 1000, done, self._latest.failed, held))
@@ -170,7 +173,8 @@ class ImpactMonitor:
         self.sample()
         if self._latest == self._reported:
             return
-        counters, self._reported = self._latest.subtract(self._reported), self._latest
+        counters = self._latest.subtract(self._reported)
+        self._reported = self._latest
         max_wait_ms: dict[str, int] = {}
         for endpoint in self._endpoints:
             for name, waited_ms in endpoint.counters.pop_max_wait_ms().items():

@@ -29,7 +29,8 @@ class LoginThrottle:
     def __init__(
         self, batch_size: int = LOGIN_STEPS_PER_ITERATION, record_event: RecordEvent = lambda kind, rule, detail: None
     ) -> None:
-        self._batch_size, self._record_event = batch_size, record_event
+        self._batch_size = batch_size
+        self._record_event = record_event
         self.is_enabled = True
         self.storm_waiters = 0
         """The longest queue of the current storm, or 0."""
@@ -46,10 +47,12 @@ class LoginThrottle:
                 message = f"{len(self._waiting)} logins are waiting"
                 self._record_event("response.started", _RULE, {"action": _RULE, "message": message})
                 asyncio.get_running_loop().call_later(_STORM_END_S, self._review_storm)
-            self.storm_waiters, self._is_long = max(self.storm_waiters, len(self._waiting)), True
+            self.storm_waiters = max(self.storm_waiters, len(self._waiting))
+            self._is_long = True
 
     def _review_storm(self) -> None:
-        was_long, self._is_long = self._is_long, False
+        was_long = self._is_long
+        self._is_long = False
         if was_long:
             asyncio.get_running_loop().call_later(_STORM_END_S, self._review_storm)
         else:

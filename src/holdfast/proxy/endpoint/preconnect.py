@@ -61,7 +61,9 @@ class Preconnect:
         return self._target is not None and target.is_same(replace(self._target, epoch=target.epoch, term=target.term))
 
     def discard(self) -> None:
-        task, self._task, self._target = self._task, None, None
+        task = self._task
+        self._task = None
+        self._target = None
         if task is not None:
             task.cancel()
             task.add_done_callback(drop_unused_connection)

@@ -64,7 +64,9 @@ class RoleLookupClient:
         timeout = RetryTimeout(timeout_ms / 1000)
         while True:
             allowed_s = timeout.current_s
-            problems, statuses, now_s = [], set[int](), time.monotonic()
+            problems = []
+            statuses = set[int]()
+            now_s = time.monotonic()
             urls = self._routing.list_agent_urls() if request.agent_url is None else [request.agent_url]
             for url in sorted(urls, key=lambda u: self._slow_until_s.get(u, 0) > now_s):
                 try:

@@ -56,5 +56,7 @@ class TokenSource(OptionalFeature):
             return False
         self.commits += 1
         if sent_s > self._sent_s:
-            self._epoch, self._lsn, self._sent_s = epoch, int.from_bytes(row[-8:], "big"), sent_s
+            self._epoch = epoch
+            self._lsn = int.from_bytes(row[-8:], "big")
+            self._sent_s = sent_s
         return True

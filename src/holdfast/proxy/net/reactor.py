@@ -121,7 +121,8 @@ class Reactor:
         sockets = self._sockets
         if descriptor >= len(sockets):
             sockets.extend([None] * (descriptor + 1 - len(sockets)))
-        is_registered, sockets[descriptor] = sockets[descriptor] is not None, None
+        is_registered = sockets[descriptor] is not None
+        sockets[descriptor] = None
         if self._update_epoll(descriptor, mask, is_registered=is_registered):
             sockets[descriptor] = sock
 

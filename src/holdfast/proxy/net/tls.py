@@ -126,13 +126,13 @@ def _select_context_by_sni(
 
 def _extract_certificate(server_context: ssl.SSLContext) -> bytes:
     """Return the context's DER certificate through an in-memory handshake, since the file may have changed."""
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE
-    client, server = (
-        client_context.wrap_bio(to_client, to_server),
-        server_context.wrap_bio(to_server, to_client, server_side=True),
-    )
+    client_context.check_hostname = False
+    client_context.verify_mode = ssl.CERT_NONE
+    client = client_context.wrap_bio(to_client, to_server)
+    server = server_context.wrap_bio(to_server, to_client, server_side=True)
     while True:
         with contextlib.suppress(ssl.SSLWantReadError):
             client.do_handshake()

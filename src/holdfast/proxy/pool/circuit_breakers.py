@@ -112,7 +112,8 @@ class CircuitBreakers:
     @contextmanager
     def _record_transition(self, entry: _BreakerEntry) -> Iterator[None]:
         """Record an event and call ``on_change`` if the block opens or closes the breaker."""
-        breaker, target = entry.breaker, entry.target
+        breaker = entry.breaker
+        target = entry.target
         was_closed = breaker.state is BreakerState.CLOSED
         yield
         is_closed = breaker.state is BreakerState.CLOSED

@@ -75,5 +75,6 @@ class EndpointCounters:
 
     def pop_max_wait_ms(self) -> dict[str, int]:
         """Return, by traffic class, the longest hold that ended since the previous call."""
-        max_wait_s, self._max_wait_s = self._max_wait_s, {}
+        max_wait_s = self._max_wait_s
+        self._max_wait_s = {}
         return {name: round(waited_s * 1000) for name, waited_s in max_wait_s.items()}

@@ -89,7 +89,8 @@ class PoolHandle:
         else:
             backend_state.application_name = self._application_name
         if state.has_reset_application_name:
-            backend_state.application_name, state.has_reset_application_name = None, False
+            backend_state.application_name = None
+            state.has_reset_application_name = False
         backend_state.has_own_sequences = False
 
     def _record_backend_state(self, state: SessionState, server: ServerConnection) -> None:

@@ -47,7 +47,8 @@ class PoolLimits:
 
     @classmethod
     def from_settings(cls, settings: ProxySettings) -> PoolLimits:
-        proxy, wait_timeout_s = settings.proxy, settings.timeouts.hold_timeout_ms / 1000
+        proxy = settings.proxy
+        wait_timeout_s = settings.timeouts.hold_timeout_ms / 1000
         return cls(proxy.default_pool_size, proxy.server_idle_timeout_s, proxy.server_lifetime_s, wait_timeout_s)
 
 
@@ -108,7 +109,8 @@ class PoolWaiter(ListNode):
         return self._session
 
     def reuse(self, session: QueuedSession, since_s: float) -> None:
-        self._session, self.since_s = session, since_s
+        self._session = session
+        self.since_s = since_s
 
     def is_done(self) -> bool:
         return self._session is None and (self._future is None or self._future.done())
@@ -201,13 +203,15 @@ class Pool:
         self._wait_queue = LinkedList()
         self._timeout_timer: asyncio.TimerHandle | None = None
         self._route_cache = route_cache
-        self._size, self._lifetime_s = limits.size, limits.lifetime_s
+        self._size = limits.size
+        self._lifetime_s = limits.lifetime_s
         self.is_lifo = not rules.uses_round_robin
 
     def set_limits(self, limits: PoolLimits) -> None:
         """Apply new limits. Surplus connections are closed when they are released."""
         self.limits = limits
-        self._size, self._lifetime_s = limits.size, limits.lifetime_s
+        self._size = limits.size
+        self._lifetime_s = limits.lifetime_s
         self.offer_free_slots()
 
     @property
@@ -310,7 +314,8 @@ class Pool:
     def _check_wait_timeouts(self) -> None:
         """Time out overdue `QueuedSession` waiters."""
         self._timeout_timer = None
-        now_s, wait_s = self._now_s(), self.limits.wait_timeout_s
+        now_s = self._now_s()
+        wait_s = self.limits.wait_timeout_s
         session_waiters = [waiter for waiter in self._wait_queue if waiter.session is not None]
         overdue = [waiter for waiter in session_waiters if now_s - waiter.since_s >= wait_s]
         if len(overdue) < len(session_waiters):
@@ -411,7 +416,8 @@ class Pool:
         idle_handler = server.idle_handler
         if idle_handler is None:
             idle_handler = server.idle_handler = IdleConnectionHandler(server)
-        idle_handler.idle_since_s, idle_handler.parser = now_s, None
+        idle_handler.idle_since_s = now_s
+        idle_handler.parser = None
         server.attach_handler(idle_handler)
         self.idle.append(server)
 

@@ -132,7 +132,8 @@ class PoolManager:
                 pool.time_out_waiters(now_s - timeout_s)
 
     def _sample_usage(self, port: str, record_event: _RecordEvent) -> None:
-        previous, self._usage = self._usage, {}
+        previous = self._usage
+        self._usage = {}
         for pool in self:
             pool_id = pool.key, pool.traffic_class
             usage = self._usage[pool_id] = previous.pop(pool_id) if pool_id in previous else PoolUtilization()

@@ -247,7 +247,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
 
     def mark_state_unverified(self) -> None:
         """Request verification of the session's state, and prevent reuse of the connection by another client."""
-        self.has_unverified_state, self.opened_s = True, -math.inf
+        self.has_unverified_state = True
+        self.opened_s = -math.inf
         if self._session is None and self.parked_statements is not None:
             return  # the state is that of its own session, which verifies it with its next statement
         if self._session is None or self._session is self.idle_handler:
@@ -326,7 +327,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
     def _detach_session(self) -> None:
         self._session = None
         if self.socket is not None:
-            self.socket.data_handler, self.socket.data_callback = None, self.data_received
+            self.socket.data_handler = None
+            self.socket.data_callback = self.data_received
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -369,7 +371,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                     raise CredentialsRefusedError(report)
                 raise ServerRefusedError(report)
             if kind == m.BACKEND_KEY_DATA and len(body) >= 8:
-                self.process_id, self.cancel_key = int.from_bytes(body[:4], "big"), body[4:]
+                self.process_id = int.from_bytes(body[:4], "big")
+                self.cancel_key = body[4:]
                 self.backend_state.process_id = self.process_id
             elif kind == m.AUTHENTICATION and len(body) >= 4:
                 self._authenticate(body, scram, parameters["user"], users, credentials)
@@ -450,7 +453,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         elif wal_file is None or int(wal_file[:8], 16) != self.target.epoch:
             raise ServerNotReadyError(f"{self.target.node} is not the primary of epoch {self.target.epoch}")
         elif position is not None:
-            self.checked_lsn, self.checked_s = Lsn.parse(position.decode()), time.monotonic()
+            self.checked_lsn = Lsn.parse(position.decode())
+            self.checked_s = time.monotonic()
             self.backend_state.token_argument_count = count_token_arguments(version) if token_support == b"t" else 0
 
     async def _check_without_functions(self, ask_agent: EpochCheck) -> None:

@@ -127,7 +127,8 @@ class UserRegistry:
             match = _LINE.match(line)
             if match is None:
                 raise ConfigurationError(f"{origin}, line {number}: expected a user and a password or SCRAM secret")
-            name, secret = _unquote(match["user"]), _unquote(match["secret"])
+            name = _unquote(match["user"])
+            secret = _unquote(match["secret"])
             if name in users:
                 raise ConfigurationError(f"{origin}, line {number}: user {name!r} is listed twice; keep one line")
             users[name] = _parse_credentials(secret, f"{origin}, line {number}")
@@ -164,8 +165,10 @@ class UserRegistry:
             if existing is None or existing.password != user.password:
                 continue
             if user.password is not None or existing.secret == user.secret:
-                user.keys, user.secret = existing.keys, existing.secret
-        self._users, self.console_users = new_users._users, new_users.console_users
+                user.keys = existing.keys
+                user.secret = existing.secret
+        self._users = new_users._users
+        self.console_users = new_users.console_users
 
     def find_valid_user(self, name: str) -> UserCredentials | None:
         """Return a user's unexpired credentials. A session must keep the reference for its lifetime."""
@@ -230,8 +233,11 @@ class UserRegistry:
         if user is None:
             user = self._queried_users[name] = fetched
         elif fetched.password is None or fetched.password != user.password:  # otherwise keep the derived secret
-            user.password, user.secret = fetched.password, fetched.secret
-        user.valid_until_s, user.fetched_s, user.access = valid_until_s, time.monotonic(), access
+            user.password = fetched.password
+            user.secret = fetched.secret
+        user.valid_until_s = valid_until_s
+        user.fetched_s = time.monotonic()
+        user.access = access
         self._cache_user(name, user)
 
     def _cache_user(self, name: str, user: UserCredentials) -> None:

@@ -95,17 +95,22 @@ class UnverifiedStatements:
 
     def add(self, sql: bytes) -> None:
         if self._bytes > _TEXTS_BYTES_MAX:
-            self.usage, self.texts, self._bytes, self.needs_review = self.summarize(), [], 0, True
+            self.usage = self.summarize()
+            self.texts = []
+            self._bytes = 0
+            self.needs_review = True
         self.texts.append(sql)
         self._bytes += len(sql) + 1
-        counts, shape = self._schedule.counts, headers.hash_shape(sql, 0)
+        counts = self._schedule.counts
+        shape = headers.hash_shape(sql, 0)
         count = counts[shape]
         if count < 255:
             counts[shape] = count + 1
             if count < _FREQUENT:
                 self.is_infrequent = True
                 if sql.lower().find(b"pg_settings") >= 0:  # an UPDATE of this view is a SET
-                    counts[shape], self.needs_review = 0, True
+                    counts[shape] = 0
+                    self.needs_review = True
             elif count == _FREQUENT:
                 self._schedule.samples[shape] = sql[:_TEXTS_BYTES_MAX]
 
@@ -133,7 +138,8 @@ class UnverifiedStatements:
         if self.is_infrequent:
             schedule.postpone(self.texts, now_s)
         del self.texts[:]
-        self._bytes, self.is_infrequent = 0, False
+        self._bytes = 0
+        self.is_infrequent = False
         return True
 
     def summarize(self) -> ObjectUsage:
@@ -144,5 +150,8 @@ class UnverifiedStatements:
         return usage
 
     def clear(self) -> None:
-        self.usage, self.texts, self.skipped, self._bytes = None, [], b"", 0
+        self.usage = None
+        self.texts = []
+        self.skipped = b""
+        self._bytes = 0
         self.is_infrequent = self.needs_review = False

@@ -252,14 +252,19 @@ class FastBatch:
     def _try_begin_extended(self, data: bytes, size: int, texts: dict[bytes, bytes]) -> bool:
         self.bind_start = self.bind_end = self.parse_end = position = rank = rank_mask = 0
         if self.parse and data.startswith(self.parse):  # most clients repeat the same Parse
-            self.name, self.sql, self.parse_end = self._parsed_name, self._parsed_sql, len(self.parse)
-            position, rank, rank_mask = self.parse_end, 1, 2
+            self.name = self._parsed_name
+            self.sql = self._parsed_sql
+            self.parse_end = len(self.parse)
+            position = self.parse_end
+            rank = 1
+            rank_mask = 2
         while rank != _SYNC_RANK:
             if size - position < _HEADER_BYTES:
                 return False
             kind, length = headers.read_header(data, position)
             end = position + 1 + length
-            previous_rank, rank = rank, _RANKS[kind]
+            previous_rank = rank
+            rank = _RANKS[kind]
             if end > size or length < 4 or rank <= previous_rank:
                 return False
             if rank != _SYNC_RANK and not self._accept_message(kind, data, position, end, texts):
@@ -277,7 +282,9 @@ class FastBatch:
             if portal_end < 0 or name_end < 0:
                 return False
             name = headers.slice_bytes(data, portal_end + 1, name_end)
-            self.portal, self.bind_start, self.bind_end = headers.slice_bytes(data, body, portal_end), start, end
+            self.portal = headers.slice_bytes(data, body, portal_end)
+            self.bind_start = start
+            self.bind_end = end
             if self.parse_end:
                 return name == self.name
             if name == self._bound_name:
@@ -297,10 +304,14 @@ class FastBatch:
             sql_end = headers.find(data, b"\0", name_end + 1, end)
             if name_end < 0 or sql_end < 0:
                 return False
-            self.name, self.sql, self.parse_end = data[body:name_end], data[name_end + 1 : sql_end], end
+            self.name = data[body:name_end]
+            self.sql = data[name_end + 1 : sql_end]
+            self.parse_end = end
             if not _is_plain_cached(self.sql):
                 return False
-            self.parse, self._parsed_name, self._parsed_sql = data[start:end], self.name, self.sql
+            self.parse = data[start:end]
+            self._parsed_name = self.name
+            self._parsed_sql = self.sql
             return True
         if kind == _DESCRIBE:
             return self.bind_end > 0 and end > body and data[body] == _PORTAL
@@ -341,7 +352,8 @@ class FastBatch:
 
         ``call_argument_count`` is 0 unless the token is written by a FunctionCall.
         """
-        states, value = self._request_states, encode_value(content)
+        states = self._request_states
+        value = encode_value(content)
         if call_argument_count or self.is_simple:
             template = _TOKEN_CALLS[call_argument_count] if call_argument_count else _TOKEN_BEFORE_QUERY
             self._request_states = template.states + states
@@ -370,7 +382,8 @@ class FastBatch:
         if self._partial_message:
             data = self._partial_message + data
         size = len(data)
-        states, index = self._request_states, self._request_index
+        states = self._request_states
+        index = self._request_index
         state = states[index] << 8
         position = non_row_count = begin = 0
         out = b""  # output that precedes the last dropped message, which ends at `begin`
@@ -387,7 +400,9 @@ class FastBatch:
             if step & _DROP:
                 if not self._take_dropped(kind, data, position, end):
                     return None
-                out, begin, step = out + data[begin:position], end, step - _DROP
+                out = out + data[begin:position]
+                begin = end
+                step = step - _DROP
             if kind != _DATA_ROW:
                 non_row_count += 1
                 if step == _READY:

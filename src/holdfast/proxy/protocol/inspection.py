@@ -137,13 +137,15 @@ class Inspection:
         """The error with which the server ended the session."""
         self.client_data = bytearray()
         """Bytes that are meant for the client, such as notifications."""
-        self._steps, self._write = steps, write
+        self._steps = steps
+        self._write = write
         self._buffer = FrameDecoder()
         self._error: m.ErrorReport | None = None
         self._advance()
 
     def _advance(self) -> None:
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         try:
             data, self._receive = self._steps.send(error)
         except StopIteration:

@@ -43,7 +43,8 @@ def read_prerequisites(buffer: bytes, start: int, texts: Mapping[bytes, bytes], 
     """
     parsed: dict[bytes, bytes] = {}
     tokens: list[tuple[int, Lsn] | None] = []
-    snapshot, may_read = b"", False
+    snapshot = b""
+    may_read = False
     for kind, body in _split_batch(buffer, start):
         sql = b""
         if kind == m.QUERY:
@@ -81,7 +82,8 @@ def list_upcoming(buffer: bytes, start: int, texts: Mapping[bytes, bytes], *, on
 
     Unless ``one_batch`` is set, they include the batch after a lone BEGIN.
     """
-    executed, messages = list(list_executed(buffer, start, texts)), list(_split_batch(buffer, start))
+    executed = list(list_executed(buffer, start, texts))
+    messages = list(_split_batch(buffer, start))
     if messages and messages[-1][0] not in _ENDS_BATCH:
         return executed + [body.split(b"\0", 1)[-1].partition(b"\0")[0] for kind, body in messages if kind == m.PARSE]
     end = start + sum(HEADER_BYTES + len(body) for _, body in messages)

@@ -63,7 +63,8 @@ def _rewrite_cached(sql: bytes) -> bytes | None:
         return LSN_SQL
     if first != "set":
         return None
-    is_local, position = statement.word(1) == "local", 2 if statement.word(1) in ("local", "session") else 1
+    is_local = statement.word(1) == "local"
+    position = 2 if statement.word(1) in ("local", "session") else 1
     name = _read_setting_name(statement, position)
     if not name.startswith(SETTING_PREFIX):
         return None

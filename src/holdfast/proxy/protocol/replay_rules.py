@@ -128,7 +128,9 @@ def plan_replay(
     if len(answers) > len(batches) or not all(map(_is_aligned, batches, answers + [[]] * len(batches))):
         return IneligibleReason.STATEMENT
     first = max((index + 1 for index, answer in enumerate(answers) if _IDLE_READY in answer), default=0)
-    batches, answers = batches[first:], answers[first:]  # a pipeline may begin with complete transactions
+    # A pipeline may begin with complete transactions.
+    batches = batches[first:]
+    answers = answers[first:]
     messages = list(chain.from_iterable(batches))
     end = _find_transaction_end(messages, prepared)
     if isinstance(end, IneligibleReason):
@@ -160,7 +162,8 @@ def _split_batches(data: bytes, ends: frozenset[int]) -> list[list[bytes]]:
 
 def _is_aligned(batch: Sequence[bytes], answer: Sequence[bytes]) -> bool:
     """Return whether a batch has exactly one ReadyForQuery. After an error, the server skips a Query before Sync."""
-    kinds, answer_kinds = {message[0] for message in batch}, {message[0] for message in answer}
+    kinds = {message[0] for message in batch}
+    answer_kinds = {message[0] for message in answer}
     may_be_skipped = m.QUERY in kinds and not EXTENDED_MESSAGES.isdisjoint(kinds) and m.ERROR in answer_kinds
     return kinds <= _ALLOWED_MESSAGES and m.COPY_IN not in answer_kinds and not may_be_skipped
 
@@ -190,10 +193,13 @@ def _is_confirmed(
 
 def _find_transaction_end(messages: Sequence[bytes], prepared: Mapping[bytes, bytes]) -> int | IneligibleReason:
     """Check each statement. Return the index of the first message that can end the transaction, or their number."""
-    tracker, is_block, end = RequestTracker(), False, len(messages)
+    tracker = RequestTracker()
+    is_block = False
+    end = len(messages)
     tracker.texts = get_statement_texts(prepared)
     for index, message in enumerate(messages):
-        kind, controls = message[0], []
+        kind = message[0]
+        controls = []
         response = tracker.track(kind, message, 0, len(message))
         if response is not None and kind in (m.QUERY, m.EXECUTE):
             if response.sql is None:

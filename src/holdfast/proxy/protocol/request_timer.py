@@ -133,7 +133,8 @@ class RequestTimer:
         self.enter(_EXECUTING, now_s)
 
     def _advance(self, now_s: float) -> None:
-        elapsed_s, self._since_s = now_s - self._since_s, now_s
+        elapsed_s = now_s - self._since_s
+        self._since_s = now_s
         if self.phase == _EXECUTING:
             self.execution_s += elapsed_s
         elif self.phase == _QUEUED:
@@ -147,7 +148,8 @@ class RequestTimer:
 
     def scan(self, data: bytes, now_s: float) -> None:
         """Find errors and the ends of requests in output to the client. Only rows may be split between calls."""
-        position, size = self._unscanned_bytes, len(data)
+        position = self._unscanned_bytes
+        size = len(data)
         if position:
             self.output_s = now_s
         while size - position >= 5:
@@ -204,7 +206,8 @@ class RequestTimer:
             if self._failure != _SUCCEEDED:
                 self.histogram.failed_service += self._failure == _FAILED_SERVICE
                 self.histogram.failed_client += self._failure == _FAILED_CLIENT
-        self._transaction_s, self._failure = 0.0, _SUCCEEDED
+        self._transaction_s = 0.0
+        self._failure = _SUCCEEDED
 
     def close(self, now_s: float) -> None:
         """Count the request or transaction that the end of the session interrupts, and nothing afterwards."""
@@ -215,7 +218,8 @@ class RequestTimer:
             self.finish(_IDLE, None, now_s)
         elif self._is_in_transaction:
             self._end_transaction()
-        self.histogram, self._observer = None, _NO_OBSERVER
+        self.histogram = None
+        self._observer = _NO_OBSERVER
 
 
 _NO_OBSERVER: Final = RequestObserver()

@@ -137,7 +137,8 @@ class ResponseTracker:
             parameters.equality_key is None or parameters.equality_key is not reported.equality_key
         ) and not parameters.equals(reported):
             return False
-        self._parameters, self._backend = parameters, backend
+        self._parameters = parameters
+        self._backend = backend
         return True
 
     def buffer_partial(self, data: bytes) -> None:
@@ -168,11 +169,15 @@ class ResponseTracker:
     def feed(self, data: bytes) -> bytes:
         """Process server data and return the bytes to forward. Raises `ProtocolViolationError`."""
         buffer, frames = self._decoder.feed(data)
-        queue, names = self.queue, self._names
-        self.became_idle, self.completed_count = False, 0
+        queue = self.queue
+        names = self._names
+        self.became_idle = False
+        self.completed_count = 0
         self.error = b""
         out = b""  # output that precedes a removed or replaced message
-        previous, begin, end = CONTINUED, 0, 0
+        previous = CONTINUED
+        begin = 0
+        end = 0
         for kind, start, end in frames:
             if kind == CONTINUED or (kind == previous == m.DATA_ROW):
                 continue
@@ -301,10 +306,12 @@ class ResponseTracker:
         elif kind == m.ERROR:
             report = m.read_error_report(body)
             if report.is_fatal:
-                self.abandon_reason, self.fatal = f"{report.severity}: {report.text}", report
+                self.abandon_reason = f"{report.severity}: {report.text}"
+                self.fatal = report
         elif _SYNC_REP_WAIT_ROUTINE.encode() in body and m.read_error_report(body).routine == _SYNC_REP_WAIT_ROUTINE:
             self.abandon_reason = "the wait for synchronous replication was interrupted"
-            self.is_commit_unconfirmed, self.fatal = True, None
+            self.is_commit_unconfirmed = True
+            self.fatal = None
         return self.abandon_reason is not None
 
     def _translate_notification(self, message: bytes) -> bytes:

@@ -135,11 +135,13 @@ class SessionState(SessionStateBase):
         """Have ``names``, or all statements, prepared again before their next use."""
         added = frozenset(filter(self.shapes.get, self.shapes) if names is None else names) - self.stale
         if added:
-            self._outdated, self.stale = self.outdated | added, self.stale | added
+            self._outdated = self.outdated | added
+            self.stale = self.stale | added
 
     def mark_stale(self, names: set[bytes]) -> None:
         """Record the statements that a new server could not prepare with their original shape."""
-        self._outdated, self.substituted = self.outdated or EMPTY_SET, frozenset(names) or EMPTY_SET
+        self._outdated = self.outdated or EMPTY_SET
+        self.substituted = frozenset(names) or EMPTY_SET
         self.stale = self.substituted | self._outdated or EMPTY_SET
 
     def adopt_shape(self, name: bytes, shape: bytes) -> None:
@@ -306,7 +308,8 @@ class SessionState(SessionStateBase):
                 self.settings[key] = _build_set(name, value)
             elif kind == b"privileged":
                 pins.add(PinReason.PRIVILEGED_SETTING)
-        self.pins, self._settings_key_cache = frozenset(pins) or EMPTY_SET, None
+        self.pins = frozenset(pins) or EMPTY_SET
+        self._settings_key_cache = None
 
     @property
     def may_create_temporary(self) -> bool:
@@ -316,7 +319,8 @@ class SessionState(SessionStateBase):
 
     def _advance_wait_for(self, text: str, login: StartupMessage) -> None:
         """Adopt a token that the server reports. It may be another client's, but waiting for more is safe."""
-        reported, current = parse_lsn_token(text), get_wait_for_token(self.proxy_settings, login.parameters)
+        reported = parse_lsn_token(text)
+        current = get_wait_for_token(self.proxy_settings, login.parameters)
         if reported is not None and (current is None or reported > current):
             self.proxy_settings[WAIT_FOR] = f"SET {WAIT_FOR} = '{reported[0]}:{reported[1]}'"
 
@@ -448,7 +452,8 @@ class SessionState(SessionStateBase):
     def _build_prepared_steps(self, names: Iterable[bytes]) -> list[ReplayStep]:
         steps = []
         for name in sorted(names, key=lambda name: not name):  # a Query would drop the unnamed statement
-            message, shape = self.prepared[name], self.shapes.get(name, b"")
+            message = self.prepared[name]
+            shape = self.shapes.get(name, b"")
             parse = b"" if message[0] == m.QUERY else m.parse(name, build_definition(message, shape))
             if not parse:
                 steps.append(ReplayStep(message, name))

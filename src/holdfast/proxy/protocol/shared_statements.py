@@ -140,8 +140,10 @@ class PreparedStatementMap:
         for data, hidden in translation.prefix:
             queue.on_sent(data[0], hidden)
         if response is not None:
-            response.created_name, response.dropped_name = translation.created_name, translation.dropped_name
-            response.used_name, response.client_name = translation.used_name, translation.client_name
+            response.created_name = translation.created_name
+            response.dropped_name = translation.dropped_name
+            response.used_name = translation.used_name
+            response.client_name = translation.client_name
         return b"".join(data for data, _ in translation.prefix) + translation.message
 
     def _update_settings_key(self, queue: ResponseQueue, settings_key: bytes) -> None:
@@ -192,7 +194,8 @@ class PreparedStatementMap:
                 if len(definition) <= _DEFINITION_BYTES_MAX
                 else _long_shared_name_cached(definition, settings_key)
             )
-            self._last_definition, self._last_settings_key = definition, settings_key
+            self._last_definition = definition
+            self._last_settings_key = settings_key
             self._last_shared_name = shared_name
         shape = backend.prepared.get(shared_name)
         if shape is None or shape != shapes.get(batch.name, shape):
@@ -269,7 +272,9 @@ class PreparedStatementMap:
         if (client_name := self._parse_deallocate(sql)) is not None:
             text, prefix = self._translate_deallocate(client_name, backend)
             definition = text + definition[len(sql) :]
-        self._definitions[name], self.has_unconfirmed_changes, self.has_prepared = definition, True, True
+        self._definitions[name] = definition
+        self.has_unconfirmed_changes = True
+        self.has_prepared = True
         if name == _UNNAMED:
             self._has_unnamed = True
             return _Translation(m.parse(name, definition), prefix) if client_name is not None else None

@@ -79,7 +79,8 @@ class SessionStateBase:
 
     def has_same_settings(self, backend: BackendState) -> bool:
         """Return whether the connection has the same settings, applied in the same order."""
-        ours, theirs = self.settings, backend.settings
+        ours = self.settings
+        theirs = backend.settings
         return not (ours or theirs) or list(ours.items()) == list(theirs.items())
 
     def add_prepared(self, name: bytes, parse: bytes) -> None:
@@ -103,7 +104,8 @@ class SessionStateBase:
 
     def get_previous_prepared(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
         """Return `prepared` and `shapes` as at the start of the transaction, whose rollback does not restore them."""
-        prepared, shapes = dict(self.prepared), dict(self.shapes)
+        prepared = dict(self.prepared)
+        shapes = dict(self.shapes)
         for name, previous in (self.previous_prepared or {}).items():
             for values, value in zip((prepared, shapes), previous, strict=True):
                 if value is None:

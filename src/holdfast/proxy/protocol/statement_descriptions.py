@@ -58,7 +58,8 @@ def compute_shape(parameters: bytes, columns: bytes) -> bytes:
     """
     if not columns and parameters == _NO_PARAMETERS:
         return b""
-    digest, position = blake2b(columns[:2], digest_size=_DIGEST_BYTES - _TEXT_DIGEST_BYTES), 2
+    digest = blake2b(columns[:2], digest_size=_DIGEST_BYTES - _TEXT_DIGEST_BYTES)
+    position = 2
     text_digest = blake2b(digest_size=_TEXT_DIGEST_BYTES)
     while position < len(columns):
         (name,), position = m.read_strings(columns, 1, position)

@@ -75,6 +75,8 @@ class TransactionRecord:
 
     def clear(self) -> None:
         self._memory.used_bytes -= self._size_bytes
-        self._size_bytes, self.execution_s, self.discard_reason = 0, 0.0, None
+        self._size_bytes = 0
+        self.execution_s = 0.0
+        self.discard_reason = None
         del self.requests[:]
         del self.responses[:]

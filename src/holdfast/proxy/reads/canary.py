@@ -73,6 +73,7 @@ class CanaryTraffic:
 
     def status(self) -> dict[str, Any]:
         """Return the part of ``/status``. Each of ``counts`` is [fingerprint, is canary, bucket, reads so far]."""
-        route, counts = self.route, [[*key, count] for key, count in self._counts.items()]
+        route = self.route
+        counts = [[*key, count] for key, count in self._counts.items()]
         identity = {"canary_id": route.canary_id, "series": self._series}
         return {**identity, "node": route.node, "share_percent": route.share_percent, "counts": counts}

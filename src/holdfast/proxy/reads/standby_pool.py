@@ -158,7 +158,8 @@ class StandbyPools:
         self._incarnation.request_sample()
 
     def _back_off(self, key: PoolKey) -> None:
-        last, now_s = self._backoffs.get(key), self._clock()
+        last = self._backoffs.get(key)
+        now_s = self._clock()
         if last is None or now_s >= last.until_s:  # concurrent failures count once
             duration_s = INITIAL_BACKOFF_S if last is None else min(2 * last.duration_s, MAX_BACKOFF_S)
             self._backoffs[key] = _Backoff(now_s + duration_s, duration_s)

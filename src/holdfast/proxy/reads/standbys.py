@@ -110,7 +110,8 @@ class _LsnSampler:
         self.task.cancel()
 
     async def _run(self) -> None:
-        replicas, timeouts = self.replicas, ProxyTimeouts()
+        replicas = self.replicas
+        timeouts = ProxyTimeouts()
         while True:
             connection: ServerConnection | None = None
             try:
@@ -129,16 +130,19 @@ class _LsnSampler:
             finally:
                 if connection is not None:
                     connection.drop()
-                self.position, self.connected_tick = None, 0
+                self.position = None
+                self.connected_tick = 0
             self.failures += 1
             replicas.on_sample_failure(self)
             await asyncio.sleep(timeouts.lsn_poll_interval_ms / 1000)
 
     async def _sample(self, connection: ServerConnection) -> None:
-        replicas, target = self.replicas, self.target
+        replicas = self.replicas
+        target = self.target
         self.was_requested = self._sample_requested.is_set()
         self._sample_requested.clear()
-        request_tick, sent_ms = next(replicas.ticks), _now_ms()
+        request_tick = next(replicas.ticks)
+        sent_ms = _now_ms()
         number = replicas.primary.begin_sample() if target.is_primary else 0
         replicas.counters.samples += 1
         rows = await connection.query(_PRIMARY_LSN_SQL if target.is_primary else _REPLAY_LSN_SQL)
@@ -151,12 +155,15 @@ class _LsnSampler:
             )
             replicas.primary.record_sample(number, sent_ms, position, _now_ms(), flushed)
         else:
-            self.confirmed_tick, self.position = request_tick, position
-        self.failures, self.is_down = 0, False
+            self.confirmed_tick = request_tick
+            self.position = position
+        self.failures = 0
+        self.is_down = False
         replicas.on_sample(self)
 
     async def _wait_for_next_sample(self) -> None:
-        newest, timeouts = self.replicas.primary.latest, ProxyTimeouts()
+        newest = self.replicas.primary.latest
+        timeouts = ProxyTimeouts()
         is_behind = newest is not None and self.position is not None and self.position < newest
         is_fast_polling = is_behind and time.monotonic() < self._fast_poll_until_s
         with suppress(TimeoutError):
@@ -330,7 +337,8 @@ class ReadReplicaSet:
         """Update the samplers and members after a routing change."""
         if not self._has_login.is_set():
             return
-        primary, standbys = self.routing.get_primary(), self.routing.list_standbys()
+        primary = self.routing.get_primary()
+        standbys = self.routing.list_standbys()
         if self._primary_sampler is not None and (primary is None or not primary.is_same(self._primary_sampler.target)):
             self._primary_sampler.close()
             self._primary_sampler = None
@@ -352,7 +360,8 @@ class ReadReplicaSet:
         """Set aside a connection that has the session ``state``, until `Endpoint.resume`. Roll back its transaction."""
         server.begin_rollback()
         server.pause_reading(False)
-        server.backend_state.settings, server.parked_statements = dict(state.settings), dict(state.prepared)
+        server.backend_state.settings = dict(state.settings)
+        server.parked_statements = dict(state.prepared)
         self.parked.add(server)
 
     @property
@@ -368,10 +377,12 @@ class ReadReplicaSet:
     def close(self) -> None:
         self._has_login.clear()
         self._credentials = None
-        sampler, self._primary_sampler = self._primary_sampler, None
+        sampler = self._primary_sampler
+        self._primary_sampler = None
         if sampler is not None:
             sampler.close()
-        members, self._members = self._members, []
+        members = self._members
+        self._members = []
         for replica in members:
             replica.close()
 
@@ -394,7 +405,8 @@ class ReadReplicaSet:
         self._wake()
 
     def _wake(self) -> None:
-        waiting, self._sample_waiters = self._sample_waiters, set()
+        waiting = self._sample_waiters
+        self._sample_waiters = set()
         for future in waiting:
             if not future.done():
                 future.set_result(None)
@@ -434,7 +446,8 @@ class ReadReplicaSet:
 
         Such a token cannot be recognized, but everything that it covers has reached this cluster's primary by now.
         """
-        self._move_mark, self._other_epoch = self.mark_write(), max(self._other_epoch, other_epoch)
+        self._move_mark = self.mark_write()
+        self._other_epoch = max(self._other_epoch, other_epoch)
 
     def list_readable(self) -> list[ReadReplica]:
         """Return the standbys within the lag limit, best first."""

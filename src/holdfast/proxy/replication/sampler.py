@@ -68,7 +68,9 @@ class QuorumLsnSampler:
         await asyncio.sleep(max(_MIN_PAUSE_S, due_s - time.monotonic()))
 
     async def close(self) -> None:
-        session, self._http_session, self._socket = self._http_session, None, None
+        session = self._http_session
+        self._http_session = None
+        self._socket = None
         if session is not None:
             await session.close()
 
@@ -76,7 +78,8 @@ class QuorumLsnSampler:
         if (primary := self._routing.get_primary()) is None:
             raise QuorumLsnError("The cluster has no primary.")
         # A socket is reused only after a complete exchange, so that a late response cannot answer another request.
-        socket, self._socket = self._socket, None
+        socket = self._socket
+        self._socket = None
         try:
             async with timeout_unless(
                 lambda: self._routing.get_primary() == primary, _TIMEOUTS.quorum_lsn_timeout_ms / 1000
@@ -98,6 +101,8 @@ class QuorumLsnSampler:
 
     async def _connect(self, api_url: str) -> aiohttp.ClientWebSocketResponse:
         await self.close()
-        self._url, self._http_session = api_url, create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
-        url, headers = build_api_url(api_url, QUORUM_LSN_PATH), self._routing.agent_token.headers
+        self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
+        self._url = api_url
+        url = build_api_url(api_url, QUORUM_LSN_PATH)
+        headers = self._routing.agent_token.headers
         return await self._http_session.ws_connect(url, headers=headers)

@@ -186,7 +186,8 @@ class ReplicationSessions:
                 await self.endpoint.cancel(session.server)
 
     def status(self) -> dict[str, float]:
-        sessions, now_s = list(self), time.monotonic()
+        sessions = list(self)
+        now_s = time.monotonic()
         return {
             "connections": len(sessions),
             "held_bytes": sum(session.queue.held_bytes for session in sessions),
@@ -213,7 +214,10 @@ class ReplicationSession:
         self._sessions = sessions
         self._endpoint = sessions.endpoint
         self._client = client
-        self.server, self.login, self.process_id, self.cancel_key = server, login, process_id, cancel_key
+        self.server = server
+        self.login = login
+        self.process_id = process_id
+        self.cancel_key = cancel_key
         self.queue = OutputQueue()
         self.has_ended = False
         self.is_demoting = False
@@ -242,13 +246,15 @@ class ReplicationSession:
 
     def continue_through_demotion(self) -> bool:
         """Return whether a region switchover keeps this connection open; deliver the rest once the quorum has it."""
-        routing, epoch = self._endpoint.routing, self.server.target.epoch
+        routing = self._endpoint.routing
+        epoch = self.server.target.epoch
         state = routing.cluster_state
         if state is None or state.epoch != epoch or not self._is_relay:
             return False
         if state.is_region_switchover:
             if not self.is_demoting:
-                self.is_demoting, self.queue.is_reply_requested = True, False
+                self.is_demoting = True
+                self.queue.is_reply_requested = False
                 self._update_reading()
             return True
         if not (self.is_demoting and routing.is_demoting):
@@ -313,7 +319,8 @@ class ReplicationSession:
         self._client.close(None if self.queue.is_inside_message else report)
         self._client.abort()
         if report is not None:
-            user, discarded_bytes = self.login.user, self.queue.held_bytes
+            user = self.login.user
+            discarded_bytes = self.queue.held_bytes
             log.info("replication.terminated", user=user, reason=report.text, discarded_bytes=discarded_bytes)
 
     def _fail(self, report: m.ErrorReport) -> None:
@@ -388,7 +395,8 @@ class ReplicationSession:
             self._fail(m.fatal("55000", text, detail=detail, hint=hint))
             return
         self.server.write(self._deferred)
-        self._start_lsn, self._deferred = 0, b""
+        self._start_lsn = 0
+        self._deferred = b""
         self._update_reading()
 
     async def _send_keepalives(self) -> None:

@@ -36,7 +36,8 @@ class AgentToken:
 
     def record_response(self, status: int) -> None:
         """Record the HTTP status returned by a route that requires the token."""
-        was_rejected, self._is_rejected = self._is_rejected, status == 401
+        was_rejected = self._is_rejected
+        self._is_rejected = status == 401
         if not was_rejected and self._is_rejected:
             self.log_findings()
 

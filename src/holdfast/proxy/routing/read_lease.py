@@ -214,7 +214,8 @@ class ReadLease:
             self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
         started_s = self.deadline.now_s()
         try:
-            url, headers = build_api_url(primary.api_url, "/fresh"), self._routing.agent_token.headers
+            url = build_api_url(primary.api_url, "/fresh")
+            headers = self._routing.agent_token.headers
             async with limit_attempt(self._agent_timeout), self._http_session.get(url, headers=headers) as response:
                 if mismatch := describe_version_mismatch(primary.api_url, response.status, response.headers):
                     self._log_limit.write(log.error, "agent.incompatible", error=mismatch)

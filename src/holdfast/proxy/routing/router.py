@@ -100,7 +100,8 @@ class Routing(Versioned):
     def configure_transport(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:
         """Set the Unix socket directories by node and the TLS settings. Return whether they changed."""
         previous = self._sockets, self._tls
-        self._sockets, self._tls = {node: str(directory) for node, directory in sockets.items()}, tls
+        self._sockets = {node: str(directory) for node, directory in sockets.items()}
+        self._tls = tls
         return (self._sockets, self._tls) != previous
 
     def apply(self, change: WatchEvent) -> bool:
@@ -231,7 +232,8 @@ class Routing(Versioned):
     @property
     def primary_state(self) -> ClusterState | None:
         """The cluster state of the region that owns the newest term, or None while that state is unknown."""
-        local, remote = self.cluster_state, self._remote
+        local = self.cluster_state
+        remote = self._remote
         if local is None or local.region is None or local.region.is_primary:
             return local
         if remote is None or remote.state.cluster_id != local.region.peer_id or remote.version[0] < local.region.term:
@@ -282,7 +284,8 @@ class Routing(Versioned):
 
         After a switchover to the other region that is its relay, whose epoch is not known yet.
         """
-        state, remote = self.primary_state, self._remote
+        state = self.primary_state
+        remote = self._remote
         if remote is not None and self.is_demoting:
             return self._build_primary_target(remote.state, remote.state.committed.leader)
         if state is None or state.phase is not EpochPhase.PROMOTING:
@@ -303,8 +306,11 @@ class Routing(Versioned):
         if record is None:
             return None
         node = member.node if remote is None else f"{state.cluster}/{member.node}"
-        host, port, socket_dir = record.postgres_host, record.postgres_port, self._sockets.get(node, "")
-        term, is_remote = 0 if state.region is None else state.region.term, remote is not None
+        host = record.postgres_host
+        port = record.postgres_port
+        socket_dir = self._sockets.get(node, "")
+        term = 0 if state.region is None else state.region.term
+        is_remote = remote is not None
         return ServerTarget(node, host, port, state.epoch, True, record.api_url, socket_dir, self._tls, term, is_remote)
 
     def get_standby_agent_urls(self) -> dict[str, str]:
@@ -337,7 +343,9 @@ class Routing(Versioned):
         cluster_state = self.cluster_state
         if cluster_state is None or (cluster_state.region is not None and cluster_state.region.is_fenced):
             return []
-        epoch, sockets, tls = cluster_state.committed.epoch, self._sockets, self._tls
+        epoch = cluster_state.committed.epoch
+        sockets = self._sockets
+        tls = self._tls
         return [
             ServerTarget(node, record.postgres_host, record.postgres_port, epoch, False, "", sockets.get(node, ""), tls)
             for node, record in sorted(self._records.items())

@@ -35,8 +35,11 @@ class CanaryController:
         sessions: Collection[Session],
         reconnect: Callable[[Callable[[ServerConnection], bool]], None],
     ) -> None:
-        self._key, self._replicas, self._observer = keys.canary_route, replicas, observer
-        self._sessions, self._reconnect = sessions, reconnect
+        self._key = keys.canary_route
+        self._replicas = replicas
+        self._observer = observer
+        self._sessions = sessions
+        self._reconnect = reconnect
         self._is_running = asyncio.Event()
         self._requests: dict[Session, tuple[bytes, float]] = {}
 
@@ -89,7 +92,9 @@ class CanaryController:
 
     def _record_unfinished(self, traffic: CanaryTraffic) -> None:
         """Count each read that has run since the last call. A statement that never ends would otherwise go unseen."""
-        now_s, earlier, self._requests = time.monotonic(), self._requests, {}
+        now_s = time.monotonic()
+        earlier = self._requests
+        self._requests = {}
         for session in self._sessions:
             timer = session.timer
             if timer.request and timer.phase == EXECUTING and timer.server and not timer.server.target.is_primary:

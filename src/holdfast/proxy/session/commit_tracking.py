@@ -82,7 +82,8 @@ class CommitTracking:
 
     def _track_start(self, server: ServerConnection, kind: int, response: PendingResponse, sql: bytes) -> bytes:
         """Handle the first message of a batch."""
-        queue, statement_kind = self._session.response_queue, classify_statement(sql)
+        queue = self._session.response_queue
+        statement_kind = classify_statement(sql)
         is_commit = statement_kind is StatementKind.COMMIT and queue.status == m.IN_TRANSACTION
         may_call = not response.name or self._sent_token is not None  # a named Parse may only prepare
         if is_commit and queue.writes == Writes.CERTAIN and may_call:
@@ -100,9 +101,11 @@ class CommitTracking:
         return b""
 
     def _track_execute(self, server: ServerConnection, response: PendingResponse) -> bytes:
-        batch, queue = self._batch, self._session.response_queue
+        batch = self._batch
+        queue = self._session.response_queue
         statement_kind = classify_statement(response.sql or b"")
-        is_first, batch.last = batch.last is None, response
+        is_first = batch.last is None
+        batch.last = response
         batch.writes_at_commit |= writes_at_commit(response.sql or b"")
         if batch.commit is not None:  # two transactions in one batch: one token cannot resolve both
             batch.commit.token = None
@@ -144,7 +147,8 @@ class CommitTracking:
     def _create_token(self, server: ServerConnection) -> tuple[CommitToken, bytes]:
         """Return a token and the content of its WAL message."""
         session = self._session
-        tracker, pid = session.endpoint.commit_tracker, server.process_id
+        tracker = session.endpoint.commit_tracker
+        pid = server.process_id
         text, epoch, lsn = self._sent_token or tracker.issue_token(server.target.epoch, pid, server.checked_s)
         token = CommitToken(text.decode(), epoch, max(Lsn(lsn), server.checked_lsn), pid)
         return token, session.build_token_content(text)

@@ -46,7 +46,8 @@ class SessionTimeoutEnforcer:
         """Check sessions forever. Like the agents, skip checks during a change of primary and in maintenance mode."""
         while True:
             await asyncio.sleep(self._timeouts().limit_check_interval_ms / 1000)
-            policy, cluster_state = self._routing.policy, self._routing.primary_state
+            policy = self._routing.policy
+            cluster_state = self._routing.primary_state
             is_serving = cluster_state is not None and cluster_state.phase is EpochPhase.SERVING
             if is_serving and policy.has_session_limits and not policy.paused:
                 self._check_sessions(time.monotonic() * 1000)
@@ -55,7 +56,8 @@ class SessionTimeoutEnforcer:
 
     def _check_sessions(self, now_ms: float) -> None:
         classes = self._routing.policy.get_traffic_classes()
-        previous, self._first_seen_ms = self._first_seen_ms, {}
+        previous = self._first_seen_ms
+        self._first_seen_ms = {}
         for session in list(self._sessions):
             wait = session.get_server_wait()
             if wait is None:

@@ -209,7 +209,8 @@ class FastPath(SessionBase):
 
     def _dispatch_server_data(self, data: bytes) -> None:
         self._stats.sent_bytes += len(data)
-        batch, now_s = self.fast_batch, syscalls.monotonic()
+        batch = self.fast_batch
+        now_s = syscalls.monotonic()
         if (
             batch.data
             and (self._route_cache.lease_deadline.is_valid_at(now_s) if self.routed is None else _is_complete(data))
@@ -218,7 +219,8 @@ class FastPath(SessionBase):
             response = batch.process_response(data)
             if batch.is_done and response is not None and self.server is not None:
                 # A frequent statement in a database without hazards is not even recorded.
-                catalog, activity = self.catalog, self.activity
+                catalog = self.catalog
+                activity = self.activity
                 shape = headers.hash_shape(batch.data, 5) if batch.is_simple else headers.hash_shape(batch.sql, 0)
                 is_exempt = catalog.counts[shape] == 255 and now_s < catalog.due_s and not catalog.has_hazards
                 if is_exempt and not (activity.texts or activity.needs_review):
@@ -274,12 +276,10 @@ class FastPath(SessionBase):
 
     def _check_fast_path_ready(self) -> bool:
         """Return whether nothing is in progress and no session state requires the general path."""
-        pool_handle, server, replies, response_queue = (
-            self.pool_handle,
-            self.server,
-            self.replies,
-            self.replies.queue,
-        )
+        pool_handle = self.pool_handle
+        server = self.server
+        replies = self.replies
+        response_queue = self.replies.queue
         self.state.last_parse = None
         self._is_fast_path_ready = (
             self.is_fast_path_allowed
@@ -300,7 +300,9 @@ class FastPath(SessionBase):
 
     def _try_forward(self, data: bytes, now_s: float) -> bool:
         """Send or queue ``data`` if it is a common batch; return False if the general path must handle it."""
-        batch, pool_handle, server = self.fast_batch, self.pool_handle, self.server
+        batch = self.fast_batch
+        pool_handle = self.pool_handle
+        server = self.server
         is_acquired = False
         if not batch.try_begin(data, self.requests.texts):
             return False
@@ -328,7 +330,8 @@ class FastPath(SessionBase):
             server = self._acquire_server_fast(pool_handle, now_s)
             is_acquired = server is not None
             if server is None and not self.permit.is_admitted:
-                reusable_waiter, self._reusable_waiter = self._reusable_waiter, None
+                reusable_waiter = self._reusable_waiter
+                self._reusable_waiter = None
                 if self._is_known_available(now_s):
                     self._waiter = pool_handle.pool.enqueue_if_exhausted(self, reusable_waiter, now_s)
                     if (
@@ -378,7 +381,8 @@ class FastPath(SessionBase):
     def _on_admission_result(self, future: AdmissionFuture) -> None:
         if self._admission_future is not future:  # a task has taken over the wait
             return
-        self._admission_future, refusal = None, future.result()
+        refusal = future.result()
+        self._admission_future = None
         if refusal is not None:
             self._on_admission_rejected(refusal)
         elif not self.resume_after_admission():
@@ -397,7 +401,8 @@ class FastPath(SessionBase):
 
     def resume_after_admission(self) -> bool:
         """Send the admitted batch or queue it for a connection; return False if neither is possible."""
-        pool_handle, now_s = self.pool_handle, syscalls.monotonic()
+        pool_handle = self.pool_handle
+        now_s = syscalls.monotonic()
         if (
             pool_handle is None
             or self.is_client_backlogged
@@ -408,7 +413,8 @@ class FastPath(SessionBase):
         server = self._acquire_server_fast(pool_handle, now_s)
         if server is not None:
             return self._send(server, True, now_s)
-        reusable_waiter, self._reusable_waiter = self._reusable_waiter, None
+        reusable_waiter = self._reusable_waiter
+        self._reusable_waiter = None
         self._waiter = pool_handle.pool.enqueue_first_if_exhausted(self, reusable_waiter, now_s)
         return self._waiter is not None
 
@@ -426,7 +432,10 @@ class FastPath(SessionBase):
 
     def _send(self, server: ServerConnection, is_idle: bool, now_s: float) -> bool:
         """Send the fast batch; return False if it cannot be translated or is not admitted."""
-        batch, pool_handle, permit, admission = self.fast_batch, self.pool_handle, self.permit, self._admission
+        batch = self.fast_batch
+        pool_handle = self.pool_handle
+        permit = self.permit
+        admission = self._admission
         data: bytes | None = batch.data
         if pool_handle is not None and not batch.is_simple:
             data = pool_handle.names.translate_fast(
@@ -483,7 +492,8 @@ class FastPath(SessionBase):
 
     def _add_token(self, server: ServerConnection, data: bytes) -> bytes:
         """Return ``data`` with a commit token, if the fast batch needs one."""
-        batch, argument_count = self.fast_batch, server.backend_state.token_argument_count
+        batch = self.fast_batch
+        argument_count = server.backend_state.token_argument_count
         has_written = self.replies.queue.writes == _CERTAIN_WRITES
         if not (argument_count and batch.needs_token(has_written)):
             return data
@@ -513,7 +523,9 @@ class FastPath(SessionBase):
         self._stats.wait_ms += (now_s - waiter.since_s) * 1000
         if waiter.is_held:
             release_hold(self.endpoint, waiter, self.permit.traffic_class)
-        pool_handle, replies, batch = self.pool_handle, self.replies, self.fast_batch
+        pool_handle = self.pool_handle
+        replies = self.replies
+        batch = self.fast_batch
         is_ready = (
             pool_handle is not None
             and self._route_cache.lease_deadline.is_valid_at(now_s)
@@ -545,7 +557,8 @@ class FastPath(SessionBase):
 
     def on_wait_timeout(self) -> None:
         """Reject the batch, whose wait for a pooled connection has timed out."""
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
+        self._waiter = None
         if waiter is not None and waiter.is_held:
             release_hold(self.endpoint, waiter, self.permit.traffic_class)
         pool = self.pool_handle.pool if self.pool_handle is not None else None
@@ -554,8 +567,10 @@ class FastPath(SessionBase):
 
     def _complete_batch(self, batch: FastBatch, now_s: float) -> None:
         """Apply the effects of the completed batch, as the general path would have."""
-        pool_handle, state = self.pool_handle, self.state
-        recorder, self._result_recorder = self._result_recorder, None
+        pool_handle = self.pool_handle
+        state = self.state
+        recorder = self._result_recorder
+        self._result_recorder = None
         if recorder is not None and batch.status == _IDLE:
             recorder.finish()
         batch.is_parse_recorded = batch.parse_end > 0 and state.last_parse is batch.parse
@@ -582,7 +597,8 @@ class FastPath(SessionBase):
         ):
             pool_handle.names.reconcile(state.prepared)
         response_queue = self.replies.queue
-        previous_status, response_queue.status = response_queue.status, batch.status
+        previous_status = response_queue.status
+        response_queue.status = batch.status
         if batch.status != _IDLE:
             self.permit.mark_idle(now_s * 1000)
             if batch.bind_end:
@@ -640,24 +656,31 @@ class FastPath(SessionBase):
         if not batch.data:
             return
         if self._admission_future is not None:
-            data, future, self._admission_future = batch.data, self._admission_future, None
+            data = batch.data
+            future = self._admission_future
+            self._admission_future = None
             batch.reset()
             self._wait_for_admission_in_task(data, future)
             return
         if self._waiter is not None:
-            data, waiter, self._waiter = batch.data, self._waiter, None
+            data = batch.data
+            waiter = self._waiter
+            self._waiter = None
             batch.reset()
             waiter.switch_to_task()
             self._wait_for_server_in_task(data, waiter)
             return
         self._result_recorder = None
-        data, server, response_queue = batch.data, self.server, self.replies.queue
+        data = batch.data
+        server = self.server
+        response_queue = self.replies.queue
         self.attempt.sent = data if batch.is_response_unsent else None
         self.attempt.blocks_input = self.routed is not None
         if not batch.is_done:
             self.activity.add(batch.text)
         messages, received, rest = batch.export_progress()
-        token, token_row = batch.token, batch.token_row
+        token = batch.token
+        token_row = batch.token_row
         batch.reset()
         for kind, start, end in messages:
             response = self.requests.track(kind, data, start, end)

@@ -23,7 +23,9 @@ RESTORED_NOTICE: Final = m.ErrorReport(
 
 def list_fatal_pins(session: SessionView) -> list[str]:
     """Return the pins that end the session if its server is lost."""
-    state, endpoint, login = session.state, session.endpoint, session.login
+    state = session.state
+    endpoint = session.endpoint
+    login = session.login
     is_restored = (
         state.channels
         and endpoint.kind is EndpointKind.WRITE

@@ -59,7 +59,8 @@ class Preflight:
         return register_injected(self._session.response_queue, injected) + m.message(m.FLUSH)
 
     def end_stall(self, stall: StalledMessage) -> None:
-        self.stall, message = None, stall.message
+        self.stall = None
+        message = stall.message
         if self._session.response_queue.is_skipping:
             self._probe = None
             if message.startswith(b"Q") and not stall.was_in_batch:
@@ -70,7 +71,8 @@ class Preflight:
     def abandon_stall(self, stall: StalledMessage) -> None:
         """Disregard the proxy's own messages to a lost server: the stalled message was never sent."""
         self.end_stall(stall)
-        self._probe, response_queue = None, self._session.response_queue
+        self._probe = None
+        response_queue = self._session.response_queue
         if not response_queue.is_skipping:
             response_queue.in_batch = stall.was_in_batch
             if not response_queue.in_batch and all(response.is_hidden for response in response_queue.pending()):
@@ -86,7 +88,8 @@ class Preflight:
         """Return a Describe to send after a forwarded Parse; nothing if the client's next message is one."""
         name = response.name
         if response.state is ResponseState.DESCRIBE:
-            response.shape_targets, self._next_describe = self._next_describe, None
+            response.shape_targets = self._next_describe
+            self._next_describe = None
         elif name is None or not has_fixed_shape(response.sql or b""):
             return b""
         elif buffer.startswith(m.describe_statement(name), end):
@@ -121,7 +124,8 @@ class Preflight:
         The client's next message is at ``buffer[end:]``.
         """
         session = self._session
-        probe, self._probe = self._probe, None
+        probe = self._probe
+        self._probe = None
         state = session.state
         name = _parse_statement_name(message)
         is_sql = name is None
@@ -149,7 +153,8 @@ class Preflight:
     def _verify_shared(
         self, names: PreparedStatementMap, name: bytes, backend_state: BackendState
     ) -> OutgoingMessages | None:
-        state, response_queue = self._session.state, self._session.response_queue
+        state = self._session.state
+        response_queue = self._session.response_queue
         shape = state.shapes.get(name, b"")
         if names.is_ready(name, shape, backend_state, response_queue, state.settings_key):
             return None
@@ -167,7 +172,8 @@ class Preflight:
     def _prepare_outdated(self, name: bytes, shape: bytes, backend_state: BackendState) -> OutgoingMessages | None:
         """Prepare and describe a statement again. The locks that this takes fix its shape for the transaction."""
         session = self._session
-        state, queue = session.state, session.response_queue
+        state = session.state
+        queue = session.response_queue
         if queue.head is not None:
             return []  # a pending message may deallocate it
         if queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated:

@@ -138,7 +138,8 @@ def _begins_transaction(buffer: bytes, start: int, texts: Mapping[bytes, bytes])
 
 def _rate_objects(catalog: CatalogCheckSchedule, code: bytes, sql: bytes) -> PrimaryNeed:
     """Rate the user-defined objects that a statement names."""
-    hazards, need = catalog.hazards, PrimaryNeed.NONE
+    hazards = catalog.hazards
+    need = PrimaryNeed.NONE
     if hazards.is_named_in(sql):
         need = PrimaryNeed.REQUIRED if hazards.rate(code, sql) is StateChangeRisk.OPAQUE else PrimaryNeed.PREFERRED
     if hazards.primary_only is not None:

@@ -35,7 +35,8 @@ class StaleResults:
     __slots__ = ("_pool_key", "_session")
 
     def __init__(self, session: SessionView) -> None:
-        self._session, login = session, session.login
+        self._session = session
+        login = session.login
         self._pool_key: PoolKey = make_pool_key(login.user, login.database, login.parameters.items())
 
     def start_recording(self, batch: FastBatch) -> ResultRecorder | None:
@@ -73,7 +74,9 @@ class StaleResults:
     def find(self, data: bytes) -> StaleResult | None:
         """Return the cached result for the batch in ``data``, if the session may receive it."""
         session = self._session
-        state, response_queue, batch = session.state, session.response_queue, FastBatch()
+        state = session.state
+        response_queue = session.response_queue
+        batch = FastBatch()
         if state.pins or response_queue.status != m.IDLE or not response_queue.is_between_statements:
             return None
         if get_wait_for_token(state.proxy_settings, session.login.parameters) is not None:

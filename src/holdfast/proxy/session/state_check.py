@@ -97,12 +97,15 @@ class StateCheck:
         inspection = Inspection(self._check_state(server, terminate), server.write)
         if inspection.is_done:
             return False
-        self.inspection, self.deferred_response = inspection, response
+        self.inspection = inspection
+        self.deferred_response = response
         return True
 
     def _needs_catalog(self, now_s: float) -> bool:
-        activity, state = self._session.activity, self._session.state
-        has_run_ddl, state.has_run_ddl = state.has_run_ddl, False
+        activity = self._session.activity
+        state = self._session.state
+        has_run_ddl = state.has_run_ddl
+        state.has_run_ddl = False
         activity.is_infrequent |= has_run_ddl
         catalog = self._session.catalog
         if has_run_ddl and (activity.usage is not None or any(map(catalog.hazards.may_grow_with, activity.texts))):
@@ -125,7 +128,9 @@ class StateCheck:
 
     def _check_state(self, server: ServerConnection, terminate: Callable[[m.ErrorReport], None]) -> InspectionSteps:
         session = self._session
-        state, catalog, now_s = session.state, session.catalog, time.monotonic()
+        state = session.state
+        catalog = session.catalog
+        now_s = time.monotonic()
         must_query = state.pins != self._verified_pins or PinReason.UNVERIFIED in state.pins
         must_query |= PinReason.LISTEN in state.pins and not state.channels
         was_hidden = self.hides_warnings(server)
@@ -168,13 +173,16 @@ class StateCheck:
                     is_own = yield from _is_reproduced(rows, names, own_settings.values())
                 if not is_own:
                     terminate(_UNVERIFIED_STATE_ERROR)
-            self._verified_pins, server.has_unverified_state = state.pins, False
+            self._verified_pins = state.pins
+            server.has_unverified_state = False
         session.activity.clear()
 
     def hides_warnings(self, server: ServerConnection) -> bool:
         """Return whether warnings may be suppressed, and flag the session if a routine that it uses can do so."""
         session = self._session
-        requests, activity, quiet = session.requests, session.activity, session.catalog.hazards.warning_suppressors
+        requests = session.requests
+        activity = session.activity
+        quiet = session.catalog.hazards.warning_suppressors
         if (requests.commit_flags | server.commit_flags) & HIDES_WARNINGS:
             return True
         if quiet is None or (activity.usage is None and not any(map(quiet.is_named_in, activity.texts))):
@@ -191,7 +199,8 @@ class StateCheck:
     def verify_deferred_commit(self, inspection: Inspection, complete: Callable[[Inspection], None]) -> bool:
         """Start the verification that the deferred response needs, if any; return whether the response must wait."""
         session = self._session
-        server, verifier = session.server, session.endpoint.commit_verifier
+        server = session.server
+        verifier = session.endpoint.commit_verifier
         if not self._is_commit_unverified or server is None:
             return False
         requirement = verifier.choose_requirement(server, session.requests.commit_flags, session.sent_s, lambda: False)

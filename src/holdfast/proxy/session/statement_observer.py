@@ -32,24 +32,31 @@ class StatementObserver(RequestObserver):
 
     def __init__(self, spans: SpanWriter | None) -> None:
         super().__init__()
-        self._spans, self.is_tracing = spans, spans is not None
+        self._spans = spans
+        self.is_tracing = spans is not None
         self.rate_limited_count = 0
         """Statements that got no span because of ``proxy.max_traced_statements_per_s``."""
         self._log_limit = LogRateLimiter()
-        self._spans_per_s, self._slow_query_s = 0, math.inf
+        self._spans_per_s = 0
+        self._slow_query_s = math.inf
         self._canary: CanaryTraffic | None = None
-        self._window_ends_s, self._window_count = -math.inf, 0
+        self._window_ends_s = -math.inf
+        self._window_count = 0
 
     def configure(self, slow_query_ms: int, spans_per_s: int) -> None:
-        self._slow_query_s, self._spans_per_s = slow_query_ms / 1000 or math.inf, spans_per_s
+        self._slow_query_s = slow_query_ms / 1000 or math.inf
+        self._spans_per_s = spans_per_s
         self.set_canary(self._canary)
 
     def set_canary(self, canary: CanaryTraffic | None) -> None:
         """Receive every request while a canary runs. This needs no further check in the compiled timer."""
-        self._canary, self.slow_s = canary, self._slow_query_s if canary is None else 0.0
+        self._canary = canary
+        self.slow_s = self._slow_query_s if canary is None else 0.0
 
     async def close(self) -> None:
-        spans, self._spans, self.is_tracing = self._spans, None, False
+        spans = self._spans
+        self._spans = None
+        self.is_tracing = False
         if spans is not None:
             await spans.close()
 
@@ -79,7 +86,8 @@ class StatementObserver(RequestObserver):
         if is_due and parent is None:
             self.next_sample_s = now_s + SAMPLE_INTERVAL_S
         if now_s >= self._window_ends_s:
-            self._window_ends_s, self._window_count = now_s + 1, 0
+            self._window_ends_s = now_s + 1
+            self._window_count = 0
         self._window_count += 1
         self.rate_limited_count += self._window_count > self._spans_per_s
         return self._window_count <= self._spans_per_s
@@ -95,7 +103,8 @@ def find_text(timer: RequestTimer) -> bytes:
 
 def _describe(timer: RequestTimer, sql: bytes) -> TimedStatement:
     session: SessionView = timer.session
-    client, server = session.client.build_identity(session.login), timer.server
+    client = session.client.build_identity(session.login)
+    server = timer.server
     query_id, text = fingerprint(sql)
     if (end := sql.find(b"\\'", 0, READ_BYTES_MAX)) >= 0:
         # Whether this quote ends a constant depends on standard_conforming_strings, so the rest may be a value.

@@ -94,7 +94,8 @@ class Admission(AdmissionBase):
         self.on_promotion: Callable[[], None] = lambda: None
         self._has_work = asyncio.Event()
         self.ramp_active = asyncio.Event()
-        self._load, self._load_received_ms = UNKNOWN_LOAD, -math.inf
+        self._load = UNKNOWN_LOAD
+        self._load_received_ms = -math.inf
         self._quota_timer: asyncio.TimerHandle | None = None
         self.group = group or WorkerGroup()
         self.limit: int | None = None
@@ -224,7 +225,8 @@ class Admission(AdmissionBase):
     def apply_policy(self, policy: Policy) -> None:
         if policy == self._policy:
             return
-        self._policy, self._classes = policy, policy.get_traffic_classes()
+        self._policy = policy
+        self._classes = policy.get_traffic_classes()
         self.version += 1
         with_quotas = self._classes if policy.admission else {n: c.without_quotas for n, c in self._classes.items()}
         self.limiter.update_classes(with_quotas)
@@ -252,7 +254,8 @@ class Admission(AdmissionBase):
         concurrency = self.ramp.baseline if self.ramp is not None else self.own_baseline + self.sibling_baseline
         if self.ramp is None:
             self._baseline_latency_ms = self._baseline.latency_ms
-        start_percent, window_ms = self._policy.ramp_start_percent, self._policy.ramp_window_s * 1000
+        start_percent = self._policy.ramp_start_percent
+        window_ms = self._policy.ramp_window_s * 1000
         previous_ramp = self.ramp
         max_limit = self._policy.max_concurrent_statements
         self.ramp = start_ramp(
@@ -270,7 +273,8 @@ class Admission(AdmissionBase):
 
     def update_server_load(self, load: ServerLoad, epoch: int) -> None:
         if epoch == self.epoch:
-            self._load, self._load_received_ms = load, _now_ms()
+            self._load = load
+            self._load_received_ms = _now_ms()
 
     def apply_ramp_request(self, request: RampAction) -> None:
         """Apply an operator's request to the active ramp, if any."""
@@ -302,7 +306,8 @@ class Admission(AdmissionBase):
         self._pressure.sample(self.limiter.waiting, sum(queue.rejected for queue in self.limiter.queues.values()))
         if self.ramp is not None:
             return  # a ramp's limits and a cold server's latency would distort the baseline
-        done, median_ms = len(self.limiter.durations_ms), compute_median(self.limiter.durations_ms)
+        done = len(self.limiter.durations_ms)
+        median_ms = compute_median(self.limiter.durations_ms)
         self.limiter.durations_ms.clear()
         if self.is_server_unavailable() or (self.limiter.in_flight and not done):
             return  # so would a missing or unresponsive primary
@@ -343,7 +348,8 @@ class Admission(AdmissionBase):
             )
 
     def _end_ramp(self, rule: str, health: RampStepHealth | None = None) -> None:
-        ramp, self.ramp = self.ramp, None
+        ramp = self.ramp
+        self.ramp = None
         self.ramp_active.clear()
         self._begin_step()
         if ramp is not None:
@@ -376,7 +382,9 @@ class Admission(AdmissionBase):
         return {"percent": ramp.percent, "limit": ramp.limit, "baseline": ramp.baseline}
 
     def status(self) -> dict[str, Any]:
-        limiter, ramp, now_ms = self.limiter, self.ramp, _now_ms()
+        limiter = self.limiter
+        ramp = self.ramp
+        now_ms = _now_ms()
         return {
             "limit": self.limit,
             "in_flight": limiter.in_flight,
@@ -413,7 +421,8 @@ class Admission(AdmissionBase):
 
 def build_rejection_error(refusal: AdmissionRejection) -> m.ErrorReport:
     """Build the error for a rejected statement. Its ``DETAIL`` field is machine-readable."""
-    name, quota = refusal.traffic_class, refusal.exceeded_quota
+    name = refusal.traffic_class
+    quota = refusal.exceeded_quota
     reason = "the database is busy" if quota is None else f"{quota} (quota of class {name})"
     if refusal.waited_ms is None:
         sqlstate = SQLSTATE_QUEUE_FULL

@@ -245,7 +245,8 @@ class Quarantine(OptionalFeature):
 
     def on_batch_end(self, quarantine_permit: QuarantinePermit, *, failed: bool) -> None:
         """Release the permit after its batch, and count a successful execution toward the end of probation."""
-        entry, quarantine_permit.entry = quarantine_permit.entry, None
+        entry = quarantine_permit.entry
+        quarantine_permit.entry = None
         if entry is None:
             return
         if failed or not quarantine_permit.is_executed:
@@ -266,7 +267,8 @@ class Quarantine(OptionalFeature):
         if quarantine_permit.timer is not None:
             quarantine_permit.timer.cancel()
         quarantine_permit.future = quarantine_permit.timer = None
-        released_entry, quarantine_permit.entry = quarantine_permit.entry, None
+        released_entry = quarantine_permit.entry
+        quarantine_permit.entry = None
         if released_entry is not None:
             released_entry.probation.release()
             self._admit_waiters(released_entry)
@@ -405,11 +407,14 @@ class Quarantine(OptionalFeature):
 
 def _admit(quarantine_permit: QuarantinePermit, entry: _QuarantineEntry, *, is_executed: bool) -> None:
     entry.probation.admit()
-    quarantine_permit.entry, quarantine_permit.since_ms, quarantine_permit.is_executed = entry, _now_ms(), is_executed
+    quarantine_permit.entry = entry
+    quarantine_permit.since_ms = _now_ms()
+    quarantine_permit.is_executed = is_executed
 
 
 def _resolve_waiter(quarantine_permit: QuarantinePermit, report: m.ErrorReport | None) -> None:
-    future, quarantine_permit.future = quarantine_permit.future, None
+    future = quarantine_permit.future
+    quarantine_permit.future = None
     if quarantine_permit.timer is not None:
         quarantine_permit.timer.cancel()
         quarantine_permit.timer = None

@@ -54,7 +54,8 @@ async def cancel_excess(executions: Iterable[RunningExecution], log_in: LogIn) -
     for execution in executions:
         if (server := execution.find_interruptible()) is not None:
             by_login[server.target, server.user, server.database].append((execution, server))
-    count, timeout_ms = 0, ProxyTimeouts().interrupt_timeout_ms
+    count = 0
+    timeout_ms = ProxyTimeouts().interrupt_timeout_ms
     for (target, user, database), candidates in by_login.items():
         try:
             connection = await log_in(target, {"user": user, "database": database}, timeout_ms)
@@ -69,7 +70,8 @@ async def cancel_excess(executions: Iterable[RunningExecution], log_in: LogIn) -
 
 
 async def _cancel(connection: ServerConnection, executions: list[tuple[RunningExecution, ServerConnection]]) -> int:
-    callbacks, is_settled = [execution.interrupt() for execution, _ in executions], False
+    callbacks = [execution.interrupt() for execution, _ in executions]
+    is_settled = False
     pids = ",".join(str(server.process_id) for _, server in executions)
     writing_pids = ",".join(str(server.process_id) for execution, server in executions if execution.keeps_deadlocking)
     try:

@@ -59,8 +59,10 @@ _TIMEOUTS: Final = ProxyTimeouts()
 _CONTROL_INTERVAL_MS: Final = 1000
 _COUNTING_MS: Final = 10_000
 """Time over which deadlocks are counted, and in which unused burst windows halve."""
-_REQUEUE_AGE_MS, _REQUEUE_RATIO = 300, 0.5
-_RECOVERY_SHARE, _RECOVERY_MS = 0.15, 3500
+_REQUEUE_AGE_MS = 300
+_REQUEUE_RATIO = 0.5
+_RECOVERY_SHARE = 0.15
+_RECOVERY_MS = 3500
 """Smallest budget while executions from before the limit are running, and for some time afterwards.
 
 The damage that they do, and the backlog that they leave, say nothing about the budget.
@@ -73,7 +75,8 @@ _EXCLUDED_MS: Final = 10_000
 """Time after an expensive execution in which a session does not count as protected: it would only wait more."""
 _WAITING_TRIALS_MAX: Final = 2
 """Concurrent trials of sessions that were already waiting, many of which may be expensive."""
-_DEADLOCKS_MIN, _EXECUTIONS_PER_DEADLOCK = 3, 20
+_DEADLOCKS_MIN = 3
+_EXECUTIONS_PER_DEADLOCK = 20
 _INFREQUENT_QUERIES: Final = Fingerprint("infrequent", "expensive statements that differ from each other")
 
 
@@ -156,8 +159,10 @@ class Throttle:
         self.counter = self.bursts.counter
         self.routed_sessions: dict[ThrottledSession, None] = {}
         """The sessions of the read-write port that have lately used a standby, where they need no admission permit."""
-        self._admission, self._orphans = admission, orphans
-        self._has_pool_waiters, self._log_in = has_pool_waiters, log_in
+        self._admission = admission
+        self._orphans = orphans
+        self._has_pool_waiters = has_pool_waiters
+        self._log_in = log_in
         self._requeue_task: asyncio.Task[None] | None = None
         self.mode = ThrottlingMode.ON
         self.report = ThrottleReport(uuid4().hex)
@@ -173,7 +178,8 @@ class Throttle:
         self._servers: dict[str, _Server] = {}
         self._last_cpus = 0.0
         self._restriction: WriteRestriction | None = None
-        self._restriction_epoch, self._restriction_ms = 0, -math.inf
+        self._restriction_epoch = 0
+        self._restriction_ms = -math.inf
         self._budget = self._class_limit = 1.0
         self._sampled_ms = self._controlled_ms = self._rotated_ms = _now_ms()
         self._recovered_ms = -math.inf
@@ -220,7 +226,9 @@ class Throttle:
         return self._restriction if is_recent and self._restriction_epoch == self._admission.epoch else None
 
     def restrict_writes(self, restriction: WriteRestriction | None, epoch: int) -> None:
-        self._restriction, self._restriction_epoch, self._restriction_ms = restriction, epoch, _now_ms()
+        self._restriction = restriction
+        self._restriction_epoch = epoch
+        self._restriction_ms = _now_ms()
 
     # The sessions' interface
 
@@ -359,11 +367,13 @@ class Throttle:
     def _schedule(self, query: _ThrottledQuery) -> None:
         if query.timer is not None:
             query.timer.cancel()
-        pause_ms, loop = query.limit.get_pause_ms(), asyncio.get_running_loop()
+        pause_ms = query.limit.get_pause_ms()
+        loop = asyncio.get_running_loop()
         query.timer = None if pause_ms is None else loop.call_later((pause_ms + 1) / 1000, self._start_waiting, query)
 
     def _reject(self, query: _ThrottledQuery, sqlstate: str, reason: str) -> m.ErrorReport:
-        name, retry_ms = query.key.traffic_class, compute_retry_ms(RETRY_MAX_MS, random.random())
+        name = query.key.traffic_class
+        retry_ms = compute_retry_ms(RETRY_MAX_MS, random.random())
         if (queue := self._admission.limiter.queues.get(name)) is not None:
             queue.rejected += 1
         return m.error(
@@ -544,7 +554,8 @@ class Throttle:
     # Control
 
     def _control(self, now_ms: float) -> None:
-        interval_ms, self._controlled_ms = now_ms - self._controlled_ms, now_ms
+        interval_ms = now_ms - self._controlled_ms
+        self._controlled_ms = now_ms
         self.routed_sessions = {s: None for s in self.routed_sessions if _is_active(s.usage, now_ms)}
         if self.mode is ThrottlingMode.OFF:
             return
@@ -618,11 +629,13 @@ class Throttle:
         is_quiet &= not is_outage
         best = replace(self.report, protected_weight=0, protected_per_s=0.0, service_ratio=TARGET_RATIO)
         for name, queue in queues.items():
-            monitor, is_blocked = self._monitors[name], self._is_blocked(name, queue)
+            monitor = self._monitors[name]
+            is_blocked = self._is_blocked(name, queue)
             if queue.completed or not is_outage:  # otherwise the class would lose its baseline and its priority
                 interval_s = interval_ms / 1000
                 monitor.add(queue.completed, queue.completed_ms, interval_s, is_quiet=is_quiet, is_blocked=is_blocked)
-            queue.completed, queue.completed_ms = 0, 0.0
+            queue.completed = 0
+            queue.completed_ms = 0.0
             if monitor.per_s and (queue.settings.weight, -monitor.ratio) > (best.protected_weight, -best.service_ratio):
                 best = ThrottleReport(best.proxy, 0, 0, queue.settings.weight, monitor.per_s, monitor.ratio)
         return replace(
@@ -699,7 +712,8 @@ class Throttle:
                 queue.throttle_limit = int(self._class_limit)
 
     def _expire_waiting(self, query: _ThrottledQuery, now_ms: float) -> None:
-        limit, timeout_ms = query.limit, _TIMEOUTS.throttle_wait_timeout_ms
+        limit = query.limit
+        timeout_ms = _TIMEOUTS.throttle_wait_timeout_ms
         for permit in [p for p in (*limit.waiting_with_locks, *limit.waiting) if now_ms - p.since_ms >= timeout_ms]:
             limit.remove(permit, now_ms)
             reason = f"the statement has waited for {timeout_ms} ms"

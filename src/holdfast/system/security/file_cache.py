@@ -47,10 +47,15 @@ class FileCache(Generic[T]):
         except ConfigurationError as error:
             if str(error) != self.error:
                 log.warning("credentials.reload_failed", files=files, error=str(error))
-            self._versions, self._retry_at_s, self.error = versions, time.monotonic() + RETRY_INTERVAL_S, str(error)
+            self._versions = versions
+            self._retry_at_s = time.monotonic() + RETRY_INTERVAL_S
+            self.error = str(error)
             return self._value
         if versions == self._read_versions():  # otherwise the value may mix old and new files
-            self._value, self._versions, self._retry_at_s, self.error = value, versions, math.inf, None
+            self._value = value
+            self._versions = versions
+            self._retry_at_s = math.inf
+            self.error = None
             log.info("credentials.reloaded", files=files)
         return self._value
 

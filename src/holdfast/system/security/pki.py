@@ -137,5 +137,6 @@ def _start_certificate(
 
 
 def _encode_key(key: ec.EllipticCurvePrivateKey) -> str:
-    encoding, key_format = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    encoding = serialization.Encoding.PEM
+    key_format = serialization.PrivateFormat.PKCS8
     return key.private_bytes(encoding, key_format, serialization.NoEncryption()).decode()

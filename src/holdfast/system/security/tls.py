@@ -126,7 +126,8 @@ def check_expiry(name: str, expires_at_s: float, hint: str) -> list[HealthFindin
 
 
 def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credentials:
-    client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_OPTIONAL
     server.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
     server.num_tickets = 0
@@ -169,7 +170,8 @@ def _verify_own_certificate(
     client_context: ssl.SSLContext, server_context: ssl.SSLContext, host: str | None
 ) -> Mapping[str, Any]:
     """Return the certificate after a handshake in memory has verified it in both roles. Raises `ssl.SSLError`."""
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     client_context.check_hostname = host is not None
     client = client_context.wrap_bio(to_client, to_server, server_hostname=host)
     client_context.check_hostname = True

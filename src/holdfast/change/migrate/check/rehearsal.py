@@ -56,7 +56,8 @@ async def read_top_queries(
 
     Those on the objects of earlier migrations are left out. An unavailable text is empty. Raises `HoldfastError`.
     """
-    report, texts = await read_statements(cluster, limit=LIMIT_MAX), dict[str, str]()
+    report = await read_statements(cluster, limit=LIMIT_MAX)
+    texts = dict[str, str]()
     top = [query for query in report.top if query.database == database]
     for node in {query.nodes[0] for query in top}:
         async with start_worker(cluster, node) as worker:
@@ -76,7 +77,8 @@ async def rehearse(
     Raises `BackupError`, `HostEnvironmentError`, and `PostgresError` if the copy refuses the login.
     """
     async with open_recovery(repository, installation, resolve_os_user(None), work_dir, progress) as recovery:
-        server, plan = recovery.server, await recovery.plan(RestoreTarget())
+        server = recovery.server
+        plan = await recovery.plan(RestoreTarget())
         server.may_connect = False
         await recovery.restore_files(plan)
         last_commit = (await recovery.replay(plan)).last_commit
@@ -99,7 +101,8 @@ async def rehearse(
 async def _run_statements(
     server: IsolatedServer, request: RehearsalRequest, progress: StageCallback
 ) -> list[RehearsedStatement]:
-    monitor, results = await server.connect(request.database), list[RehearsedStatement]()
+    monitor = await server.connect(request.database)
+    results = list[RehearsedStatement]()
     # Unlike Holdfast's own sessions, this one has the settings of its role and database.
     async with await ClosableConnection.connect(
         server.build_dsn(request.database), user=request.user, autocommit=True, prepare_threshold=None,

@@ -60,7 +60,8 @@ def list_failures(report: CheckReport, *, strict: bool) -> list[str]:
 
 
 def _is_regression(query: ComparedQuery) -> bool:
-    before, after = query.before, query.after
+    before = query.before
+    after = query.after
     return bool(before and after and before.outline != after.outline and after.cost >= COST_RATIO_MIN * before.cost)
 
 

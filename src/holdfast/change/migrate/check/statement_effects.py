@@ -45,12 +45,14 @@ class StatementObserver:
     """Runs statements in ``session``, and observes their locks through ``monitor``. Both use autocommit."""
 
     def __init__(self, session: Connection, monitor: Connection) -> None:
-        self._session, self._monitor = session, monitor
+        self._session = session
+        self._monitor = monitor
         self._pid = session.info.backend_pid
 
     async def run(self, line: int, text: str) -> RehearsedStatement:
         """Run one statement. Its failure is part of the result."""
-        (statement,), started_s = split_standard(text.encode()), time.monotonic()
+        (statement,) = split_standard(text.encode())
+        started_s = time.monotonic()
         try:
             # A query of the catalog would prevent SET TRANSACTION.
             if classify_control(statement) is not TransactionControl.OTHER:
@@ -64,8 +66,10 @@ class StatementObserver:
             return RehearsedStatement(line, text, 1000 * (time.monotonic() - started_s), error=message)
 
     async def _observe(self, line: int, text: str, *, is_truncate: bool) -> RehearsedStatement:
-        session, is_sampled = self._session, False
-        before, earlier_locks = await self._read_relations(), await self._read_locks()
+        session = self._session
+        is_sampled = False
+        before = await self._read_relations()
+        earlier_locks = await self._read_locks()
         is_in_block = session.info.transaction_status is not TransactionStatus.IDLE
         try:
             duration_ms, locks = await self._run_in_transaction(text, is_in_block=is_in_block)
@@ -73,8 +77,11 @@ class StatementObserver:
             if is_in_block:
                 raise
             await session.execute("ROLLBACK")
-            (duration_ms, locks), is_sampled = await self._run_with_sampling(text), True
-        after, rewritten, indexes = await self._read_relations(), {}, []
+            duration_ms, locks = await self._run_with_sampling(text)
+            is_sampled = True
+        after = await self._read_relations()
+        rewritten = {}
+        indexes = []
         known = {relation.filenode for relation in before.values()} | {0}
         for oid, relation in after.items():
             if is_truncate or relation.filenode in known:

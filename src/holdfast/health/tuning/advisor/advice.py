@@ -93,7 +93,8 @@ async def collect_facts(facts: ClusterFacts, node: str, open_reader: OpenReader)
         with _record_failure(facts, node, Check.HOT_ROWS, Check.WRITE_HEADROOM, Check.SHARDING):
             facts.samples = await reader.sample_writers()
     for name in (database.name for database in server.databases if database.allows_connections):
-        reader, subject = await open_reader(name), f"database {format_name(name)} on {node}"
+        reader = await open_reader(name)
+        subject = f"database {format_name(name)} on {node}"
         database = facts.databases.setdefault(name, DatabaseFacts(name))
         with _record_failure(facts, subject, Check.UNUSED_INDEX):
             database.scans[node] = await reader.count_scans()

@@ -33,7 +33,8 @@ def _sum_data_bytes(facts: ClusterFacts) -> int:
 
 
 def check_shared_buffers(facts: ClusterFacts) -> Iterator[Advice]:
-    data_bytes, memory_bytes = _sum_data_bytes(facts), min(server.memory_bytes for server in facts.servers.values())
+    data_bytes = _sum_data_bytes(facts)
+    memory_bytes = min(server.memory_bytes for server in facts.servers.values())
     target_mib = math.ceil(min(memory_bytes / 4, data_bytes * 1.25) / _MIB)
     for node, server in facts.servers.items():
         hit_ratio = server.blocks_hit / max(1, server.blocks_hit + server.blocks_read)
@@ -83,7 +84,8 @@ def check_hot_rows(facts: ClusterFacts) -> Iterator[Advice]:
 def check_checkpoints(facts: ClusterFacts) -> Iterator[Advice]:
     """Report checkpoints that the WAL volume forces. Those that backups and failovers request follow little WAL."""
     server = facts.server
-    requested, timed = server.requested_checkpoints, server.timed_checkpoints
+    requested = server.requested_checkpoints
+    timed = server.timed_checkpoints
     if requested >= max(CHECKPOINTS_MIN, timed) and server.wal_bytes / (requested + timed) >= server.max_wal_bytes / 4:
         yield Advice(
             Check.CHECKPOINTS, None, facts.primary,
@@ -95,8 +97,11 @@ def check_checkpoints(facts: ClusterFacts) -> Iterator[Advice]:
 
 
 def check_write_headroom(facts: ClusterFacts) -> Iterator[Advice]:
-    states, samples = Counter(writer.state for sample in facts.samples for writer in sample), max(1, len(facts.samples))
-    waiting, running, cpus = states["wal"] / samples, states["running"] / samples, facts.server.cpus
+    states = Counter(writer.state for sample in facts.samples for writer in sample)
+    samples = max(1, len(facts.samples))
+    waiting = states["wal"] / samples
+    running = states["running"] / samples
+    cpus = facts.server.cpus
     tables = [(t.writes, f"{format_name(d.name)}.{t.label}") for d in facts.databases.values() for t in d.tables]
     busiest = f"; most rows were written to {max(tables)[1]}" if tables else ""
     commands = ("holdfast queries --sort wal",)

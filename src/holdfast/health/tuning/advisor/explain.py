@@ -107,7 +107,8 @@ async def make_plan(
     ``session`` must be new and use `PLANNING_SETTINGS`; it is closed afterwards. ``index`` is a CREATE INDEX statement
     to simulate with hypopg. Unless ``is_complete``, the text may have been truncated by pg_stat_activity.
     """
-    prepare_sql, size_bytes = build_prepare_statement(text), len(text.encode(errors="replace"))
+    prepare_sql = build_prepare_statement(text)
+    size_bytes = len(text.encode(errors="replace"))
     try:
         await session.fetch("BEGIN READ WRITE")
         ((fits, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))

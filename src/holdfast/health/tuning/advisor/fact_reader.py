@@ -211,7 +211,8 @@ class FactReader:
             yield reader
 
     def _new_session(self, settings: Mapping[str, str], database: str | None = None) -> SuperuserSession:
-        login, deadline_ms = self._login, 2 * ADVICE_QUERY_TIMEOUT_MS
+        login = self._login
+        deadline_ms = 2 * ADVICE_QUERY_TIMEOUT_MS
         return SuperuserSession(
             lambda: login["host"], int(login["port"]), lambda: login["password"], deadline_ms,
             database=database or login["dbname"], settings=settings,
@@ -280,7 +281,8 @@ class FactReader:
             query = _EXPENSIVE_STATEMENTS_QUERY.format(extension.schema.replace("%", "%%"))
             rows = await session.fetch(query, (database,))
             texts = await read_texts(session, extension, [r[0] for r in rows], _STATEMENT_LENGTH_MAX) if rows else {}
-        proposals, failures = [], []
+        proposals = []
+        failures = []
         for key, user, query_id, calls, has_host_access in rows:
             try:
                 if has_host_access:

@@ -50,7 +50,8 @@ def check_invalid_indexes(facts: ClusterFacts) -> Iterator[Advice]:
 def check_redundant_indexes(facts: ClusterFacts) -> Iterator[Advice]:
     """Report duplicate and unused indexes. An index that replaces a duplicate is never reported as unused."""
     for database in facts.databases.values():
-        scans, sizes = Counter[int](), Counter[int]()
+        scans = Counter[int]()
+        sizes = Counter[int]()
         by_table: dict[int, list[Index]] = defaultdict(list)
         for index in (index for index in _inherit_needs(database.indexes) if index.is_valid):
             scans[index.root_oid] += _sum_scans(database, index.oid)[0]

@@ -24,11 +24,14 @@ WIDTH_BYTES_MAX: Final = 256
 """Maximum average column width. A B-tree key is limited to a third of a page, and wide keys make a large index."""
 
 _BLOCK_BYTES: Final = 8192
-_RANDOM_PAGE_COST, _ROW_COST, _DESCENT_COST = 4.0, 0.015, 0.5
+_RANDOM_PAGE_COST = 4.0
+_ROW_COST = 0.015
+_DESCENT_COST = 0.5
 """Costs of a random page read, of one row with its index entry, and of descending the tree."""
 _LIST_LENGTH: Final = 10
 """The planner's assumed length for an array of unknown size."""
-_ENTRY_BYTES, _FILL_FACTOR = 16, 0.9
+_ENTRY_BYTES = 16
+_FILL_FACTOR = 0.9
 """Size of an index entry without its key, and the fill factor of a new B-tree."""
 
 _CACHING_NODES: Final = ("Materialize", "Memoize", "Hash", "Sort", "CTE Scan")

@@ -31,7 +31,8 @@ class StoppedStatementTracker:
         record = self._records.pop(key, None)
         if record is None or now_ms - record.last_stopped_ms > RETENTION_MS:
             record = _StopRecord(0, now_ms)
-        record.stops, record.last_stopped_ms = record.stops + 1, now_ms
+        record.stops = record.stops + 1
+        record.last_stopped_ms = now_ms
         self._records[key] = record
         if len(self._records) > STATEMENTS_MAX:
             del self._records[next(iter(self._records))]

@@ -121,7 +121,8 @@ def _add_release(advice: Advice, holder: XminHolder, facts: ClusterFacts) -> Adv
     if holder.kind == "replication slot":
         hint = "Make its consumer catch up. Drop the slot only if the consumer is gone or can be resynchronized."
         return replace(advice, hint=hint, sql=(f"SELECT pg_drop_replication_slot({quote_literal(holder.name)})",))
-    hint, node = "Have the client end its transaction. Terminating the session rolls the transaction back.", None
+    hint = "Have the client end its transaction. Terminating the session rolls the transaction back."
+    node = None
     if holder.kind == "standby feedback":
         sessions = [
             (session, name)
@@ -213,7 +214,8 @@ def check_bloat(facts: ClusterFacts) -> Iterator[Advice | Unchecked]:
         # TOAST tables and some catalogs have no column statistics.
         tables = [t for t in database.tables if not t.is_system or t.width_bytes is not None]
         for relation in (*tables, *(i for i in database.indexes if i.method == "btree" and i.is_valid)):
-            is_table, size_bytes = isinstance(relation, Table), relation.size_bytes
+            is_table = isinstance(relation, Table)
+            size_bytes = relation.size_bytes
             check = Check.TABLE_BLOAT if is_table else Check.INDEX_BLOAT
             if size_bytes < BLOAT_BYTES_MIN:
                 continue

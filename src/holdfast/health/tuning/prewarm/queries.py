@@ -159,7 +159,8 @@ class BufferCache:
             await self._sessions.popitem()[1][0].close()
 
     async def _query_buffercache(self, query: str, *parameters: object) -> tuple[Any, ...]:
-        session, deadline_ms = self._instance.get_session("caches"), self._instance.timeouts.start_timeout_ms
+        session = self._instance.get_session("caches")
+        deadline_ms = self._instance.timeouts.start_timeout_ms
         schema = await _find_extension_schema(session, "pg_buffercache", "postgres")
         query = query.format(cached=_CACHED_BLOCKS_QUERY.format(schema=schema))
         return (await session.fetch(query, parameters, deadline_ms=deadline_ms))[0]

@@ -68,7 +68,9 @@ class PrewarmService:
             while True:
                 await pacing.pause(self._timeouts.loop_interval_ms)
                 if not self._rate_mib_per_s():
-                    self.hot_blocks, self.report, self._next_refresh_ms = "", None, 0
+                    self.hot_blocks = ""
+                    self.report = None
+                    self._next_refresh_ms = 0
                     self._reported_reasons.clear()
                     continue
                 try:
@@ -135,11 +137,13 @@ class PrewarmService:
     ) -> tuple[PrewarmPlan, int]:
         """Load the missing blocks, hottest first. Return the initial plan and the number of blocks read."""
         end_ms = monotonic_ms() + timeout_ms
-        uncached, blocks_read = await self._caches.plan_prewarm(self.hot_blocks), 0
+        uncached = await self._caches.plan_prewarm(self.hot_blocks)
+        blocks_read = 0
         self.report = CacheReport(uncached.hot_blocks, uncached.blocks, tuple(sorted(self._reported_reasons)))
         missing_extensions: dict[str, ExtensionMissingError] = {}
         for batch in uncached.batches:
-            rate, started_ms = self._rate_mib_per_s(), monotonic_ms()
+            rate = self._rate_mib_per_s()
+            started_ms = monotonic_ms()
             if not rate or self.is_paused() or not should_continue() or started_ms >= end_ms:
                 break
             if batch.database in missing_extensions:

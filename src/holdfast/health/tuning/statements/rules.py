@@ -97,7 +97,8 @@ def merge_nodes(statements: Iterable[StatementStats]) -> list[StatementStats]:
         if (a := merged.get(b.id)) is None:
             merged[b.id] = b
             continue
-        calls, total_ms = a.calls + b.calls, a.total_ms + b.total_ms
+        calls = a.calls + b.calls
+        total_ms = a.total_ms + b.total_ms
         merged[b.id] = replace(
             a, nodes=tuple(sorted(a.nodes + b.nodes)), calls=calls, rows=a.rows + b.rows, total_ms=total_ms,
             mean_ms=total_ms / calls, io_bytes=a.io_bytes + b.io_bytes, wal_bytes=a.wal_bytes + b.wal_bytes,
@@ -119,16 +120,19 @@ class StatementHistory:
     def record(self, snapshot: Mapping[str, Counters], now_s: float) -> None:
         """Add a snapshot. Everything that the first one has counted is earlier usage."""
         if self.recorded_at_s is None:
-            self._earlier, self._earlier_until_s = self._subtract_last(snapshot), now_s
+            self._earlier = self._subtract_last(snapshot)
+            self._earlier_until_s = now_s
         else:
             self._intervals.append((now_s, self._subtract_last(snapshot)))
-        self._last, self.recorded_at_s = snapshot, now_s
+        self._last = snapshot
+        self.recorded_at_s = now_s
         while self._intervals and now_s - self._intervals[0][0] >= RECENT_S:
             end_s, usage = self._intervals.popleft()
             weight = 0.5 ** ((end_s - self._earlier_until_s) / HALF_LIFE_S)
             aged = {key: Usage(u.calls * weight, u.total_ms * weight) for key, u in self._earlier.items()}
             by_calls = sorted(_add(aged, usage).items(), key=lambda item: -item[1].calls)
-            self._earlier, self._earlier_until_s = dict(by_calls[:ENTRIES_MAX]), end_s
+            self._earlier = dict(by_calls[:ENTRIES_MAX])
+            self._earlier_until_s = end_s
 
     def find_slower(self, current: Mapping[str, Counters], now_s: float) -> list[Slowdown]:
         """Return the statements in ``current`` that became slower, those that lost the most time first."""

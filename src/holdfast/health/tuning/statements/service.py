@@ -61,18 +61,21 @@ class StatementMonitor:
         async with self._connect() as session:
             if self._clock() >= self._expires_s:
                 await self._refresh(session, is_snapshot=self._history.recorded_at_s is None)
-            current, node = self._current, self._instance.node
+            current = self._current
+            node = self._instance.node
             ranked = [c.id for c in rank(current.values(), order) if not ids or c.id in ids]
             slowdowns = {s.id: s for s in self._history.find_slower(current, self._clock())}
             top_texts = await self._describe(session, ranked, limit)
             slower_texts = await self._describe(session, list(slowdowns), limit)
-        top, slower = [], []
+        top = []
+        slower = []
         for key, text in top_texts:
             c = current[key]
             totals = c.calls, c.rows, c.total_ms, c.total_ms / c.calls, c.io_bytes, c.wal_bytes
             top.append(StatementStats(key, c.database, c.user, text, (node,), *totals))
         for key, text in slower_texts:
-            c, (_, recent, earlier, window_s) = current[key], slowdowns[key]
+            c = current[key]
+            _, recent, earlier, window_s = slowdowns[key]
             means = round(recent.calls), recent.mean_ms, round(earlier.calls), earlier.mean_ms
             slower.append(SlowerStatement(key, c.database, c.user, text, node, *means, window_s))
         return ClusterStatements(tuple(top), tuple(slower))
@@ -120,7 +123,8 @@ def build_route(monitor: StatementMonitor | None) -> ServiceRoute:
     """Return the route for a node, or for a witness if ``monitor`` is None."""
 
     async def handle(request: web.Request) -> web.Response:
-        order, limit = request.query.get("order", StatementOrder.TOTAL_TIME), request.query.get("limit", "10")
+        order = request.query.get("order", StatementOrder.TOTAL_TIME)
+        limit = request.query.get("limit", "10")
         try:
             if order not in tuple(StatementOrder) or limit not in map(str, range(1, LIMIT_MAX + 1)):
                 raise ConfigurationError(

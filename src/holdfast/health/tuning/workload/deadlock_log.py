@@ -30,7 +30,8 @@ def parse_deadlocks(log: str) -> list[dict[int, str]]:
     for line in log.split("\n"):  # the server indents only what follows a newline, not a carriage return
         if (detail := _DETAIL.match(line)) is not None:
             prefix_pid = _PREFIX_PID.search(detail["prefix"])
-            in_report, last_pid = prefix_pid is None or prefix_pid[1] == detail["pid"], None
+            in_report = prefix_pid is None or prefix_pid[1] == detail["pid"]
+            last_pid = None
             if in_report:
                 deadlocks.append({int(detail["pid"]): ""})
         elif not line.startswith("\t"):
@@ -70,7 +71,8 @@ class DeadlockLogReader:
         return tuple(_build_deadlock(statements, clients) for statements in deadlocks)
 
     def _read_log(self) -> str:
-        previous, self._cursor = self._cursor, ServerLogCursor(self._instance.layout)
+        previous = self._cursor
+        self._cursor = ServerLogCursor(self._instance.layout)
         return "" if previous is None else previous.read_text()
 
 

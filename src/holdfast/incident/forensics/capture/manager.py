@@ -60,7 +60,8 @@ class CaptureCollector:
 
     async def record_diagnostic_snapshot(self, reason: str) -> Mapping[str, JsonValue]:
         """Take a snapshot, save it for the next capture and return it. Raises `HostEnvironmentError`."""
-        instance, snapshot = self._instance, await self._take_snapshot(reason)
+        instance = self._instance
+        snapshot = await self._take_snapshot(reason)
         try:
             write = partial(self._write_snapshot, serialize_snapshot(snapshot))
             await instance.run_disk_io("snapshot", write)
@@ -159,7 +160,8 @@ class CaptureCollector:
         if self._encryptor is not None:
             encrypted = io.BytesIO()
             self._encryptor.encrypt(io.BytesIO(content), encrypted)
-            content, name = encrypted.getvalue(), name + ENCRYPTED_SUFFIX
+            content = encrypted.getvalue()
+            name = name + ENCRYPTED_SUFFIX
         write_durably(prepare_snapshots_dir(self.directory, self._instance.node) / name, content, None)
 
     def _collect_versions(self) -> dict[str, str]:

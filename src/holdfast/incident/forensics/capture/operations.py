@@ -58,7 +58,9 @@ async def download_capture(
     """Copy a capture into the new directory ``target``, which is removed after a failure. Raises `HoldfastError`."""
     sizes = {f"{repository.FILES_DIR}/{file.stored_name}": file.stored_bytes for file in capture.files}
     sizes |= {repository.MANIFEST_FILE: 0} | ({} if capture.is_finished else {repository.PROGRESS_FILE: 0})
-    source, done_bytes, total_bytes = PurePath(capture.directory).name, 0, sum(sizes.values())
+    source = PurePath(capture.directory).name
+    done_bytes = 0
+    total_bytes = sum(sizes.values())
     repository.create_target(target)
     try:
         for name, size_bytes in sizes.items():

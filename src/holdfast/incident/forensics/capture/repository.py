@@ -195,7 +195,8 @@ class StoredCapture:
 def _verify_file(path: Path, file: CapturedFile) -> str:
     try:
         with path.open("rb") as stored:
-            digest, size_bytes = hashlib.sha256(), 0
+            digest = hashlib.sha256()
+            size_bytes = 0
             while chunk := stored.read(CHUNK_BYTES):
                 digest.update(chunk)
                 size_bytes += len(chunk)
@@ -221,14 +222,13 @@ def decrypt_capture(directory: Path, identity_file: Path, target: Path) -> list[
 
     Raises `ConfigurationError` for invalid arguments, and `HostEnvironmentError` for a wrong key or a write error.
     """
-    decryptor, capture = Decryptor(identity_file), read_capture(directory)
+    decryptor = Decryptor(identity_file)
+    capture = read_capture(directory)
     create_target(target)
     written = []
     for file in capture.files:
-        stored, plain = (
-            directory / FILES_DIR / file.stored_name,
-            target / file.stored_name.removesuffix(ENCRYPTED_SUFFIX),
-        )
+        stored = directory / FILES_DIR / file.stored_name
+        plain = target / file.stored_name.removesuffix(ENCRYPTED_SUFFIX)
         if not plain.resolve().is_relative_to(target.resolve()):
             raise HostEnvironmentError(f"manifest entry {file.stored_name!r} is outside the capture")
         try:

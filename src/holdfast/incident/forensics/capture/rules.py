@@ -85,7 +85,8 @@ def plan_capture(
         if reason is None:
             space, reason = _compute_remaining_space(limits, planned_bytes)
             if candidate.kind in TRUNCATABLE_KINDS and limits.max_server_log_bytes - server_log_bytes < space:
-                space, reason = limits.max_server_log_bytes - server_log_bytes, OmissionReason.NOT_REQUESTED
+                space = limits.max_server_log_bytes - server_log_bytes
+                reason = OmissionReason.NOT_REQUESTED
             if item.size_bytes <= space:
                 reason = None
             elif candidate.kind in TRUNCATABLE_KINDS and space >= MIN_TAIL_BYTES:

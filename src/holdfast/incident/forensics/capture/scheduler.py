@@ -82,7 +82,8 @@ class CaptureManager:
         self, trigger: CaptureTrigger, o: Observation, rule: str, report_progress: ProgressCallback
     ) -> None:
         """Take a capture, retrying until the timeout. A failure is recorded in the event log and not raised."""
-        self.in_progress, self._essentials_only = True, is_needed_by_cluster(o)
+        self.in_progress = True
+        self._essentials_only = is_needed_by_cluster(o)
         try:
             if self._diagnostics_tasks and not self._essentials_only:  # include snapshots in progress
                 await asyncio.wait(set(self._diagnostics_tasks), timeout=self._timeouts.diagnostics_timeout_ms / 1000)
@@ -240,7 +241,8 @@ class CaptureManager:
     def observe(self, o: Observation) -> None:
         """Start due uploads, and a diagnostic snapshot if the local primary has failed. Does not block."""
         self._schedule_upload()
-        reason, self._previous_observation = detect_primary_failure(o, self._previous_observation), o
+        reason = detect_primary_failure(o, self._previous_observation)
+        self._previous_observation = o
         if reason is None or o.policy.capture_timeout_s == 0:
             return
         failure_kind = reason.partition(":")[0]

@@ -21,7 +21,8 @@ from holdfast.core.sql.lexer import TokenKind, split_standard
 
 LONG_QUERY_S = 5.0
 MIN_BLOCKED_SESSIONS = 2
-MIN_IDENTICAL_QUERIES, MIN_IDENTICAL_FRACTION = 8, 0.5
+MIN_IDENTICAL_QUERIES = 8
+MIN_IDENTICAL_FRACTION = 0.5
 """Minimum number, and fraction of all active statements, that must share a fingerprint."""
 LARGE_TABLE_ROWS = 100_000
 FULL_SCAN_FRACTION = 0.5
@@ -193,7 +194,8 @@ def _extract_identifiers(query: JsonValue) -> set[str]:
 
 
 def _is_fully_scanned(table: JsonRow) -> bool:
-    rows, scans = _get_number(table, "n_live_tup"), _get_number(table, "seq_scan")
+    rows = _get_number(table, "n_live_tup")
+    scans = _get_number(table, "seq_scan")
     rows_read = _get_number(table, "seq_tup_read")
     return rows >= LARGE_TABLE_ROWS and scans > 0 and rows_read / scans >= FULL_SCAN_FRACTION * rows
 
@@ -211,7 +213,8 @@ def _detect_checkpoint_io(activity: Sequence[JsonRow], active: Sequence[JsonRow]
 def _detect_low_memory(kernel: JsonValue) -> Detections:
     kernel_info = kernel if isinstance(kernel, dict) else {}
     counters = _parse_kernel_counters(kernel_info.get("meminfo"))
-    total, available = counters.get("MemTotal:", 0), counters.get("MemAvailable:", 0)
+    total = counters.get("MemTotal:", 0)
+    available = counters.get("MemAvailable:", 0)
     if total and available * 100 < LOW_MEMORY_PERCENT * total:
         yield SymptomKind.MEMORY, f"{available // 1024} MiB of {total // 1024} MiB of memory were available"
     group = kernel_info.get("cgroup")

@@ -75,7 +75,8 @@ def create_uploader(settings: CaptureSettings, state_dir: Path, node: str) -> Ca
     """Return the configured uploader, or None without ``capture.upload_url``. Raises `ConfigurationError`."""
     if settings.upload_url is None:
         return None
-    base, parts = repository.get_captures_dir(settings, state_dir), urlsplit(settings.upload_url)
+    base = repository.get_captures_dir(settings, state_dir)
+    parts = urlsplit(settings.upload_url)
     if parts.scheme == "ssh":
         return CaptureUploader(SftpDestination(settings), base, node)
     if settings.s3_endpoint is None or settings.s3_key_file is None:

@@ -123,7 +123,8 @@ class CaptureWorker:
     def _create_directory(self) -> Path:
         job = self._job
         name = f"epoch-{job.request.epoch}-{job.node}-{job.identity}"
-        directory, number = job.captures_dir / name, 1
+        directory = job.captures_dir / name
+        number = 1
         # A manifest here is unreadable, or it would have been resumed. Do not overwrite that capture.
         while (directory / repository.MANIFEST_FILE).exists():
             _log.warning("capture.unreadable_manifest_kept", node=job.node, directory=str(directory))
@@ -140,7 +141,8 @@ class CaptureWorker:
             raise PostgresError("a previous attempt at this capture is still running") from error
 
     def _write_initial_manifest(self, directory: Path, existing: CaptureManifest | None) -> CaptureManifest:
-        job, request = self._job, self._job.request
+        job = self._job
+        request = self._job.request
         capture = existing or CaptureManifest(
             node=job.node,
             incarnation=job.incarnation,
@@ -234,14 +236,16 @@ class CaptureWorker:
         sources = [CaptureSource(current, job.diagnostics)] if job.diagnostics else []
         for path in repository.list_pending_snapshots(job.captures_dir, job.node):
             with contextlib.suppress(OSError):
-                name, size_bytes = f"{repository.SNAPSHOTS_DIR}/{path.name}", path.stat().st_size
+                size_bytes = path.stat().st_size
+                name = f"{repository.SNAPSHOTS_DIR}/{path.name}"
                 candidate = rules.CaptureCandidate(name, CaptureFileKind.DIAGNOSTICS, size_bytes, rank=1)
                 sources.append(CaptureSource(candidate, path))
         return sources
 
     def _compute_limits(self, directory: Path) -> rules.CaptureLimits:
         """Return the limits minus the files that a previous attempt has copied."""
-        job, settings = self._job, self._job.settings
+        job = self._job
+        settings = self._job.settings
         captured_bytes = sum(file.size_bytes for file in self._captured)
         captured_log_bytes = sum(file.size_bytes for file in self._captured if file.kind is CaptureFileKind.SERVER_LOG)
         control = job.layout.data_dir / "global" / "pg_control"

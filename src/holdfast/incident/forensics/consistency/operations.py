@@ -73,7 +73,8 @@ async def compare_standbys(
         if name not in standbys:
             role = "the primary" if name == primary else "not a node of this cluster"
             raise ConfigurationError(f"{name} is {role}; the standbys are {', '.join(standbys)}")
-    reports, epoch = [], cluster_state.committed.epoch
+    reports = []
+    epoch = cluster_state.committed.epoch
     async with start_worker(cluster, primary) as primary_worker:
         for node in nodes or standbys:
             async with start_worker(cluster, node) as worker:
@@ -139,7 +140,8 @@ class _StandbyComparison:
     async def _list_tables(self, table_names: Sequence[str]) -> dict[str, list[ComparedTable]]:
         by_database: dict[str, list[ComparedTable]] = {}
         connection = await self._connect(self.primary_name, "postgres")
-        databases, self._block_bytes = await connection.list_databases(), await connection.read_block_size()
+        databases = await connection.list_databases()
+        self._block_bytes = await connection.read_block_size()
         for database in databases:
             if "\N{REPLACEMENT CHARACTER}" in database:
                 self._skipped.append(f"{format_name(database)}: the database name is not valid UTF-8")

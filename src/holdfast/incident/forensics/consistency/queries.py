@@ -203,7 +203,9 @@ class ConsistencyReader:
 
         Raises `ComparisonAbortedError` after ``stall_timeout_s`` without progress.
         """
-        loop, last_lsn, expires_s = asyncio.get_running_loop(), None, 0.0
+        loop = asyncio.get_running_loop()
+        last_lsn = None
+        expires_s = 0.0
         while True:
             ((is_reached, replay_lsn),) = await self._fetch(
                 "SELECT coalesce(pg_last_wal_replay_lsn() >= %s::pg_lsn, true), pg_last_wal_replay_lsn()::text",
@@ -212,7 +214,8 @@ class ConsistencyReader:
             if is_reached:
                 return
             if replay_lsn != last_lsn:
-                last_lsn, expires_s = replay_lsn, loop.time() + stall_timeout_s
+                last_lsn = replay_lsn
+                expires_s = loop.time() + stall_timeout_s
             elif loop.time() > expires_s:
                 raise ComparisonAbortedError(
                     f"standby replay stalled at {replay_lsn} and did not reach {lsn}. See `holdfast status`"

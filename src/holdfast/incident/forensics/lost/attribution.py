@@ -59,7 +59,8 @@ def _parse_transaction(entry: JsonValue, source: str) -> InterruptedTransaction 
     try:
         identity = ClientIdentity(*(str(entry[name]) for name in ("user", "database", "application", "address")))
         outcome = InterruptedOutcome(str(entry["outcome"]))
-        epoch, at_ms = int(str(entry["epoch"])), int(str(entry["at_ms"]))
+        epoch = int(str(entry["epoch"]))
+        at_ms = int(str(entry["at_ms"]))
     except (KeyError, ValueError):
         return None
     return InterruptedTransaction(identity, outcome, str(entry.get("node", "?")), epoch, at_ms, source)

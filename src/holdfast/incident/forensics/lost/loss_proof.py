@@ -63,7 +63,8 @@ def was_quorum_required(events: Sequence[Event], epochs: range) -> bool:
 
     The last one has replaced the WAL in question, so if this region has skipped it, the other one has opened it.
     """
-    quorums, skipped = get_quorums_by_epoch(events), find_skipped_epochs(events)
+    quorums = get_quorums_by_epoch(events)
+    skipped = find_skipped_epochs(events)
     found = [quorums.get(epoch) for epoch in epochs if epoch not in skipped or epoch == epochs[-1]]
     return bool(found) and all(quorum is not None and quorum.num_sync > 0 for quorum in found)
 
@@ -118,7 +119,8 @@ def list_omissions(
 
 def _rank(report: LostTransactionReport) -> tuple[bool, int, int, Lsn]:
     # Between equal salvages the longer WAL wins, because it can have the outcome of a prepared transaction.
-    salvage, extent = report.salvage, (len(report.client_transactions), report.end_lsn)
+    salvage = report.salvage
+    extent = (len(report.client_transactions), report.end_lsn)
     if salvage is None:
         return False, -1, *extent
     return salvage.is_complete, salvage.rows - salvage.incomplete_rows, *extent
@@ -177,7 +179,8 @@ def _list_epochs(
             )
         served = [e for e in events[:index] if e.kind in ("epoch.serving", "region.demoted", "region.fenced")]
         if event.kind == "region.fenced" and served and served[-1].kind == "epoch.serving":
-            former, last = str(served[-1].detail.get("leader")), served[-1].epoch
+            former = str(served[-1].detail.get("leader"))
+            last = served[-1].epoch
             is_listed = any(a.member.node == former and a.timeline == last for a in reports)
             if not is_listed and (reason := _explain_unexamined(events[index:], former, 0)):
                 gaps.append(f"this region was fenced in epoch {event.epoch}, and its last primary {former} {reason}")
@@ -210,10 +213,8 @@ def find_unexamined_wal(
     events: Sequence[Event], reports: Sequence[LostTransactionReport], epochs: Collection[int]
 ) -> list[str]:
     """Describe each accounting step that was skipped, has failed or is pending for the epochs given."""
-    quorums_by_epoch, examined = (
-        get_quorums_by_epoch(events),
-        _find_examined_epochs(events, reports) | _find_switchovers(events) | find_skipped_epochs(events),
-    )
+    quorums_by_epoch = get_quorums_by_epoch(events)
+    examined = _find_examined_epochs(events, reports) | _find_switchovers(events) | find_skipped_epochs(events)
     leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
     result = find_failed_analyses(events, reports, epochs)
     for event in events:

@@ -47,7 +47,8 @@ async def read_loss_assessment(
 ) -> tuple[loss_proof.LossAssessment, list[LostTransactionReport]]:
     """Return the loss assessment and the reports whose commits required a quorum."""
     try:
-        cluster_state, events = await cluster.read_cluster_state(), await cluster.events()
+        cluster_state = await cluster.read_cluster_state()
+        events = await cluster.events()
     except DcsUnavailableError:
         return loss_proof.assess_losses((), reports, unreachable, None), []
     synchronous = [a for a in reports if loss_proof.was_synchronous(a, events)]

@@ -156,7 +156,8 @@ class Reconciler:
         """Classify the lost rows and their entries, given the database's current rows for `lost_keys`."""
         yield from self._unmatched
         for key, group in self._keys.items():
-            lost, rows = [self._lost[n].change for n in group.lost_indexes], current_rows.get(key, ())
+            lost = [self._lost[n].change for n in group.lost_indexes]
+            rows = current_rows.get(key, ())
             for entry, row in group.entries:
                 yield Classification(self._classify(row, lost, rows), key, entry, None)
             rules = classify_lost_changes({row for _, row in group.entries}, lost, rows, is_unique=self._is_unique)

@@ -259,7 +259,8 @@ class _ReconcileRun:
         return rows_by_key
 
     def _record(self, classification: matcher.Classification) -> None:
-        rule, number = classification.rule, classification.lost_index
+        rule = classification.rule
+        number = classification.lost_index
         if number is None:
             self.result.entry_counts[rule] += 1
             finding = ReconcileFinding(rule, classification.key, entry=classification.entry)

@@ -85,9 +85,12 @@ class KeyedTable:
 
         Unsupported types are compared as text, so no key value causes an error.
         """
-        column_expressions, key_expressions, arrays = [], [], []
+        column_expressions = []
+        key_expressions = []
+        arrays = []
         for number, column in enumerate(columns):
-            type_name, value = self.types[column], f"t.{quote_identifier(column)}"
+            type_name = self.types[column]
+            value = f"t.{quote_identifier(column)}"
             column_expressions.append(value if is_supported_type(type_name) else build_text_expression(value))
             key_expressions.append(f"u.k{number}::{type_name}" if is_supported_type(type_name) else f"u.k{number}")
             arrays.append(f"ARRAY[{', '.join(quote_literal(key[number]) for key in keys)}]::text[]")

@@ -159,7 +159,8 @@ def compare_with_current(
     lost: Sequence[LostChange], current_rows: Sequence[RowImage], *, is_unique: bool
 ) -> list[_RowState]:
     """Return the state of each change in commit order. For a unique key, only the final row version counts."""
-    ordered, current_digests = _sort_changes(lost), {image.digest for image in current_rows}
+    ordered = _sort_changes(lost)
+    current_digests = {image.digest for image in current_rows}
     if not is_unique:
         return [_compare_change(change, current_digests) for change in ordered]
     last = ordered[-1].after

@@ -11,7 +11,8 @@ _WHITESPACE = " \t\n\r\v\f"
 """White space that PostgreSQL ignores around a value. Python's default set is larger."""
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _DAY_US = 86_400_000_000
-_MAX_DIGITS, _MAX_SCALE = 131_072, 16_383
+_MAX_DIGITS = 131_072
+_MAX_SCALE = 16_383
 """Limits of type numeric before and after the decimal point."""
 _YEARS = range(-4711, 294_001)
 """Slightly less than the range of PostgreSQL's timestamps."""
@@ -25,7 +26,8 @@ _SPECIAL_NUMBERS = {
     "-inf": "-Infinity",
     "nan": "NaN",
 }
-_TRUE, _FALSE = {"t", "true", "y", "yes", "on", "1"}, {"f", "false", "n", "no", "off", "0"}
+_TRUE = {"t", "true", "y", "yes", "on", "1"}
+_FALSE = {"f", "false", "n", "no", "off", "0"}
 _DATE = r"(?P<year>[0-9]{4,6})-(?P<month>[0-9]{1,2})-(?P<day>[0-9]{1,2})"
 _TIME = r"(?P<hour>[0-9]{1,2}):(?P<minute>[0-9]{2})(?::(?P<second>[0-9]{2})(?:[.,](?P<part>[0-9]+))?)?"
 _ZONE = r"(?P<zone>Z|UTC|GMT|(?P<sign>[+-])(?P<zh>[0-9]{1,2})(?::?(?P<zm>[0-9]{2}))?(?::?(?P<zs>[0-9]{2}))?)"
@@ -67,10 +69,12 @@ def _normalize_number(text: str) -> str | None:
     if len(significant) + exponent > _MAX_DIGITS or -exponent > _MAX_SCALE:
         return None
     if exponent >= 0:
-        integer_part, fraction = significant + "0" * exponent, ""
+        integer_part = significant + "0" * exponent
+        fraction = ""
     else:
         padded = significant.rjust(1 - exponent, "0")
-        integer_part, fraction = padded[:exponent], "." + padded[exponent:]
+        integer_part = padded[:exponent]
+        fraction = "." + padded[exponent:]
     return ("-" if sign else "") + integer_part + fraction
 
 
@@ -147,7 +151,8 @@ def _normalize_datetime(text: str, *, has_zone: bool) -> str | None:
     match = _TIMESTAMP.match(text.strip(_WHITESPACE))
     if match is None or (match["zone"] is not None and not has_zone):
         return None
-    day, time_us = _parse_days(match), _parse_time_us(match)
+    day = _parse_days(match)
+    time_us = _parse_time_us(match)
     offset_us = _parse_offset_us(match)
     if day is None or time_us is None or offset_us is None:
         return None
@@ -161,7 +166,9 @@ def _normalize_datetime(text: str, *, has_zone: bool) -> str | None:
 def _parse_time_us(match: re.Match[str]) -> int | None:
     if match["hour"] is None:
         return 0
-    hour, minute, second = int(match["hour"]), int(match["minute"]), int(match["second"] or 0)
+    hour = int(match["hour"])
+    minute = int(match["minute"])
+    second = int(match["second"] or 0)
     fraction = match["part"] or "0"
     part_us = int(f"{fraction:0<6}"[:6]) + (fraction[6:7] >= "5")  # PostgreSQL keeps microseconds, and rounds
     if minute > 59 or second > 60 or hour > 24 or (hour == 24 and (minute or second or part_us)):
@@ -172,7 +179,9 @@ def _parse_time_us(match: re.Match[str]) -> int | None:
 def _parse_offset_us(match: re.Match[str]) -> int | None:
     if match["sign"] is None:
         return 0
-    hours, minutes, seconds = int(match["zh"]), int(match["zm"] or 0), int(match["zs"] or 0)
+    hours = int(match["zh"])
+    minutes = int(match["zm"] or 0)
+    seconds = int(match["zs"] or 0)
     if hours > 15 or minutes > 59 or seconds > 59:
         return None
     offset = ((hours * 60 + minutes) * 60 + seconds) * 1_000_000
@@ -181,7 +190,9 @@ def _parse_offset_us(match: re.Match[str]) -> int | None:
 
 def _parse_days(match: re.Match[str]) -> int | None:
     """Return the days since 1970-01-01 in the proleptic Gregorian calendar, or None for an invalid date."""
-    year, month, day = int(match["year"]), int(match["month"]), int(match["day"])
+    year = int(match["year"])
+    month = int(match["month"])
+    day = int(match["day"])
     if (match["era"] or "").strip(_WHITESPACE).upper() == "BC":
         year = 1 - year
     elif year == 0:

@@ -48,10 +48,12 @@ class Hosts:
         self.free_ports = iter_free_ports(secrets.randbits(32))
         self.ports = {node: next(self.free_ports) for node in NODES}
         self._processes: list[asyncio.subprocess.Process] = []
-        self.proxy_port, self._etcd_tls_port = next(self.free_ports), next(self.free_ports)
+        self.proxy_port = next(self.free_ports)
+        self._etcd_tls_port = next(self.free_ports)
         os_user = None if self.user is None else self.user.name
         etcd = find_etcd(os_user=os_user, copy_dir=root / "bin")
-        client_port, peer_port = next(self.free_ports), next(self.free_ports)
+        client_port = next(self.free_ports)
+        peer_port = next(self.free_ports)
         options = (  # Patroni uses the unencrypted port
             f"--listen-client-urls=http://127.0.0.1:{client_port},https://127.0.0.1:{self._etcd_tls_port}",
             f"--cert-file={root}/etcd-tls/tls.crt",
@@ -79,7 +81,8 @@ class Hosts:
 
     async def install(self) -> None:
         """Run ``holdfast init --adopt``, and install its files with the drill's paths and ports."""
-        output, hosts = self.root / "init", [f"--node={node}={address}" for node, address in ADDRESSES.items()]
+        output = self.root / "init"
+        hosts = [f"--node={node}={address}" for node, address in ADDRESSES.items()]
         options = ("--adopt", self.root, "--superuser-password-file", self.root / "superuser")
         await self.run_program("init.log", (*HOLDFAST, "init", output, *options, *hosts))
         for node in NODES:
@@ -89,7 +92,8 @@ class Hosts:
             home = self.root / node
             paths = {"data_dir": self.get_data_dir(node), "bin_dir": self.installation.bin_dir, "socket_dir": home}
             postgres = {"port": self.ports[node], **{name: str(path) for name, path in paths.items()}}
-            state, api = {"state_dir": str(home / "state")}, {"port": next(self.free_ports)}
+            state = {"state_dir": str(home / "state")}
+            api = {"port": next(self.free_ports)}
             self.edit_settings(directory / "agent.toml", node=state, postgres=postgres, api=api)
         directory = self.get_agent_file(NODES[0]).parent
         ports = {"write_port": self.proxy_port, "read_port": next(self.free_ports), "api_port": next(self.free_ports)}

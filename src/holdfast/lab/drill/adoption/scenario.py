@@ -81,14 +81,16 @@ class _Writer:
         self.max_stall_s = 0.0
 
     async def run(self) -> None:
-        numbers, last_s = itertools.count(), time.monotonic()
+        numbers = itertools.count()
+        last_s = time.monotonic()
         while True:
             try:
                 async with await self._hosts.connect(*NODES, user="app") as connection:
                     for number in numbers:
                         await connection.execute("INSERT INTO writes VALUES (%s)", (number,))
                         self.acknowledged.append(number)
-                        previous_s, last_s = last_s, time.monotonic()
+                        previous_s = last_s
+                        last_s = time.monotonic()
                         self.max_stall_s = max(self.max_stall_s, last_s - previous_s)
                         await asyncio.sleep(_WRITE_INTERVAL_S)
             except psycopg.Error as error:
@@ -108,7 +110,9 @@ class _Scenario:
     """State of one run."""
 
     def __init__(self, drill: AdoptionDrill, hosts: Hosts, report: Callable[[str], None]) -> None:
-        self._drill, self._hosts, self._report = drill, hosts, report
+        self._drill = drill
+        self._hosts = hosts
+        self._report = report
         self._source = drill.source(hosts)
         self._writer = _Writer(hosts)
         self._result = AdoptionResult()
@@ -138,7 +142,8 @@ class _Scenario:
                 ("release", self._release),
             ):
                 pids = {node: hosts.read_postmaster_pid(node) for node in NODES}
-                self._writer.errors, self._writer.max_stall_s = [], 0.0
+                self._writer.errors = []
+                self._writer.max_stall_s = 0.0
                 await perform()
                 await self._writer.wait_for_writes()
                 self._result.max_stall_ms[phase] = stall_ms = round(self._writer.max_stall_s * 1000)
@@ -157,7 +162,8 @@ class _Scenario:
         return self._result
 
     async def _adopt(self) -> None:
-        hosts, primary = self._hosts, self._primary
+        hosts = self._hosts
+        primary = self._primary
         self._result.problems += await self._source.stop_manager()
         await hosts.fetch(primary, "SELECT pg_create_physical_replication_slot('backup', true)")
         await hosts.fetch(primary, "SELECT pg_create_logical_replication_slot('changes', 'pgoutput')")
@@ -209,7 +215,8 @@ class _Scenario:
 
     async def _use_holdfast(self) -> None:
         """Change parameters that the adoption preserved, advance the logical slot, and log in through a proxy."""
-        hosts, values = self._hosts, {"work_mem": "9MB", "max_wal_size": "640MB"}
+        hosts = self._hosts
+        values = {"work_mem": "9MB", "max_wal_size": "640MB"}
         self._report("changing the configuration, and logging in through a proxy")
         directory = hosts.get_agent_file(NODES[0]).parent
         hosts.edit_settings(directory / "proxy.toml", proxy=self._source.proxy_settings)
@@ -259,7 +266,8 @@ class _Scenario:
 
         await wait_for(has_new_primary, "a new primary")
         await self._wait_until_healthy()
-        former, self._primary = self._primary, await self._cluster.find_serving_primary() or self._primary
+        former = self._primary
+        self._primary = await self._cluster.find_serving_primary() or self._primary
         self._report(f"cloning {former} again, which needs the configuration in the primary's data directory")
         await self._hosts.run_command(self._primary, "node", "reinit", former)
         await self._wait_until_healthy()
@@ -291,7 +299,8 @@ class _Scenario:
 
     async def _restart_without_holdfast(self) -> None:
         """Check that commits need no standby, and that all servers start and replicate without Holdfast's files."""
-        hosts, standbys = self._hosts, [node for node in NODES if node != self._primary]
+        hosts = self._hosts
+        standbys = [node for node in NODES if node != self._primary]
         self._report("deleting Holdfast's files, and restarting the servers with their own tools")
         for node in standbys:
             await self._source.stop_server(node)
@@ -327,11 +336,13 @@ class _Scenario:
         )
 
     async def _check_writes(self) -> None:
-        acknowledged, lost = set(self._writer.acknowledged), set[int]()
+        acknowledged = set(self._writer.acknowledged)
+        lost = set[int]()
         (lsn,) = await self._hosts.fetch(self._primary, "SELECT pg_current_wal_flush_lsn()::text")
         for node in NODES:
             query = f"SELECT NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= '{lsn}'"
             await self._hosts.wait_for_rows(node, query, [True])
             lost |= acknowledged - set(await self._hosts.fetch(node, "SELECT id FROM writes"))
-        self._result.acknowledged, self._result.lost = len(acknowledged), len(lost)
+        self._result.acknowledged = len(acknowledged)
+        self._result.lost = len(lost)
         self._expect("acknowledged writes that a node lacks", len(lost), 0)

@@ -62,7 +62,8 @@ class SourceCluster(ABC):
 
     async def start_server(self, node: str, *options: str) -> None:
         """Start a server without Holdfast or Patroni."""
-        data_dir, log = self.hosts.get_data_dir(node), self.hosts.root / node / "server.log"
+        data_dir = self.hosts.get_data_dir(node)
+        log = self.hosts.root / node / "server.log"
         await self.hosts.run_postgres_program("pg_ctl", "start", "-D", data_dir, "-l", log, *options)
 
     async def stop_server(self, node: str) -> None:
@@ -76,7 +77,8 @@ class HandBuiltCluster(SourceCluster):
     """
 
     async def start(self) -> None:
-        hosts, primary = self.hosts, NODES[0]
+        hosts = self.hosts
+        primary = NODES[0]
         self._issue_certificates()
         await self.create_primary(primary)
         for _ in range(2):
@@ -121,7 +123,8 @@ class HandBuiltCluster(SourceCluster):
 
     async def configure(self, node: str) -> None:
         """Write the configuration files of a node that has a data directory."""
-        hosts, etc = self.hosts, self.hosts.root / node / "etc"
+        hosts = self.hosts
+        etc = self.hosts.root / node / "etc"
         files = {"hba_file": etc / "pg_hba.conf", "ident_file": etc / "pg_ident.conf", "include_dir": "conf.d"}
         main = {**files, "data_directory": hosts.get_data_dir(node), "port": hosts.ports[node]}
         main["unix_socket_directories"] = hosts.root / node
@@ -131,7 +134,8 @@ class HandBuiltCluster(SourceCluster):
 
     def write_site_files(self, node: str, etc: Path) -> None:
         """Write the operator's own settings and HBA rules into the configuration directory ``etc``."""
-        settings, rules = {**self.settings, "listen_addresses": ADDRESSES[node]}, list(_HBA)
+        settings = {**self.settings, "listen_addresses": ADDRESSES[node]}
+        rules = list(_HBA)
         if "ssl" in settings:
             settings |= dict.fromkeys(("ssl_cert_file", "ssl_key_file"), str(self.hosts.root / "ssl" / "server.pem"))
             rules.insert(1, "hostssl all certified all cert map=site")
@@ -143,8 +147,11 @@ class HandBuiltCluster(SourceCluster):
         await super().start_server(node, "-o", f"-c config_file={self.hosts.root / node}/etc/postgresql.conf", *options)
 
     def _issue_certificates(self) -> None:
-        hosts, authority, directory = self.hosts, CertificateAuthority.create("site"), self.hosts.root / "ssl"
-        server, client = authority.issue("server", ADDRESSES.values()), authority.issue("certified", [])
+        hosts = self.hosts
+        authority = CertificateAuthority.create("site")
+        directory = self.hosts.root / "ssl"
+        server = authority.issue("server", ADDRESSES.values())
+        client = authority.issue("certified", [])
         hosts.write(directory / "ca.crt", authority.certificate_pem)
         hosts.write(directory / "server.pem", server.certificate_pem + server.key_pem)
         write_atomically(identity := directory / "client.pem", client.certificate_pem + client.key_pem, None)
@@ -166,7 +173,8 @@ class PatroniCluster(SourceCluster):
         self.announcements.append("TLS is turned on")
 
     async def start(self) -> None:
-        hosts, patroni = self.hosts, await self._install()
+        hosts = self.hosts
+        patroni = await self._install()
         for node in NODES:
             hosts.write(path := hosts.root / node / "patroni.yml", json.dumps(self._build_configuration(node)))
             self._processes.append(await hosts.spawn(f"patroni-{node}.log", (patroni, path), as_server=True))
@@ -223,7 +231,8 @@ class PatroniCluster(SourceCluster):
         return home / "bin" / "patroni"
 
     def _build_configuration(self, node: str) -> dict[str, object]:
-        hosts, api = self.hosts, f"127.0.0.1:{self._api_ports[node]}"
+        hosts = self.hosts
+        api = f"127.0.0.1:{self._api_ports[node]}"
         login = {"username": "postgres", "password": hosts.password}
         dynamic = {"parameters": self.settings, "pg_hba": _HBA, "use_pg_rewind": True}
         initdb = ["data-checksums", "no-sync", {"encoding": "UTF8"}]

@@ -141,7 +141,8 @@ class BackupDrillContext:
             arguments = "--from", source or self.write_source(), "--dir", layout.root, *options
             await self.run_command("restore", *arguments, on_cluster=False)
             file = layout.load()
-            installation, user = find_installation(Path(file.postgresql.path)), resolve_os_user(file.os_user)
+            installation = find_installation(Path(file.postgresql.path))
+            user = resolve_os_user(file.os_user)
             data_dir = layout.data_dir(file.nodes[0])
             async with open_isolated_server(installation, user, self.directory / "server", data_dir) as server:
                 server.spawn({})
@@ -222,7 +223,8 @@ async def run_backup_drill(
             backup["second"] = {"repository": str(directory / "second"), "key_file": str(directory / "second-key")}
         cluster = await stack.enter_async_context(temporary_cluster(nodes=3, progress=report, backup=backup))
         await send_request(cluster, "/policy", {"capture_timeout_s": 0})  # other drills cover captures
-        load, result = CommitLoad(cluster.write_dsn), BackupDrillResult(cluster.postgresql_version, repository)
+        load = CommitLoad(cluster.write_dsn)
+        result = BackupDrillResult(cluster.postgresql_version, repository)
         context = BackupDrillContext(cluster, directory, settings, s3, load, random.Random(seed), report, result)
         has_passed = False
         try:

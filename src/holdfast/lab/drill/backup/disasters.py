@@ -58,7 +58,8 @@ async def _list_faults(context: BackupDrillContext, settings: BackupSettings, la
     repository = await open_repository(
         settings, record.cluster.name, record.cluster.cluster_id, context.directory / "engine"
     )
-    archive, sizes = await read_archive(repository), await open_store(settings).list_objects()
+    archive = await read_archive(repository)
+    sizes = await open_store(settings).list_objects()
     after_backup = -(-archive.backups[0].stop_lsn // archive.segment_bytes)
     middle = archive.get_segment_name(context.random.randrange(after_backup, max(archive.numbers)))
     newest = archive.get_segment_name(max(archive.numbers))
@@ -124,8 +125,10 @@ async def _run_backup_corruption(context: BackupDrillContext) -> None:
     await context.cluster.stop()
 
     settings = BackupSettings.model_validate(context.settings)
-    store, destination = open_store(settings), context.directory / "destination"
-    objects, faults = await store.list_objects(), await _list_faults(context, settings, label)
+    store = open_store(settings)
+    destination = context.directory / "destination"
+    objects = await store.list_objects()
+    faults = await _list_faults(context, settings, label)
     for fault in faults:
         async with _inject(store, fault):
             await _expect_failure(context, fault, destination)
@@ -211,7 +214,8 @@ async def _run_cluster_loss(context: BackupDrillContext) -> None:
         context.report("killing and deleting all nodes and etcd")
         await _destroy(context.cluster)
         shutil.rmtree(host_file.parent)
-    lost_at, started_s = max(context.load.acknowledged.values()), time.monotonic()
+    lost_at = max(context.load.acknowledged.values())
+    started_s = time.monotonic()
     directory = context.directory / "rebuilt"
     report = await context.run_command(
         "restore", "--from", context.write_source(), "--dir", directory, on_cluster=False
@@ -236,7 +240,8 @@ def _check_rpo(context: BackupDrillContext, restored: list[Commit], lost_at: dat
     ids = {commit.id for commit in restored}
     lost = [at for row_id, at in context.load.acknowledged.items() if row_id not in ids]
     rpo_s = max(0.0, (lost_at - restored[-1].at).total_seconds()) if restored else float("inf")
-    context.result.lost, context.result.measurements["rpo_s"] = len(lost), rpo_s
+    context.result.lost = len(lost)
+    context.result.measurements["rpo_s"] = rpo_s
     context.report(f"restored {len(restored)} commits; {len(lost)} of the last {rpo_s:.1f} s are lost")
     context.expect(f"the RPO is at most {_MAX_RPO_S} s", rpo_s <= _MAX_RPO_S, True)
     positions = [commit.position for commit in restored]

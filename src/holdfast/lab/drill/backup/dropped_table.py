@@ -21,7 +21,8 @@ CREATE TRIGGER copy_commit AFTER INSERT ON commits FOR EACH ROW EXECUTE FUNCTION
 
 
 async def _run(context: BackupDrillContext) -> None:
-    cluster, load = context.cluster, context.load
+    cluster = context.cluster
+    load = context.load
     await fetch(cluster.write_dsn, _CREATE_SQL)
     async with load.run():
         await load.wait_for_commits()
@@ -54,10 +55,12 @@ async def _run(context: BackupDrillContext) -> None:
 
 async def _rescue(context: BackupDrillContext, table: str, kind: str, source: str) -> None:
     """Rescue a table, check that the copy and the live table together hold each commit once, and put the rows back."""
-    dsn, started_s = context.cluster.write_dsn, time.monotonic()
+    dsn = context.cluster.write_dsn
+    started_s = time.monotonic()
     ((dbname,),) = await fetch(dsn, "SELECT current_database()")
     result = await context.run_command("rescue", table, "--dbname", dbname)
-    duration_s, copy = time.monotonic() - started_s, result["copy"]
+    duration_s = time.monotonic() - started_s
+    copy = result["copy"]
     used = "delayed standby" if result["backup"] is None else "temporary restore"
     context.report(f"rescued {copy['rows']} rows of {table} through the {used} in {duration_s:.1f} s")
     context.result.measurements |= {f"{table}_rescued_rows": copy["rows"], f"{table}_rescue_s": round(duration_s, 1)}

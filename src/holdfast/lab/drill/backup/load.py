@@ -73,7 +73,8 @@ class CommitLoad:
         self._writers = [asyncio.create_task(self._write()) for _ in range(_WRITERS)]
 
     async def stop(self) -> None:
-        writers, self._writers = self._writers, []
+        writers = self._writers
+        self._writers = []
         await cancel_and_wait(*writers)
 
     async def wait_for_commits(self, count: int = 20) -> None:

@@ -36,7 +36,8 @@ class _Scenario:
     """State of one run."""
 
     def __init__(self, context: BackupDrillContext) -> None:
-        self._context, self._cluster = context, context.cluster
+        self._context = context
+        self._cluster = context.cluster
         self._failovers = 0
         self._restore_points: list[int] = []
         """The last position before each restore point."""
@@ -79,7 +80,8 @@ class _Scenario:
 
     async def _fail_over(self, description: str, inject: Callable[[str], Awaitable[object]]) -> str:
         """Inject a fault into the primary, and return its successor once the cluster is healthy again."""
-        context, old = self._context, await self._context.wait_for_primary()
+        context = self._context
+        old = await self._context.wait_for_primary()
         self._failovers += 1
         context.report(f"failover {self._failovers}: {description.format(old)}")
         await inject(old)
@@ -142,7 +144,8 @@ class _Scenario:
 
     async def _depose_asynchronous_primary(self) -> None:
         """Get a discarded commit into the archive, which only asynchronous replication allows."""
-        context, cluster = self._context, self._cluster
+        context = self._context
+        cluster = self._cluster
 
         async def inject(primary: str) -> None:
             await context.load.stop()  # its acknowledged commits would be lost
@@ -192,7 +195,8 @@ class _Scenario:
 
     async def _fail_over_during_outage(self) -> None:
         """Fail over three times without a repository, last to a node that was cloned after the outage began."""
-        context, cluster = self._context, self._cluster
+        context = self._context
+        cluster = self._cluster
         primary = await context.wait_for_primary()
 
         async def has_alarm() -> bool:
@@ -225,7 +229,8 @@ class _Scenario:
         random = self._context.random
         after_backup = [commit for commit in commits if commit.position > self._restore_points[0]]
         for kind in (*_TARGET_KINDS, random.choice(_TARGET_KINDS)):
-            commit, point = random.choice(after_backup), random.choice(self._restore_points)
+            commit = random.choice(after_backup)
+            point = random.choice(self._restore_points)
             value, last_position = {
                 "time": (commit.at.isoformat(), commit.position - 1),
                 "lsn": (commit.lsn, commit.position - 1),
@@ -236,9 +241,11 @@ class _Scenario:
         yield (), commits[-1].position
 
     async def _check_restore(self, options: tuple[str, ...], expected: list[Commit]) -> None:
-        context, target = self._context, " ".join(options) or "the end of the archive"
+        context = self._context
+        target = " ".join(options) or "the end of the archive"
         actual = await context.restore(*options)
-        missing, extra = set(expected) - set(actual), set(actual) - set(expected)
+        missing = set(expected) - set(actual)
+        extra = set(actual) - set(expected)
         context.report(f"restore to {target}: {len(actual)} commits, {len(missing)} missing, {len(extra)} unexpected")
         context.expect(f"missing and unexpected commits in the restore to {target}", (len(missing), len(extra)), (0, 0))
 

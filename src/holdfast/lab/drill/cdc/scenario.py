@@ -100,7 +100,9 @@ class _Scenario:
     """State of one run."""
 
     def __init__(self, cluster: LocalCluster, consumers: Consumers, report: Callable[[str], None]) -> None:
-        self._cluster, self._consumers, self._report = cluster, consumers, report
+        self._cluster = cluster
+        self._consumers = consumers
+        self._report = report
         self._acknowledged: list[Change] = []
         self._result = CdcResult(cluster.postgresql_version)
 
@@ -205,7 +207,8 @@ class _Scenario:
 
     async def _check_stall_detection(self) -> None:
         """Check that idle consumers are not reported, and that a frozen one is."""
-        primary, receiver = await self._wait_until_ready(), self._consumers.receiver
+        primary = await self._wait_until_ready()
+        receiver = self._consumers.receiver
         assert receiver is not None
         self._report(f"leaving the database idle for {_IDLE_S} s")
         await asyncio.sleep(_IDLE_S)
@@ -226,7 +229,9 @@ class _Scenario:
             self._result.problems.append(f"the stall was reported after {delay_ms} ms, not {MAX_STALL_REPORT_MS} ms")
 
     async def _check_streams(self) -> None:
-        result, dsn, last = self._result, self._cluster.write_dsn, (max(_WRITERS) + 1, 1)
+        result = self._result
+        dsn = self._cluster.write_dsn
+        last = (max(_WRITERS) + 1, 1)
         # The lock waits for the statements of the cancelled writers, so that this is the last commit.
         await fetch(dsn, f"LOCK changes; INSERT INTO changes VALUES {last}")
 
@@ -234,7 +239,8 @@ class _Scenario:
             return all(last in changes for changes in (await self._consumers.read_changes()).values())
 
         await wait_for(has_arrived, "the consumers to receive the last commit")
-        committed, streams = set(await fetch(dsn, "SELECT * FROM changes")), await self._consumers.read_changes()
+        committed = set(await fetch(dsn, "SELECT * FROM changes"))
+        streams = await self._consumers.read_changes()
         result.acknowledged = len(self._acknowledged)
         result.commit_tokens = self._consumers.count_commit_tokens()
         result.lost = len(set(self._acknowledged) - committed.intersection(*streams.values()))

@@ -216,14 +216,17 @@ def longest_gap_ms(acknowledged_at_ms: Sequence[float], fault_at_ms: float, stop
     `acknowledged_at_ms` must be sorted. The first interval starts at the fault, and the last ends when the load was
     stopped. If the flag is False, writes had not resumed and the duration is a lower bound.
     """
-    longest_ms, recovered, begin_ms = 0.0, True, fault_at_ms
+    longest_ms = 0.0
+    recovered = True
+    begin_ms = fault_at_ms
     for at_ms in acknowledged_at_ms:
         if at_ms <= fault_at_ms:
             continue
         longest_ms = max(longest_ms, at_ms - begin_ms)
         begin_ms = at_ms
     if stopped_at_ms - begin_ms > longest_ms:
-        longest_ms, recovered = stopped_at_ms - begin_ms, False
+        longest_ms = stopped_at_ms - begin_ms
+        recovered = False
     return longest_ms, recovered
 
 

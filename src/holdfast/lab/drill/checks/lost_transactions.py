@@ -87,7 +87,8 @@ def compare(
             comparison.add_difference(
                 f"transaction {key}: write {write_id} has {len(transaction_rows)} rows, payload {after.get('payload')}"
             )
-    expected_ids, expected_keys = set(known), set(lost_ledger_keys)
+    expected_ids = set(known)
+    expected_keys = set(lost_ledger_keys)
     comparison.matched = len(expected_ids & seen) + len(expected_keys & transactions)
     comparison.unlisted += [f"write {key}" for key in sorted(expected_ids - seen)]
     comparison.unlisted += [f"transaction {key}" for key in sorted(expected_keys - transactions)]
@@ -111,7 +112,8 @@ def _compare_ledger_transaction(
     expected = Counter(frozen(c.table, c.before, c.after) for c in net_changes(transaction.changes))
     actual = Counter(frozen(row.table.split(".", 2)[2], row.before, row.after) for row in rows)
     if expected != actual:
-        missing, extra = expected - actual, actual - expected
+        missing = expected - actual
+        extra = actual - expected
         message = (
             f"transaction {transaction.key}: missing {_format_truncated(missing)}, extra {_format_truncated(extra)}"
         )
@@ -191,7 +193,8 @@ class LossVerifier:
             timelines = {t.xid: report.get_timeline(t) for t in report.transactions}
             for row in await operations.read_salvaged_rows(self._source, report):
                 rows[timelines[row.xid], row.xid].append(row)
-        history, ledger_transactions = self._workload.history, self._ledger_transactions()
+        history = self._workload.history
+        ledger_transactions = self._ledger_transactions()
         dsn = await self._cluster.reader_dsn(self._primary)
         async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
             await self._commit_prepared(connection)
@@ -277,7 +280,8 @@ class LossVerifier:
         return unrestored
 
     async def _run_script(self, text: str) -> None:
-        database, script_lines = "", list[str]()
+        database = ""
+        script_lines = list[str]()
         for line in [*text.splitlines(keepends=True), f"{CONNECT}end\n"]:
             if not line.startswith(CONNECT):
                 script_lines.append(line)
@@ -289,12 +293,14 @@ class LossVerifier:
                     preamble, begin, rest = "".join(script_lines).partition("\nBEGIN;\n")
                     await connection.execute(preamble.encode())
                     await connection.execute((begin + rest).replace(_UNDECIDED, "COMMIT;").encode())
-            database, script_lines = parse_connect(line), []
+            database = parse_connect(line)
+            script_lines = []
 
     async def _read_table(self, connection: Connection, table: str) -> dict[tuple[str | None, ...], RowValues]:
         query = sql.SQL("SELECT * FROM {}").format(sql.Identifier(self._workload.schema, table))
         cursor = await connection.execute(query)
-        result, names = cursor.pgresult, [column.name for column in cursor.description or ()]
+        result = cursor.pgresult
+        names = [column.name for column in cursor.description or ()]
         assert result is not None
         content: dict[tuple[str | None, ...], RowValues] = {}
         for number in range(result.ntuples):

@@ -25,7 +25,8 @@ class ChangeParameter(DrillAction):
         return f"holdfast config set {self.name}={self.value}, then holdfast restart --rolling"
 
     async def perform(self, context: DrillContext) -> None:
-        cluster, errors_before = context.host_cluster, context.count_client_errors()
+        cluster = context.host_cluster
+        errors_before = context.count_client_errors()
         try:
             base = await read_config(cluster)
             await change_config(cluster, base, {**base.config.parameters, self.name: self.value}, base.config.hba)

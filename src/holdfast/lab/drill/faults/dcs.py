@@ -127,7 +127,8 @@ class RestoreDcs(DrillAction):
 
         if not await wait_until(is_readable, DrillTimeouts().healthy_timeout_s, interval_s=0.2):
             raise FaultInjectionError("etcd did not start from the backup")
-        epoch, now = context.saved["epoch before the restore"], (await context.read_cluster_state()).epoch
+        epoch = context.saved["epoch before the restore"]
+        now = (await context.read_cluster_state()).epoch
         if now == epoch:
             raise FaultInjectionError(f"the restore had no effect: the cluster state is still at epoch {now}")
         return f"the cluster state went back from epoch {epoch} to {now}"

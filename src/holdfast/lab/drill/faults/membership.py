@@ -30,7 +30,8 @@ class ChangeNode(DrillAction):
         return f"holdfast node {self.operation.value} {self.node or 'of a standby'}{'' if self.wait else ' --no-wait'}"
 
     async def perform(self, context: DrillContext) -> None:
-        state, before = await context.read_cluster_state(), context.count_client_errors()
+        state = await context.read_cluster_state()
+        before = context.count_client_errors()
         node = self.node or max(set(state.data_nodes) - {state.committed.leader.node})
         try:
             if node not in context.host_cluster.hosts:

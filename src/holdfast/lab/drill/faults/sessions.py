@@ -168,7 +168,8 @@ class CancelStorm(DrillAction):
 
     async def perform(self, context: DrillContext) -> None:
         loop = asyncio.get_running_loop()
-        deadline_s, sent = loop.time() + self.duration_s, 0
+        deadline_s = loop.time() + self.duration_s
+        sent = 0
         while loop.time() < deadline_s:
             try:
                 sent += await context.workload.cancel_writers()

@@ -19,7 +19,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 _TUNSETIFF = 0x400454CA
-_IFF_TAP, _IFF_NO_PI = 0x0002, 0x1000
+_IFF_TAP = 0x0002
+_IFF_NO_PI = 0x1000
 _MAX_FRAME_BYTES = 65_600
 _TARGET_DURATION_S = (0.05, 0.8)
 """Range of the time for which a target delay applies."""
@@ -69,7 +70,8 @@ class DelayQueue:
         self._loop.add_reader(source, self._read)
 
     def set_jitter(self, jitter_ms: float) -> None:
-        self._jitter_s, self._target_until = jitter_ms / 1000, 0.0
+        self._jitter_s = jitter_ms / 1000
+        self._target_until = 0.0
 
     def _read(self) -> None:
         now = self._loop.time()

@@ -156,7 +156,8 @@ class WorkloadClient(ABC):
         return True
 
     async def close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             await connection.close()
 
@@ -209,14 +210,18 @@ class Writer(WorkloadClient):
     async def _write(self, connection: Connection, sequence: int) -> None:
         context = self._context
         payload = make_payload(context.seed, self._number, sequence)
-        outcome, sqlstate, server, start_ms = WriteOutcome.UNKNOWN, None, None, context.now_ms()
+        outcome = WriteOutcome.UNKNOWN
+        sqlstate = None
+        server = None
+        start_ms = context.now_ms()
         try:
             async with asyncio.timeout(context.timeouts.statement_timeout_s):
                 values = (self._number, sequence, start_ms / 1000, payload)
                 server = _parse_server(await (await connection.execute(self._insert, values)).fetchone())
             outcome = WriteOutcome.ACKNOWLEDGED
         except psycopg.Error as error:
-            outcome, sqlstate = classify_error(error), error.sqlstate
+            outcome = classify_error(error)
+            sqlstate = error.sqlstate
         except TimeoutError:
             await self.close()
         finally:
@@ -248,14 +253,18 @@ class LongTransactionWriter(WorkloadClient):
         context = self._context
         payload = make_payload(context.seed, self._number, sequence)
         # Any failure before COMMIT is sent is a definite error.
-        outcome, sqlstate, server, start_ms = WriteOutcome.ERROR, None, None, context.now_ms()
+        outcome = WriteOutcome.ERROR
+        sqlstate = None
+        server = None
+        start_ms = context.now_ms()
         try:
             async with asyncio.timeout(context.timeouts.statement_timeout_s):
                 await connection.execute("BEGIN")
                 values = (self._number, sequence, start_ms / 1000, payload)
                 server = _parse_server(await (await connection.execute(self._insert, values)).fetchone())
                 await self._pause(self._duration_ms)
-                outcome, start_ms = WriteOutcome.UNKNOWN, context.now_ms()
+                outcome = WriteOutcome.UNKNOWN
+                start_ms = context.now_ms()
                 status = (await connection.execute("COMMIT")).statusmessage
             outcome = WriteOutcome.ACKNOWLEDGED if status == "COMMIT" else WriteOutcome.ERROR
         except psycopg.Error as error:
@@ -287,7 +296,8 @@ class PrimaryReader(WorkloadClient):
     async def run(self) -> None:
         context = self._context
         while (connection := await self._ensure_connected()) is not None:
-            writer, start_ms = self._rng.randrange(self._writers), context.now_ms()
+            writer = self._rng.randrange(self._writers)
+            start_ms = context.now_ms()
             try:
                 async with asyncio.timeout(context.timeouts.statement_timeout_s):
                     row = await (await connection.execute(self._select, (writer,))).fetchone()
@@ -362,6 +372,7 @@ class IdleSession:
             self._context.connection_counters.dropped_idle += 1
 
     async def close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             await connection.close()

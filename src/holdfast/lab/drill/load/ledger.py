@@ -19,7 +19,9 @@ from holdfast.incident.forensics.lost.types import RowValues
 from holdfast.lab.drill.load.client import Connection, Pacer, WorkloadClient, WorkloadContext, classify_error
 from holdfast.lab.drill.load.history import WriteOutcome
 
-PROGRESS_TABLE, ENTRIES_TABLE, MOVES_TABLE = "progress", "ledger entries", "moves"
+PROGRESS_TABLE = "progress"
+ENTRIES_TABLE = "ledger entries"
+MOVES_TABLE = "moves"
 INTERVAL_MS = 50.0
 MAX_PREPARED_MS = 250.0
 """Maximum delay between PREPARE TRANSACTION and COMMIT PREPARED."""
@@ -143,7 +145,8 @@ class LedgerClient(WorkloadClient):
             await connection.execute("COMMIT")
             return
         await connection.execute(sql.SQL("PREPARE TRANSACTION {}").format(sql.Literal(transaction.gid)))
-        transaction.prepared, transaction.outcome = True, WriteOutcome.ERROR
+        transaction.prepared = True
+        transaction.outcome = WriteOutcome.ERROR
         await self._pause(self._rng.uniform(0, MAX_PREPARED_MS))
         transaction.outcome = WriteOutcome.UNKNOWN
         await connection.execute(sql.SQL("COMMIT PREPARED {}").format(sql.Literal(transaction.gid)))
@@ -158,13 +161,15 @@ class LedgerClient(WorkloadClient):
         row = await (await connection.execute(query, values)).fetchone()
         if row is None:
             return False
-        transaction.xid, transaction.timeline = int(str(row[0])), int(str(row[1]), 16)
+        transaction.xid = int(str(row[0]))
+        transaction.timeline = int(str(row[1]), 16)
         before, after = ({"client": str(self._number), "sequence": str(transaction.sequence - n)} for n in (1, 0))
         transaction.changes.append(ExpectedChange(PROGRESS_TABLE, before, after))
         return True
 
     async def _make_changes(self, connection: Connection, transaction: LedgerTransaction) -> None:
-        rng, transaction.gid = self._rng, None
+        rng = self._rng
+        transaction.gid = None
         kind = transaction.kind = rng.choice(TRANSACTION_KINDS)
         keys = [key for key in self._entries if rng.random() < 0.5][:2]
         if kind in ("update", "two-phase", "tables") and keys:
@@ -202,7 +207,8 @@ class LedgerClient(WorkloadClient):
         await self._insert_move(connection, transaction)
 
     def _make_entry(self, *, large: bool) -> dict[str, str | None]:
-        number, rng = self._next_id, self._rng
+        number = self._next_id
+        rng = self._rng
         self._next_id += 1
         note: str | None = rng.choice((None, "", 'it\'s\ta "note" \\ ü', "-- no comment\nsecond line"))
         if large:
@@ -228,7 +234,8 @@ class LedgerClient(WorkloadClient):
         transaction.changes.append(ExpectedChange(ENTRIES_TABLE, None, row))
 
     async def _update(self, connection: Connection, transaction: LedgerTransaction, key: int) -> None:
-        before, cents = self._entries[key], self._rng.randrange(1, 1_000_000)
+        before = self._entries[key]
+        cents = self._rng.randrange(1, 1_000_000)
         after = {**before, "amount": _format_cents(cents), "twice": _format_cents(2 * cents), "tags": "{changed}"}
         changed = {name: after[name] for name in ("amount", "tags")}
         await connection.execute(

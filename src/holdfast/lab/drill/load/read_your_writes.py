@@ -114,7 +114,8 @@ class ReadYourWritesChecker:
                         by_token = self._read_dsn is None and self._rng.random() < 0.5
                         count = self.token if by_token else self.session
                         written += 1
-                        started_s, think_s = time.time(), self._rng.random() * self._think_s
+                        started_s = time.time()
+                        think_s = self._rng.random() * self._think_s
                         try:
                             async with asyncio.timeout(STATEMENT_TIMEOUT_S):
                                 read_value = await self._write_then_read(
@@ -165,7 +166,8 @@ class ReadYourWritesChecker:
             "SELECT coalesce(sum(seq_scan + coalesce(idx_scan, 0)), 0)::bigint FROM pg_stat_user_tables "
             "WHERE schemaname = {} AND relname = 'pairs'"
         ).format(sql.Literal(self._schema))
-        scans, stable_polls = 0, 0
+        scans = 0
+        stable_polls = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(STATISTICS_TIMEOUT_S):
                 while stable_polls < 4:

@@ -220,7 +220,8 @@ class Workload:
         await asyncio.gather(*(session.check() for session in self._idle))
 
     async def _finish_tasks(self, grace_s: float) -> None:
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         if not tasks:
             return
         try:

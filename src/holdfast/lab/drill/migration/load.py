@@ -107,7 +107,9 @@ class Client:
     def __init__(self, number: int, dsn: str, history: History, seed: int) -> None:
         self.last_success_s = 0.0
         """The start of the last request that succeeded."""
-        self._number, self._dsn, self._history = number, dsn, history
+        self._number = number
+        self._dsn = dsn
+        self._history = history
         self._random = random.Random(seed * CLIENTS + number)
         self._values = itertools.count(CLIENTS + number, CLIENTS)
         self._written: dict[str, list[int]] = defaultdict(list)
@@ -149,7 +151,9 @@ class Client:
         return await (await self._session.execute(query.encode(), parameters)).fetchone()
 
     async def _insert(self, table: str) -> None:
-        history, value, account = self._history, next(self._values), self._choose("accounts")
+        history = self._history
+        value = next(self._values)
+        account = self._choose("accounts")
         while None in history.get_values(account):
             account = self._choose("accounts")
         history.in_doubt_inserts.add(value)
@@ -166,7 +170,8 @@ class Client:
         await self._change([self._choose(table)], _UPDATE[table], next(self._values))
 
     async def _delete(self, table: str) -> None:
-        key, entries = self._choose(table), list[int]()
+        key = self._choose(table)
+        entries = list[int]()
         if table == "accounts":
             initial, remainder = divmod(key[1], ACCOUNTS_PER_ENTRY)
             has_initial = remainder == 0 and key[1] <= self._history.rows
@@ -176,7 +181,8 @@ class Client:
 
     async def _change(self, keys: list[RowKey], query: str, value: int | None) -> None:
         """Run a statement on the first of ``keys``, which gives all of them ``value`` if that row exists."""
-        history, expected = self._history, self._history.get_values(keys[0])
+        history = self._history
+        expected = self._history.get_values(keys[0])
         try:
             row = await self._execute(query, id=keys[0][1], value=value or 0)
         except psycopg.Error:
@@ -202,7 +208,8 @@ class Client:
 
 async def compare_rows(dsn: str, history: History) -> tuple[int, list[str]]:
     """Check every row after the clients have stopped. Return the number of lost writes, and the problems."""
-    lost, problems = 0, history.wrong_results[:5]
+    lost = 0
+    problems = history.wrong_results[:5]
     for table, column in _DIGESTED.items():
         expected = {key[1]: values for key, values in history.possible.items() if key[0] == table}
         initial = history.count_initial_rows(table)

@@ -126,14 +126,18 @@ class _Scenario:
 
     def __init__(self, cluster: LocalCluster, file: Path, report: Callable[[str], None], seed: int, rows: int) -> None:
         file.write_text(_MIGRATION)
-        self._cluster, self._file, self._report = cluster, str(file), report
+        self._cluster = cluster
+        self._file = str(file)
+        self._report = report
         self._history = History(rows)
         self._clients = [Client(number, cluster.write_dsn, self._history, seed) for number in range(CLIENTS)]
         self._result = MigrationDrillResult(cluster.postgresql_version, rows)
         self._samples: list[_Sample] = []
 
     async def run(self) -> MigrationDrillResult:
-        result, stop, dsn = self._result, asyncio.Event(), self._cluster.write_dsn
+        result = self._result
+        stop = asyncio.Event()
+        dsn = self._cluster.write_dsn
         await wait_for_primary(self._cluster)
         clients = [asyncio.create_task(client.run(stop)) for client in self._clients]
         sampler = asyncio.create_task(self._sample_waits())
@@ -191,7 +195,8 @@ class _Scenario:
 
     async def _migrate(self) -> tuple[float, float]:
         """Run the migration with both failures, and return the start and the end of the failover."""
-        cluster, rows = self._cluster, self._result.rows
+        cluster = self._cluster
+        rows = self._result.rows
         primary = await wait_for_primary(cluster)
         async with self._start_command("run", self._file) as process:
             copied = await self._wait_for_copy(process, rows * _CRASH_FRACTION)
@@ -258,7 +263,8 @@ class _Scenario:
         return _summarize([r for r in self._history.requests if r.ended_s >= start_s and r.started_s <= end_s])
 
     def _evaluate_requests(self, started_s: float, crashed_s: float, recovered_s: float) -> None:
-        result, requests = self._result, [r for r in self._history.requests if r.started_s >= started_s]
+        result = self._result
+        requests = [r for r in self._history.requests if r.started_s >= started_s]
         outside = [r for r in requests if r.ended_s < crashed_s or r.started_s > recovered_s]
         result.max_stall_ms, result.errors = _summarize(outside)
         result.failover_stall_ms, result.failover_errors = self._measure(crashed_s, recovered_s)
@@ -287,7 +293,8 @@ class _Scenario:
         """Yield a line for each second in which slow statements began, with the clients' sampled wait events."""
         for second, group in itertools.groupby(sorted(slow), lambda r: int(r.started_s - started_s)):
             requests = list(group)
-            start_s, end_s = requests[0].started_s, max(r.ended_s for r in requests)
+            start_s = requests[0].started_s
+            end_s = max(r.ended_s for r in requests)
             events = Counter(e for s in self._samples if start_s <= s.at_s <= end_s for e in s.wait_events)
             yield (
                 f"    second {second}: {len(requests)} statements of up to {_summarize(requests)[0]:,} ms, "

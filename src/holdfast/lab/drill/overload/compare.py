@@ -36,18 +36,21 @@ COMPARISON_KEY: Final = "comparison"
 CRITICAL_APPLICATION: Final = "pay"
 """application_name of the critical clients."""
 
-CAPACITY_S, BASELINE_S = 4.0, 10.0
+CAPACITY_S = 4.0
+BASELINE_S = 10.0
 """Durations of the capacity measurement, and of the baseline measurement before the first trial."""
 LEAD_IN_S = 2.0
 """Time for which the critical clients run before the overload of each later trial."""
-SETTLE_S, MEASURE_S = 10.0, 8.0
+SETTLE_S = 10.0
+MEASURE_S = 8.0
 """Time allowed for the protection to take effect, and the length of the measurement that follows."""
 CONTROL_S = 4.0
 """Length of the measurement without protection, and the time that a constant overload needs to build up before it."""
 WARM_UP_S = 0.5
 """Time excluded from the baseline measurement while caches fill."""
 
-MIN_TPS_RATIO, MAX_P99_RATIO = 0.9, 3.0
+MIN_TPS_RATIO = 0.9
+MAX_P99_RATIO = 3.0
 """Pass criteria for the critical clients with protection on, relative to the baseline."""
 TARGET_P99_RATIO = 5.0
 """Goal for clients that the policy does not name. It is reported, but is not a pass criterion."""
@@ -138,7 +141,9 @@ class OverloadTrial:
 
 def check_protected_trial(scenario: OverloadScenario, trial: OverloadTrial) -> list[str]:
     """Return the pass criteria that a trial with protection on violates."""
-    (ratio, p99_ratio), overall, problems = trial.ratios, trial.overall_stats, []
+    ratio, p99_ratio = trial.ratios
+    overall = trial.overall_stats
+    problems = []
     if ratio < MIN_TPS_RATIO:
         problems.append(f"critical clients kept {ratio:.0%} of their throughput (minimum 90%)")
     if p99_ratio > MAX_P99_RATIO and not scenario.is_unannounced:
@@ -175,7 +180,8 @@ class OverloadComparison:
         """Return the violated pass criteria. A scenario that does no harm without protection is also a failure."""
         problems = check_protected_trial(self.scenario, self.protected)
         problems += ramp_check.check_ramp(self.ramp) if self.ramp is not None else []
-        (ratio, p99_ratio), off = self.unprotected.ratios, self.unprotected.overall_stats
+        ratio, p99_ratio = self.unprotected.ratios
+        off = self.unprotected.overall_stats
         is_slow = p99_ratio > MAX_P99_RATIO and not self.scenario.is_unannounced
         if ratio >= MIN_TPS_RATIO and not is_slow and not off.refused and not off.stale:
             problems.append("the scenario caused no overload with protection off, so the run is inconclusive")
@@ -200,7 +206,8 @@ class CompareProtection(DrillAction):
         await create_shop_tables(context.cluster.write_dsn, context.workload.schema)
         if self.scenarios[0].max_failovers:
             await recycle_wal(context)
-        measurement, comparisons = OverloadMeasurement(context), []
+        measurement = OverloadMeasurement(context)
+        comparisons = []
         context.cleanups.append(lambda: apply_policy(context, {}))
         async with measurement.keep_servers_pinned():
             await measurement.measure_capacity(self.scenarios[0])
@@ -255,13 +262,16 @@ class OverloadMeasurement:
         if not scenario.critical.capacity_multiple:
             return
         await apply_policy(self.context, scenario.protected_policy)
-        core, group = min(get_available_cpus()), self._resolve_group(scenario.critical)
+        core = min(get_available_cpus())
+        group = self._resolve_group(scenario.critical)
         async with spawn_generator(self.context.cluster.write_dsn, [group], seed=1) as clients:
             clients.start()
             await asyncio.sleep(LEAD_IN_S)  # logins and first executions would understate the capacity
-            idle_s, from_ms = read_idle_time_s(core), _now_ms()
+            idle_s = read_idle_time_s(core)
+            from_ms = _now_ms()
             await asyncio.sleep(CAPACITY_S)
-            idle_s, to_ms = read_idle_time_s(core) - idle_s, _now_ms()
+            idle_s = read_idle_time_s(core) - idle_s
+            to_ms = _now_ms()
             results = (await clients.read_results())[group.name]
         idle_share = 1000 * idle_s / (to_ms - from_ms)
         if idle_share > MAX_IDLE_FRACTION and scenario.critical.statement != SALE_SQL:  # sales wait for row locks
@@ -294,10 +304,8 @@ class OverloadMeasurement:
         self._is_peak = scenario.is_peak
         epoch = await self._prepare(scenario, scenario.protected_policy if protected else scenario.unprotected_policy)
         critical, *groups = map(self._resolve_group, (scenario.critical, *scenario.client_groups))
-        names, (from_s, to_s) = (
-            [group.name for group in (critical, *groups)],
-            scenario.get_window_s(protected=protected),
-        )
+        names = [group.name for group in (critical, *groups)]
+        from_s, to_s = scenario.get_window_s(protected=protected)
         others_dsn = await self._direct_primary_dsn() if scenario.bypass_proxy and not protected else dsn
         async with (
             spawn_generator(dsn, [critical], seed=2) as clients,
@@ -314,7 +322,8 @@ class OverloadMeasurement:
             fault_ms = max(started_ms, cast(float, context.saved.get("fault_at_ms", 0.0)))
             await asyncio.sleep(to_s - (_now_ms() - fault_ms) / 1000)
             results = (await clients.read_results())[critical.name]
-            ends_ms, other = _now_ms(), dict(await others.read_results())
+            ends_ms = _now_ms()
+            other = dict(await others.read_results())
             if protected:
                 await self._report_throttling()
         await terminate_leftovers(context, names)
@@ -324,7 +333,8 @@ class OverloadMeasurement:
         from_ms = fault_ms + 1000 * from_s
         overall = ClientStats.from_results(results, started_ms, ends_ms)
         if logins := other.pop(CRITICAL_APPLICATION, ()):
-            overall, longest_s = add_failed_logins(overall, logins), max(login.duration_ms for login in logins) / 1000
+            overall = add_failed_logins(overall, logins)
+            longest_s = max(login.duration_ms for login in logins) / 1000
             self._report(f"logins of critical clients: {_format_outcomes(logins)}, within {longest_s:.1f} s")
         trial = OverloadTrial(
             ClientStats.from_results(results, from_ms, ends_ms),
@@ -366,7 +376,8 @@ class OverloadMeasurement:
 
     async def measure_ramp(self, scenario: OverloadScenario) -> RampResult:
         """Run a trial with closed-loop clients, which keep the new primary at the ramp's limit."""
-        context, epoch = self.context, await self._prepare(scenario, scenario.protected_policy)
+        context = self.context
+        epoch = await self._prepare(scenario, scenario.protected_policy)
         groups = [
             self._resolve_group(scenario.critical),
             *(self._resolve_group(replace(group, capacity_multiple=0)) for group in scenario.client_groups),
@@ -384,7 +395,8 @@ class OverloadMeasurement:
             await self._perform(scenario.faults)
             while True:
                 await asyncio.sleep(ramp_check.STEADY_S)
-                results, events = await clients.read_results(), await context.cluster.events()
+                results = await clients.read_results()
+                events = await context.cluster.events()
                 peak_tps, recovery_ms = ramp_check.measure_recovery(chain(*results.values()), failure_ms)
                 has_ended = any(event.kind == "ramp.ended" and event.at_ms > failure_ms for event in events)
                 if (recovery_ms and has_ended) or _now_ms() > failure_ms + 1000 * ramp_check.RECOVERY_TIMEOUT_S:
@@ -479,7 +491,8 @@ def _now_ms() -> float:
 
 
 def _format_trial(scenario: OverloadScenario, trial: OverloadTrial, *, protected: bool) -> str:
-    (ratio, p99_ratio), overall = trial.ratios, trial.overall_stats
+    ratio, p99_ratio = trial.ratios
+    overall = trial.overall_stats
     target = f" (target {TARGET_P99_RATIO:g})" if protected and scenario.is_unannounced else ""
     return (
         f"{scenario.name} protection {'on' if protected else 'off'}: {ratio:.0%} of normal throughput, p99 "

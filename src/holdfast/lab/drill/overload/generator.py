@@ -92,7 +92,8 @@ class ClientGroupRunner:
 
     async def _schedule_arrivals(self, on_due: Callable[[float], None]) -> None:
         """Schedule one arrival at a random time in each interval, which creates bursts at a constant average rate."""
-        interval_s, started_s = 1 / self.group.rate_per_s, time.time()
+        interval_s = 1 / self.group.rate_per_s
+        started_s = time.time()
         for number in range(self.group.clients) if self.group.login_storm else itertools.count():
             due_s = started_s + (number + self._rng.random()) * interval_s
             if (early_s := due_s - time.time()) > 0:  # when late, do not yield: responses would throttle the arrivals
@@ -174,7 +175,8 @@ async def serve() -> None:
     gc.disable()  # GC pauses would count as server latency, and this process is short-lived
     print(READY, flush=True)
     await asyncio.to_thread(sys.stdin.readline)
-    cpu_s, started_s = time.process_time(), time.monotonic()
+    cpu_s = time.process_time()
+    started_s = time.monotonic()
     tasks = [asyncio.create_task(runner.run()) for runner in runners]
     while await asyncio.to_thread(sys.stdin.readline):
         for task in filter(asyncio.Task.done, tasks):

@@ -31,7 +31,8 @@ from holdfast.lab.drill.scenario import (
     WorkloadSpec,
 )
 
-MAX_LAG_MS, READMIT_DELAY_MS = Policy().max_read_lag_ms, Policy().standby_readmit_delay_ms
+MAX_LAG_MS = Policy().max_read_lag_ms
+READMIT_DELAY_MS = Policy().standby_readmit_delay_ms
 SAMPLE_AGE_MS = 250
 """Time by which the proxy's lag may exceed the length of the pause, since it counts from its last sample before it."""
 TOLERANCE_MS = 3000
@@ -84,7 +85,8 @@ class ReadRoutingHistory:
         )
 
     def find_problems(self) -> list[str]:
-        excluded_ms, readmitted_ms = self.excluded_after_ms, self.readmitted_after_ms
+        excluded_ms = self.excluded_after_ms
+        readmitted_ms = self.readmitted_after_ms
         if excluded_ms is None:
             return ["the paused standby was never excluded from reads"]
         problems = []
@@ -142,7 +144,8 @@ class CompareReads(DrillAction):
         policy = LAG_SCENARIO.protected_policy if protected else LAG_SCENARIO.unprotected_policy
         await compare.apply_policy(context, policy)
         from_s, to_s = LAG_SCENARIO.get_window_s(protected=protected)
-        node, epoch = await context.resolve_node(FaultTarget.STANDBY), (await context.read_cluster_state()).epoch
+        node = await context.resolve_node(FaultTarget.STANDBY)
+        epoch = (await context.read_cluster_state()).epoch
         await _wait_until_serving_reads(context, node)
         history = ReadRoutingHistory()
         async with _run_read_checks(context, protected=protected) as checker, _monitor_standby(context, node, history):
@@ -152,7 +155,8 @@ class CompareReads(DrillAction):
             await fault.perform(context)
             context.record_evidence(await fault.verify(context))
             await asyncio.sleep(to_s - (time.time() * 1000 - started_ms) / 1000)
-            measure_from_ms, ends_ms = started_ms + 1000 * from_s, started_ms + 1000 * to_s
+            measure_from_ms = started_ms + 1000 * from_s
+            ends_ms = started_ms + 1000 * to_s
             history.resumed_ms = time.time() * 1000
             await ResumeStandbyReplay(FaultTarget.STANDBY).perform(context)
             if protected:
@@ -160,10 +164,8 @@ class CompareReads(DrillAction):
             await checker.stop()
         if protected:
             await _evaluate(context, checker, history)
-        stats, overall = (
-            ClientStats.from_results(checker.results, measure_from_ms, ends_ms),
-            ClientStats.from_results(checker.results, started_ms, ends_ms),
-        )
+        stats = ClientStats.from_results(checker.results, measure_from_ms, ends_ms)
+        overall = ClientStats.from_results(checker.results, started_ms, ends_ms)
         context.record_evidence(
             f"protection {'on' if protected else 'off'}: {stats.tps:.0f} correct reads per second, 99th percentile "
             f"{stats.p99_ms:.1f} ms, {overall.stale} stale, {overall.failed} failed"

@@ -130,7 +130,8 @@ class LoginStorm:
         return None if data else CONNECTION_LOST
 
     def _authenticate(self, login: _PendingLogin, body: bytes) -> None:
-        (code,), scram = struct.unpack_from("!I", body), login.scram
+        (code,) = struct.unpack_from("!I", body)
+        scram = login.scram
         if code == m.AUTH_SASL:
             login.sock.sendall(m.sasl_initial_response(MECHANISM, scram.build_client_first()))
         elif code == m.AUTH_SASL_CONTINUE:

@@ -65,7 +65,8 @@ async def _checkpoint_all(context: DrillContext, leader: str) -> None:
 
 async def clear_standby_caches(context: DrillContext) -> None:
     """Restart each standby after a restartpoint, so that it replays little WAL. Raises `FaultInjectionError`."""
-    cluster, leader = context.cluster, (await context.read_cluster_state()).committed.leader.node
+    cluster = context.cluster
+    leader = (await context.read_cluster_state()).committed.leader.node
     context.report_progress("restarting the standbys to clear their caches")
     try:
         async with asyncio.timeout(RESTART_TIMEOUT_S):

@@ -15,7 +15,8 @@ from holdfast.proxy.admission.limiter import LONG_RUNNING_MS
 
 PEAK_S = 15.0
 """Time at peak load before the failure, long enough for the proxy to learn it as the baseline."""
-RECOVERY_TIMEOUT_S, RECOVERY_RATIO = 60.0, 0.9
+RECOVERY_TIMEOUT_S = 60.0
+RECOVERY_RATIO = 0.9
 """Time within which total throughput must return to this fraction of its earlier value."""
 STEADY_S = 5.0
 """Window over which the recovered throughput is measured."""

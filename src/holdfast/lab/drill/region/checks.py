@@ -38,7 +38,8 @@ def check_writes(history: ClientHistory, checked: HistoryCheckResult, expect: Re
     for attempt in history:
         if attempt.server is not None:
             by_region.setdefault(expect.regions[attempt.server.address], []).append(attempt)
-    forbidden, lost_wrongly = [], []
+    forbidden = []
+    lost_wrongly = []
     for region, writes in by_region.items():
         first_ms, last_ms = expect.writable.get(region, (math.inf, math.inf))
         forbidden += [a for a in writes if a.end_ms < first_ms or a.start_ms > last_ms]

@@ -78,7 +78,11 @@ class RegionContext:
         load: Workload,
         report: Callable[[str], None],
     ) -> None:
-        self.home, self.remote, self.link, self.load, self.report = home, remote, link, load, report
+        self.home = home
+        self.remote = remote
+        self.link = link
+        self.load = load
+        self.report = report
         self.result = RegionResult(home.postgresql_version)
         regions = {f"{c.hosts[node].address}:{POSTGRES_PORT}": c.name for c in (home, remote) for node in c.nodes}
         self.expectation = checks.RegionExpectation(regions, {home.name: (0, math.inf)}, never_rebuilt=[remote.name])
@@ -92,7 +96,8 @@ class RegionContext:
 
     def record(self, name: str, value: float) -> None:
         """Store and print a measurement, and compare it with its target if it has one."""
-        self.result.measurements[name], remark = round(value, 1), ""
+        self.result.measurements[name] = round(value, 1)
+        remark = ""
         if (target_ms := TARGETS_MS.get(name)) is not None:
             self.result.targets_met[name] = value <= target_ms
             remark = f" (target {target_ms}: {'met' if value <= target_ms else 'MISSED'})"
@@ -148,13 +153,15 @@ class RegionContext:
         """Wait until both regions are healthy, and return a time up to which all nodes have replayed all commits."""
         for cluster in (primary, standby):
             await self.wait_for(f"region {cluster.name} to be healthy", partial(cluster.wait_until_healthy, 0))
-        state, at_ms = await self.read_state(primary), self.load.now_ms()
+        state = await self.read_state(primary)
+        at_ms = self.load.now_ms()
         ((lsn,),) = await fetch(
             await primary.direct_dsn(state.committed.leader.node), "SELECT pg_current_wal_lsn()::text"
         )
 
         async def has_followed() -> bool:
-            followed, query = await self.read_state(standby), f"SELECT pg_last_wal_replay_lsn() >= '{lsn}'"
+            followed = await self.read_state(standby)
+            query = f"SELECT pg_last_wal_replay_lsn() >= '{lsn}'"
             if followed.relay is None or followed.committed.epoch < state.epoch:
                 return False
             return all([await query_value(await standby.direct_dsn(node), query) for node in standby.nodes])
@@ -174,7 +181,8 @@ class RegionContext:
 
     def list_acknowledgments(self, cluster: HostCluster, since_ms: float) -> list[float]:
         """Return the times at which the servers of a region have acknowledged writes, in order."""
-        regions, recent = self.expectation.regions, self.load.history.iter_since(since_ms)
+        regions = self.expectation.regions
+        recent = self.load.history.iter_since(since_ms)
         return [a.end_ms for a in recent if a.server and regions[a.server.address] == cluster.name]
 
     def measure_stall_ms(self, since_ms: float) -> float:
@@ -216,7 +224,8 @@ class RegionContext:
 
     async def _measure_lag(self) -> None:
         """Poll the relay for the writers' rows, and compare the times with those of the acknowledgments."""
-        load, relay = self.load, (await self.read_state(self.remote)).committed.leader.node
+        load = self.load
+        relay = (await self.read_state(self.remote)).committed.leader.node
         newest = f"SELECT coalesce(max(sequence), 0) FROM {load.schema}.writes WHERE writer = w"
         query = f"SELECT ({newest}) FROM generate_series(0, {_WRITERS - 1}) w ORDER BY w".encode()
         samples: list[tuple[float, list[int]]] = []
@@ -241,7 +250,9 @@ class RegionContext:
 
     async def evaluate(self, primary: HostCluster, standby: HostCluster) -> None:
         """Stop the load, and compare the clients' records with the rows of all nodes and the lost transactions."""
-        load, result, expectation = self.load, self.result, self.expectation
+        load = self.load
+        result = self.result
+        expectation = self.expectation
         await load.stop()
         await self.wait_until_replicated(primary, standby)
         leader = (await self.read_state(primary)).committed.leader.node
@@ -257,7 +268,8 @@ class RegionContext:
             expected_payload=load.expected_payload,
             may_lose=expectation.may_lose is not None,
         )
-        result.acknowledged, result.lost = checked.acknowledged, len(checked.lost)
+        result.acknowledged = checked.acknowledged
+        result.lost = len(checked.lost)
         result.problems += checks.check_writes(load.history, checked, expectation)
         dropped = load.connection_counters.dropped
         self.expect(expectation.allow_errors or not dropped, f"{dropped} client connections were dropped")
@@ -281,7 +293,8 @@ async def run_region_drill(
     A step that fails or times out is a problem of the result. The logs of such a run are saved.
     """
     logging.getLogger("psycopg").setLevel(logging.ERROR)  # it warns of every statement on a host without power
-    report, parameters = options.report, {"max_prepared_transactions": "20"} if ledger_clients else {}
+    report = options.report
+    parameters = {"max_prepared_transactions": "20"} if ledger_clients else {}
     async with contextlib.AsyncExitStack() as stack:
         # The clients must keep their connections when a node's host loses power.
         open_region = partial(host_cluster, progress=report, parameters=parameters, separate_proxies=True)
@@ -299,7 +312,8 @@ async def run_region_drill(
             seed=options.seed,
         )
         stack.push_async_callback(load.close)
-        context, is_complete = RegionContext(home, remote, link, load, report), False
+        context = RegionContext(home, remote, link, load, report)
+        is_complete = False
         try:
             await context.start()
             await scenario(context)

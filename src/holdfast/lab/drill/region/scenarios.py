@@ -28,7 +28,9 @@ _DELIVERY_S: Final = 0.5
 
 
 async def _switch_there_and_back(context: RegionContext) -> None:
-    home, remote, expectation = context.home, context.remote, context.expectation
+    home = context.home
+    remote = context.remote
+    expectation = context.expectation
     expectation.allow_errors = False
     expectation.never_rebuilt.append(home.name)
     expectation.writable[remote.name] = (context.load.now_ms(), math.inf)
@@ -43,7 +45,9 @@ async def _switch_there_and_back(context: RegionContext) -> None:
 
 
 async def _lose_region(context: RegionContext) -> None:
-    home, remote, load = context.home, context.remote, context.load
+    home = context.home
+    remote = context.remote
+    load = context.load
     context.expectation.may_lose = home.name, await context.wait_until_replicated(home, remote)
     context.report(f"all hosts of region {home.name} lose power")
     context.link.set_connected(False)  # the WAL in transit is lost with the region's router
@@ -67,9 +71,12 @@ async def _lose_region(context: RegionContext) -> None:
 
 
 async def _partition_regions(context: RegionContext) -> None:
-    home, remote, load = context.home, context.remote, context.load
+    home = context.home
+    remote = context.remote
+    load = context.load
     await context.add_writers(remote)
-    before, cut_ms = await context.read_state(remote), load.now_ms()
+    before = await context.read_state(remote)
+    cut_ms = load.now_ms()
     context.report(f"the link between the regions is cut for {_PARTITION_S} s")
     context.link.set_connected(False)
     await asyncio.sleep(_PARTITION_S / 2)
@@ -81,7 +88,8 @@ async def _partition_regions(context: RegionContext) -> None:
         gap_ms, _ = longest_gap_ms(times_ms, cut_ms, load.now_ms())
         context.record(f"longest_{name}_gap_ms", gap_ms)
         context.expect(gap_ms <= _MAX_GAP_MS, f"no {name} succeeded for {gap_ms:.0f} ms of the partition")
-    after, healed_ms = await context.read_state(remote), load.now_ms()
+    after = await context.read_state(remote)
+    healed_ms = load.now_ms()
     context.expect(after.relay and after.region == before.region, "the partition changed the standby region's role")
     context.link.set_connected(True)
     context.expectation.may_lose = home.name, await context.wait_until_replicated(home, remote)
@@ -91,7 +99,9 @@ async def _partition_regions(context: RegionContext) -> None:
 
 async def _force_promotion(context: RegionContext) -> None:
     """Promote the standby region during a partition in which the other region also changes its primary."""
-    home, remote, load = context.home, context.remote, context.load
+    home = context.home
+    remote = context.remote
+    load = context.load
     context.report("the link between the regions is cut again")
     context.link.set_connected(False)
     context.expectation.is_forced = True
@@ -118,7 +128,9 @@ async def _promote(context: RegionContext, *options: str) -> None:
 
 async def _rejoin_when_fenced(context: RegionContext) -> None:
     """Check that the former primary region fences itself and keeps its data until the operator lets it rejoin."""
-    home, writable, returned_ms = context.home, context.expectation.writable, context.load.now_ms()
+    home = context.home
+    writable = context.expectation.writable
+    returned_ms = context.load.now_ms()
 
     async def is_fenced() -> bool:
         region = (await context.read_state(home)).region
@@ -168,9 +180,11 @@ async def _discard_commit(context: RegionContext, primary: str) -> None:
 
 
 async def _lose_relay(context: RegionContext) -> None:
-    home, remote = context.home, context.remote
+    home = context.home
+    remote = context.remote
     epochs = [(await context.read_state(cluster)).epoch for cluster in (home, remote)]
-    relay, began_ms = (await context.read_state(remote)).committed.leader.node, context.load.now_ms()
+    relay = (await context.read_state(remote)).committed.leader.node
+    began_ms = context.load.now_ms()
     context.report(f"power loss of {relay}, the relay")
     await asyncio.to_thread(remote.hosts[relay].power_off)
     await fetch(home.write_dsn, "CREATE TABLE after_relay_loss ()")
@@ -185,7 +199,8 @@ async def _lose_relay(context: RegionContext) -> None:
 
 
 async def _follow_failovers(context: RegionContext) -> None:
-    home, remote = context.home, context.remote
+    home = context.home
+    remote = context.remote
     await fetch(home.write_dsn, "CREATE TABLE discarded (id int)")
     crash = "SIGKILL of", home.kill_postgres
     discard = "an unreplicated commit, then SIGKILL of", partial(_discard_commit, context)

@@ -79,7 +79,8 @@ def parse_pgbench_run(client: str, log: str, status: int, stderr: str) -> list[A
     Those that may have committed are numbered from 1, like the result of `number_history`; the others have number 0.
     See "Per-Transaction Logging" in the manual of pgbench.
     """
-    attempts, number = [], 0
+    attempts = []
+    number = 0
     for line in log.splitlines():
         _, _, latency_us, _, end_s, end_us, lag_us = line.split()
         end_ms = int(end_s) * 1000 + int(end_us) / 1000
@@ -164,7 +165,8 @@ def count_eligible(kinds: Mapping[str, KindStats], expected: Mapping[str, Replay
 
 def check_interruptions(kinds: Mapping[str, KindStats], crashes: int, expected: Mapping[str, Replay]) -> list[str]:
     """Describe an excess of errors in the eligible kinds, and each kind that the crashes have not tested."""
-    problems, minimum = [], (crashes + 1) // 2
+    problems = []
+    minimum = (crashes + 1) // 2
     for kind, replay in expected.items():
         stats = kinds.get(kind, KindStats())
         if stats.interrupted < minimum:

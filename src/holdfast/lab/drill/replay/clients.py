@@ -88,7 +88,8 @@ def _list_clients(driver: str) -> dict[str, _Workload]:
 
 def find_jdbc_command() -> list[str]:
     """Return the command that runs the Java client. Raises `HostEnvironmentError` without Java or the driver."""
-    java, jar = shutil.which("java"), os.environ.get("HOLDFAST_PGJDBC_JAR", _DEBIAN_JAR)
+    java = shutil.which("java")
+    jar = os.environ.get("HOLDFAST_PGJDBC_JAR", _DEBIAN_JAR)
     if java is None or not Path(jar).is_file():
         raise HostEnvironmentError(
             f"could not run the pgjdbc clients: {'java is not in PATH' if java is None else f'{jar} does not exist'}. "
@@ -103,7 +104,10 @@ class Clients:
     """All clients. They append to `attempts`, which is complete once `stopping` is set and `list_runs` have ended."""
 
     def __init__(self, dsn: str, pgbench: str, jdbc_command: list[str], directory: Path) -> None:
-        self._dsn, self._pgbench, self._jdbc_command, self._directory = dsn, pgbench, jdbc_command, directory
+        self._dsn = dsn
+        self._pgbench = pgbench
+        self._jdbc_command = jdbc_command
+        self._directory = directory
         target = conninfo_to_dict(dsn)
         names = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGPASSWORD": "password", "PGDATABASE": "dbname"}
         self._variables = {variable: str(target[key]) for variable, key in names.items()}
@@ -131,7 +135,8 @@ class Clients:
 
     async def _run_process(self, command: list[str], signum: int | None, **variables: str) -> tuple[int, str, str]:
         """Return the exit status, output and errors of a program, which ends on ``signum`` or at the end of input."""
-        pipe, environment = subprocess.PIPE, build_environment(**self._variables, **variables)
+        pipe = subprocess.PIPE
+        environment = build_environment(**self._variables, **variables)
         process = await asyncio.create_subprocess_exec(
             *command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, start_new_session=True
         )
@@ -156,7 +161,8 @@ class Clients:
     async def _run_pgbench(self, mode: str) -> None:
         while not self.stopping.is_set():
             number = next(self._process_numbers)
-            client, prefix = f"pgbench-{mode}/{number}", self._directory / str(number)
+            client = f"pgbench-{mode}/{number}"
+            prefix = self._directory / str(number)
             command = [self._pgbench, "--no-vacuum", f"--protocol={mode}", f"--rate={_PGBENCH_RATE_PER_S}"]
             command += ["--time=86400", "--log", f"--log-prefix={prefix}"]
             # SIGALRM is the end of --time: pgbench finishes its transaction and flushes its log.
@@ -194,7 +200,10 @@ async def _run_transaction(
     session: psycopg.AsyncConnection[Any], client: str, number: int, insert: bytes, update: bytes
 ) -> Attempt:
     """Run one transaction, as JdbcClients.java does."""
-    start_ms, seen, sqlstate, has_sent_commit = time.time() * 1000, None, None, not update
+    start_ms = time.time() * 1000
+    seen = None
+    sqlstate = None
+    has_sent_commit = not update
     try:
         ((seen,),) = await (await session.execute(insert, (number,))).fetchall()
         if update:

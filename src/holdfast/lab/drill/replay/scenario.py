@@ -128,7 +128,9 @@ async def _evaluate(
     rows = checks.number_history((row[0], row[1:]) for row in history) + [checks.Row(*row[:3]) for row in entries]
     problems = checks.check_rows(attempts, rows)
     for column, name in enumerate(("accounts", "tellers", "branches"), 2):
-        table, key, balance = f"pgbench_{name}", f"{name[0]}id", f"{name[0]}balance"
+        table = f"pgbench_{name}"
+        key = f"{name[0]}id"
+        balance = f"{name[0]}balance"
         balances = dict(await fetch(dsn, f"SELECT {key}, {balance} FROM {table} WHERE {balance} <> 0"))
         problems += checks.check_totals(table, balances, ((row[column], row[1]) for row in history))
     counters = dict(await fetch(dsn, "SELECT name, value FROM counters"))
@@ -143,7 +145,8 @@ async def _evaluate(
         report(f"{kind}: {stats.acknowledged} acknowledged, {stats.interrupted} interrupted; errors: {errors}")
     interrupted, unaffected = checks.count_eligible(kinds, EXPECTED_BY_KIND)
     report(f"{unaffected} of {interrupted} eligible interrupted transactions saw no error")
-    acknowledged, lost = sum(stats.acknowledged for stats in kinds.values()), len(checks.find_lost(attempts, rows))
+    acknowledged = sum(stats.acknowledged for stats in kinds.values())
+    lost = len(checks.find_lost(attempts, rows))
     version = cluster.postgresql_version
     return ReplayResult(version, len(outages), acknowledged, lost, interrupted, unaffected, kinds, problems)
 

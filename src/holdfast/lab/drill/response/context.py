@@ -41,7 +41,8 @@ class ResponseContext:
     """State of one run."""
 
     def __init__(self, cluster: LocalCluster | HostCluster, report: Callable[[str], None]) -> None:
-        self.cluster, self.report = cluster, report
+        self.cluster = cluster
+        self.report = report
         self.result = ResponseResult(cluster.postgresql_version)
         self.acknowledged: list[int] = []
         self.errors: Counter[str] = Counter()
@@ -61,7 +62,8 @@ class ResponseContext:
             await cancel_and_wait(*writers)
 
     async def _write(self, statement: bytes, interval_s: float) -> None:
-        loop, dsn = asyncio.get_running_loop(), self.cluster.write_dsn
+        loop = asyncio.get_running_loop()
+        dsn = self.cluster.write_dsn
         while True:
             try:
                 async with await connect(dsn, {"search_path": "public"}, close_on_cancel=True) as session:
@@ -94,7 +96,8 @@ class ResponseContext:
         """Check the writes and the primary, and disable the response for the control."""
         result = self.result
         stored = {number for (number,) in await fetch(self.cluster.write_dsn, "SELECT DISTINCT id FROM writes")}
-        result.acknowledged, result.errors = len(self.acknowledged), dict(self.errors)
+        result.acknowledged = len(self.acknowledged)
+        result.errors = dict(self.errors)
         result.lost = len(set(self.acknowledged) - stored)
         self.expect(not result.lost, f"{result.lost} acknowledged writes are missing")
         self.expect(await self.cluster.find_serving_primary() == primary, "the primary was replaced")

@@ -30,13 +30,16 @@ INSERT INTO writes SELECT -1 FROM generate_series(1, 400)
  WHERE pg_logical_emit_message(true, 'drill', repeat('x', 500000)) IS NOT NULL AND pg_sleep(0.05) IS NOT NULL
 """
 _INTERVAL_S: Final = 0.1
-_FILL_TIMEOUT_S, _REJECTION_S, _RESUME_TIMEOUT_S = 180, 3, 60
+_FILL_TIMEOUT_S = 180
+_REJECTION_S = 3
+_RESUME_TIMEOUT_S = 60
 _CREATE_SLOT: Final = f"SELECT pg_walfile_name(lsn + 1) FROM pg_create_physical_replication_slot('{_SLOT}', true)"
 
 
 async def _run(report: Callable[[str], None]) -> ResponseResult:
     async with host_cluster(progress=report, volumes={_PRIMARY: _VOLUME}) as cluster:
-        context, free_bytes = ResponseContext(cluster, report), []
+        context = ResponseContext(cluster, report)
+        free_bytes = []
 
         async def watch_space() -> None:
             while True:
@@ -97,7 +100,8 @@ async def _run_protected(context: ResponseContext) -> None:
         context.expect(kept, "WAL that the slot needs was removed")
         context.report("SELECT, DELETE and VACUUM work; the operator drops the slot")
         await fetch(direct, f"SELECT pg_drop_replication_slot('{_SLOT}')")
-        count, dropped_s = len(context.acknowledged), asyncio.get_running_loop().time()
+        count = len(context.acknowledged)
+        dropped_s = asyncio.get_running_loop().time()
 
         async def has_resumed() -> bool:
             return len(context.acknowledged) > count

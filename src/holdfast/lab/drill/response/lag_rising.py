@@ -25,7 +25,8 @@ _INTERVAL_S: Final = 0.4
 """Four writers produce about 6 MB of WAL per second."""
 _REPLAY_BYTES_PER_S: Final = 1_500_000
 _RULE: Final = "lag.delay-writes"
-_TIMEOUT_S, _CONTROL_S = 90, 8
+_TIMEOUT_S = 90
+_CONTROL_S = 8
 _RECOVERED_SHARE: Final = 0.8
 _LAG_QUERY: Final = b"SELECT coalesce(min(pg_current_wal_lsn() - replay_lsn), 0)::bigint FROM pg_stat_replication"
 _REPLAY_QUERY: Final = b"SELECT (pg_last_wal_replay_lsn() - '0/0')::bigint"
@@ -39,7 +40,8 @@ async def _limit_replay(dsn: str) -> None:
         async with await connect(dsn, close_on_cancel=True) as session:
             ((lsn,),) = await (await session.execute(_REPLAY_QUERY)).fetchall()
             while True:
-                started_s, before = loop.time(), lsn
+                started_s = loop.time()
+                before = lsn
                 os.kill(pid, signal.SIGCONT)
                 ((lsn,),) = await (await session.execute(_REPLAY_QUERY)).fetchall()
                 await asyncio.sleep(0.001)
@@ -62,7 +64,8 @@ async def _slow_standbys(cluster: LocalCluster, primary: str) -> AsyncIterator[N
 
 async def _run(report: Callable[[str], None]) -> ResponseResult:
     async with temporary_cluster(nodes=3, progress=report) as cluster:
-        context, primary = ResponseContext(cluster, report), await wait_for_primary(cluster)
+        context = ResponseContext(cluster, report)
+        primary = await wait_for_primary(cluster)
         lags: list[int] = []
         await fetch(cluster.write_dsn, "CREATE TABLE writes (id int)")
         async with await connect(await cluster.direct_dsn(primary)) as session:
@@ -78,11 +81,13 @@ async def _run(report: Callable[[str], None]) -> ResponseResult:
             async with context.write(_WRITE, _INTERVAL_S):
                 async with _slow_standbys(cluster, primary):
                     context.expect(await context.has_event("response.started", _RULE, _TIMEOUT_S), "no action began")
-                    start_bytes, count = await measure(), len(context.acknowledged)
+                    start_bytes = await measure()
+                    count = len(context.acknowledged)
                     await context.expect_diagnosis(IncidentKind.RISING_LAG, "slow_replay", "behind")
                     context.expect(await wait_until(has_fallen, _TIMEOUT_S, 0.5), "the lag did not fall")
                     context.expect(len(context.acknowledged) > count, "the writers made no progress")
-                    peak_bytes, end_bytes = max(lags), lags[-1]
+                    peak_bytes = max(lags)
+                    end_bytes = lags[-1]
                 report(
                     f"protection on: the lag rose to {format_bytes(peak_bytes)} and fell to {format_bytes(end_bytes)}"
                 )

@@ -18,7 +18,8 @@ from holdfast.lab.drill.hosts.cluster import HostCluster
 
 log = structlog.get_logger(__name__)
 
-OUTAGE_TOLERANCE_RATIO, OUTAGE_TOLERANCE_MS = 0.1, 50.0
+OUTAGE_TOLERANCE_RATIO = 0.1
+OUTAGE_TOLERANCE_MS = 50.0
 """Allowed difference between the reported outage and the clients' stall; the larger of the two applies."""
 
 

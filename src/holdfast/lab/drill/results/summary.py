@@ -11,7 +11,8 @@ def format_headline(result: DrillResult) -> str:
     if result.new_primary is None:
         return "No primary is available. The cluster accepts no writes."
     if result.protected is not None and result.unprotected is not None and not (writes.lost or writes.duplicated):
-        on, off = result.protected.critical, result.unprotected.critical
+        on = result.protected.critical
+        off = result.unprotected.critical
         return (
             f"Critical clients kept {on.tps_ratio:.0%} of their throughput with protection on, "
             f"and {off.tps_ratio:.0%} without."
@@ -41,7 +42,8 @@ def _format_restored_suffix(lost: LostTransactionStats | None) -> str:
 
 
 def format_summary(result: DrillResult) -> list[str]:
-    writes, connections = result.writes, result.connections
+    writes = result.writes
+    connections = result.connections
     if result.protected is not None and result.unprotected is not None:
         return _format_comparison_summary(result, result.protected.critical, result.unprotected.critical)
     at = f"at {result.fault_at:%H:%M:%S} UTC, while {connections.clients} clients were writing"
@@ -99,7 +101,8 @@ def _format_comparison_summary(result: DrillResult, on: CriticalClientStats, off
 
 def format_figures(result: DrillResult) -> list[tuple[str, str]]:
     """Return (label, value) rows for the terminal summary of a run."""
-    writes, connections = result.writes, result.connections
+    writes = result.writes
+    connections = result.connections
 
     def known(value: int | None) -> str:
         return "unknown" if value is None else format_count(value)

@@ -150,7 +150,8 @@ def _import_auth_query(ini: PgBouncerIni, result: ImportResult) -> None:
     """Import per-database authentication query settings, for which Holdfast has one global value each."""
     for name in ("auth_user", "auth_query", "auth_dbname"):
         for database, pairs in ini.databases.items():
-            pgbouncer_value, location = pairs.get(name), f"[databases] {database}: {name}"
+            pgbouncer_value = pairs.get(name)
+            location = f"[databases] {database}: {name}"
             if pgbouncer_value is None:
                 continue
             if result.proxy.setdefault(name, pgbouncer_value) == pgbouncer_value:

@@ -62,7 +62,8 @@ def parse_include(line: str) -> str | None:
 def _parse_entries(section: str, lines: Mapping[str, str]) -> Iterator[tuple[str, dict[str, str]]]:
     for quoted, text in lines.items():
         name = quoted[1:-1].replace('""', '"') if quoted.startswith('"') and quoted.endswith('"') else quoted
-        pairs, end = dict[str, str](), 0
+        pairs = dict[str, str]()
+        end = 0
         while match := _PAIR.match(text, end):
             value = match["plain"] if match["quoted"] is None else match["quoted"].replace("''", "'")
             pairs[match["name"].lower()] = value

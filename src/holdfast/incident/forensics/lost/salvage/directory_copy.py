@@ -55,7 +55,8 @@ def _copy_directory(
                 return
             if source_dir == source and entry.name in excluded:
                 continue
-            file_stat, copy = entry.stat(follow_symlinks=False), target_dir / entry.name
+            file_stat = entry.stat(follow_symlinks=False)
+            copy = target_dir / entry.name
             if stat.S_ISLNK(file_stat.st_mode):
                 copy.symlink_to(os.readlink(entry.path))
             elif stat.S_ISDIR(file_stat.st_mode):

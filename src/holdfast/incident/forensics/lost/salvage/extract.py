@@ -22,7 +22,8 @@ def extract_transactions(lines: Iterable[str], selected: Mapping[int, Iterable[s
     preamble: list[str] = []
     for line in lines:
         if (header := _TRANSACTION_HEADER.match(line)) is not None:
-            is_selected, in_preamble = int(header["xid"]) in selected, False
+            is_selected = int(header["xid"]) in selected
+            in_preamble = False
             if is_selected:
                 yield from preamble
                 preamble = []
@@ -31,7 +32,9 @@ def extract_transactions(lines: Iterable[str], selected: Mapping[int, Iterable[s
                 yield from (f"-- {note}\n" for note in selected[int(header["xid"])])
                 continue
         elif line.startswith(CONNECT):
-            is_selected, in_preamble, preamble = False, True, ["\n"]
+            is_selected = False
+            in_preamble = True
+            preamble = ["\n"]
         if in_preamble and line.strip():
             preamble.append(line)
         elif is_selected and line.strip():

@@ -174,7 +174,9 @@ class IsolatedCopy:
         return newest_ns
 
     def _prepare(self) -> None:
-        user, wal_dir, source = self._instance.user, self._data_dir / "pg_wal", self._instance.layout.wal_dir
+        user = self._instance.user
+        wal_dir = self._data_dir / "pg_wal"
+        source = self._instance.layout.wal_dir
         self._instance.layout.prepare()
         for directory in (self._work_dir, self._data_dir, wal_dir, self._socket_dir):
             make_directory(directory, user)
@@ -204,10 +206,8 @@ class IsolatedCopy:
         return True
 
     def _require_free_space(self, is_linked: PathPredicate) -> None:
-        needed, free = (
-            _measure_copy_size(self._instance.layout.data_dir, is_linked) + RESERVED_SPACE_BYTES,
-            get_free_bytes(self._work_dir),
-        )
+        needed = _measure_copy_size(self._instance.layout.data_dir, is_linked) + RESERVED_SPACE_BYTES
+        free = get_free_bytes(self._work_dir)
         if needed > free:
             raise HostEnvironmentError(
                 f"not enough space to copy the data directory to {self._work_dir}: {needed:,} bytes needed, {free:,} "

@@ -61,7 +61,9 @@ def build_transaction(
 
 
 def _build_statement(change: RowChange) -> Iterator[str]:
-    table, before, after = change.table, change.before, change.after
+    table = change.table
+    before = change.before
+    after = change.after
     if table.partition is not None:
         yield format_comment(f"partition {table.partition}")
     if change.missing_image == "after" or (before is None and after is None):

@@ -71,13 +71,16 @@ def plan_salvage_steps(
     because the lock may block reads until the end of WAL.
     """
     step: SalvageStep | None = None
-    count, previous_wrote_catalog, locked = 0, False, 0
+    count = 0
+    previous_wrote_catalog = False
+    locked = 0
     for entry in transactions:
         limit = next_record.get(entry.transaction.lsn, end)
         has_before_images = limit > first
         conflicts = step is not None and entry.depends_on >= step.first_number
         is_full = count + entry.count > MAX_STEP_CHANGES
-        locked_before, locked = locked, bisect(locks, entry.transaction.lsn)
+        locked_before = locked
+        locked = bisect(locks, entry.transaction.lsn)
         needs_split = has_before_images and (
             conflicts or previous_wrote_catalog or entry.writes_catalog or locked != locked_before
         )
