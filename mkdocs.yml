@@ -69,6 +69,7 @@ nav:
       - admin/isolation.md
       - admin/rejoin.md
       - admin/consistency.md
+      - admin/patroni.md
       - admin/pgbouncer.md
   - Runbooks:
       - runbooks/alerts.md

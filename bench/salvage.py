@@ -4,9 +4,9 @@
 
 Starts a primary and a standby, changes rows that the standby does not receive, and promotes the standby. This process,
 which has loaded the agent's modules, then lists the transactions and salvages their rows as the agent does before a
-rewind. Further processes run the code of `holdfast lost rows --json` and `holdfast lost sql` against the agent's HTTP
-routes. Memory is a process's peak RSS. Neither it nor the CPU time includes PostgreSQL's programs; the temporary server
-has 32 MB of shared buffers.
+rewind. Further processes run the code of `holdfast incident lost rows --json` and `holdfast incident lost sql`
+against the agent's HTTP routes. Memory is a process's peak RSS. Neither it nor the CPU time includes PostgreSQL's
+programs; the temporary server has 32 MB of shared buffers.
 
 Prints one JSON object per step on standard error. Exits with status 1 if a row is missing or wrong, or a step uses more
 than 300 MB.

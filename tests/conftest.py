@@ -10,6 +10,7 @@ import shutil
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -49,7 +50,9 @@ _WITHOUT_PROXY = (
     "tests/integration/hostile/",
     "tests/integration/dcs/",
 )
-"""Tests that mostly wait for servers. They run first, while the proxy is being compiled."""
+"""Tests that mostly wait for servers. They follow the fast tiers, while the proxy is being compiled."""
+_REMAINING_TIME_FACTOR = 4
+"""Duration of the other default tiers relative to the fast ones, on two cores."""
 _AGENT_LOG_LINES = 40
 _SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
 
@@ -63,6 +66,52 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("fast") and config.getoption("all"):
         raise pytest.UsageError("--fast and --all exclude each other")
+    if not hasattr(config, "workerinput") and config.args_source is not pytest.Config.ArgsSource.ARGS:
+        config.pluginmanager.register(_FastTierReport(config))
+
+
+def _is_fast(nodeid: str) -> bool:
+    return nodeid.removeprefix("tests/").partition("/")[0] in _FAST_TIERS
+
+
+class _FastTierReport:
+    """Plugin that prints the result of the fast tiers as soon as they have ended, with an estimate for the rest."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        self._started_s = time.monotonic()
+        self._pending: set[str] = set()
+        self._failed: set[str] = set()
+        self._remaining_count = 0
+
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        self.pytest_xdist_node_collection_finished([item.nodeid for item in session.items])
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_xdist_node_collection_finished(self, ids: list[str]) -> None:
+        self._pending = set(filter(_is_fast, ids))
+        self._remaining_count = len(ids) - len(self._pending)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.nodeid not in self._pending:
+            return
+        if report.failed:
+            self._failed.add(report.nodeid)
+        if report.when == "teardown":
+            self._pending.remove(report.nodeid)
+        if not self._pending and self._remaining_count:
+            self._print()
+
+    def _print(self) -> None:
+        minutes = (time.monotonic() - self._started_s) / 60
+        estimate = "hours" if self._config.getoption("all") else f"about {_REMAINING_TIME_FACTOR * minutes:.0f} minutes"
+        writer = self._config.get_terminal_writer()
+        writer.line(
+            f"\nThe lint, unit and simulator tests {'FAILED' if self._failed else 'passed'} in {minutes:.1f} minutes."
+        )
+        for nodeid in sorted(self._failed):
+            writer.line(f"  {nodeid}")
+        writer.line(f"The {self._remaining_count} tests with real servers take {estimate}. Ctrl-C stops them.")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -73,7 +122,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect extended cases, and run slow tests first so that the workers finish at about the same time."""
+    """Deselect extended cases, and order the others: the fast tiers for an early result, then the longest groups."""
     if not config.getoption("all"):
         older = {version_id(installation) for installation in oldest_and_newest()[:-1]}
         is_fast = config.getoption("fast")
@@ -91,8 +140,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _rank(item: pytest.Item) -> tuple[bool, bool, bool]:
-    is_live = item.get_closest_marker("live") is not None
-    return not is_live, not item.nodeid.startswith(_WITHOUT_PROXY), _SHARED_CLUSTER not in item.nodeid
+    return not _is_fast(item.nodeid), not item.nodeid.startswith(_WITHOUT_PROXY), _SHARED_CLUSTER not in item.nodeid
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

@@ -3,7 +3,7 @@
     python tools/compile.py [--root DIR] [--counted|--uncounted] [--remove]
 
 Requires a C compiler, the Python headers, and Cython from the `dev` dependency group. The proxy behaves the same
-uncompiled but uses more CPU time. `holdfast version` shows which variant is in use.
+uncompiled but uses more CPU time. `holdfast --version` shows which variant is in use.
 
 --counted compiles all modules that process network input, with branch counters that guide tools/fuzz.py. --uncounted
 compiles the same modules without counters, for `tools/fuzz.py --unguided`.

@@ -94,7 +94,7 @@ def read_result(drill: str) -> DrillResult | None:
 
 
 def format_result(drill: str) -> str:
-    command = f"`./holdfast drill run {drill}`"
+    command = f"`./holdfast lab drill run {drill}`"
     if (result := read_result(drill)) is None:
         return f"{command}: not measured."
     lines = [f"{command}: **{result.status}**. Fault: {result.fault}.", ""]

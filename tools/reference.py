@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import importlib
 import inspect
 import json
 import re
@@ -20,6 +19,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from holdfast import cli
 from holdfast.agent.http_api import AgentApi
 from holdfast.agent.run import build_service_routes
 from holdfast.api.monitoring.agent_metrics import NODE_METRICS
@@ -50,12 +50,12 @@ ENVIRONMENT = {
     "HOLDFAST_PGJDBC_JAR": "File of the JDBC driver for the drill `transaction-replay`. Default: that of Debian.",
     "HOLDFAST_COMMAND": "Name of the command in messages; set by `./holdfast`.",
     "HOLDFAST_CONFIG": "Configuration file of the cluster commands, unless `--config` or `--dir` is given.",
-    "HOLDFAST_WEBHOOK_URL": "Default of `--webhook-url` for `holdfast monitoring export`.",
-    "HOLDFAST_ESCALATION_URL": "Default of `--escalation-url` for `holdfast monitoring export`.",
+    "HOLDFAST_WEBHOOK_URL": "Default of `--webhook-url` for `holdfast cluster monitoring export`.",
+    "HOLDFAST_ESCALATION_URL": "Default of `--escalation-url` for `holdfast cluster monitoring export`.",
     "HOLDFAST_PORTS": "Port range (`first-last`) of a new local cluster. Default: below 32000, and 6432 for writes.",
     "HOLDFAST_PYTHON": "Python 3.11 or later with which `./holdfast` creates its environment.",
     "HOLDFAST_INSTALLER": "Installer for `./holdfast`: `uv`, `venv` or `pip`. Default: the first one available.",
-    "HOLDFAST_DRILL_NAMESPACE": "Internal: set by `holdfast drill` after it enters its network namespace.",
+    "HOLDFAST_DRILL_NAMESPACE": "Internal: set by `holdfast lab drill` after it enters its network namespace.",
     "HOLDFAST_DRILL_SERVICE_MANAGER": "`systemd` or `substitute`: what starts the services on the hosts of a drill.",
     "HOLDFAST_ENV_DIR": "Directory for the environments of `./holdfast`. Default: the clone, or the user's cache.",
     "HOLDFAST_CLUSTER": f"{_HOOK} the cluster name.",
@@ -101,10 +101,12 @@ def render_settings_page() -> str:
         NOTICE,
         "# Settings",
         "",
-        "`holdfast agent`, `holdfast witness` and `holdfast proxy` each read one TOML file (`--config FILE`), in which",
+        "`holdfast run agent`, `holdfast run witness` and `holdfast run proxy` each read one TOML file "
+        "(`--config FILE`), in which",
         "`dcs.endpoints` is the key `endpoints` of the table `[dcs]`. Unknown settings and invalid values are errors.",
-        "The *policy* is stored in etcd and applies to the whole cluster without a restart: use `holdfast policy show`",
-        "and `holdfast policy set NAME=VALUE...`.",
+        "The *policy* is stored in etcd and applies to the whole cluster without a restart: "
+        "use `holdfast config policy show`",
+        "and `holdfast config policy set NAME=VALUE...`.",
         "",
         "## Basic settings",
     ]
@@ -198,8 +200,6 @@ def format_limits(field: FieldInfo) -> str:
 
 
 def render_commands_page() -> str:
-    entry_point = importlib.import_module("holdfast.cli").main
-    group = entry_point if isinstance(entry_point, click.Command) else entry_point.main
     lines = [
         NOTICE,
         "# Commands",
@@ -209,20 +209,20 @@ def render_commands_page() -> str:
         "Errors are text on standard error, also with `--json`: check the "
         "[exit status](../admin/operations.md#exit-status).",
     ]
-    for path, command in walk("holdfast", group):
-        lines += command_lines(path, command)
+    lines += command_lines("holdfast", cli.main)
+    for path, command in cli.walk_commands():
+        if not command.hidden:
+            lines += command_lines(f"holdfast {path}", command)
+    aliases = [(f"`{former}`", f"`{path}`") for former, path in cli.FORMER_NAMES.items()]
+    lines += [
+        "",
+        "## Former names",
+        "",
+        "These names still work.",
+        "",
+        *render_table(("Former name", "Command"), aliases),
+    ]
     return "\n".join(lines) + "\n"
-
-
-def walk(path: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
-    """Yield every visible command with its full name."""
-    yield path, command
-    if isinstance(command, click.Group):
-        context = click.Context(command, info_name=path)
-        for name in command.list_commands(context):
-            subcommand = command.get_command(context, name)
-            if subcommand is not None and not subcommand.hidden:
-                yield from walk(f"{path} {name}", subcommand)
 
 
 def command_lines(path: str, command: click.Command) -> Iterator[str]:

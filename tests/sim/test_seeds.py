@@ -1,4 +1,4 @@
-"""Simulation of 3,000 seeds. Use `holdfast sim run --seeds N` for more."""
+"""Simulation of 3,000 seeds. Use `holdfast lab sim run --seeds N` for more."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ def test_last_standbys_keep_their_data_and_raise_alarm_until_hint_is_followed(no
     trace = simulate(nodes, *faults, "at 30000 policy durability=degrading")
     (raised,), (followed,) = find(trace, "n2      health.raised"), find(trace, "fault   policy durability=degrading")
     assert "code=rebuild_blocked" in trace[raised]
-    assert "`holdfast policy set durability=degrading`" in trace[raised]
+    assert "`holdfast config policy set durability=degrading`" in trace[raised]
     assert raised < followed < min(find(trace, "health.cleared") + find(trace, "clone.started"))
 
 

@@ -128,6 +128,11 @@ def is_complete(env: str) -> bool:
     return os.access(os.path.join(env, MARKER), os.R_OK) and os.access(python_path(env), os.X_OK)
 
 
+def strip_group(argv: "list[str]") -> "list[str]":
+    """Return the arguments from the word that determines which programs are needed."""
+    return argv[1:] if argv[:2] in (["lab", "drill"], ["run", "proxy"]) else argv
+
+
 def runs_shop(argv: "list[str]") -> bool:
     """Return True if the command starts the example shop."""
     paths = [number + 1 for number, word in enumerate(argv) if word in ("--dir", "--output", "--report")]

@@ -1,4 +1,4 @@
-"""The drills of the shop, as the commands ``holdfast drill`` and ``holdfast demo`` see them."""
+"""The drills of the shop, as the commands ``holdfast lab drill`` and ``holdfast demo`` see them."""
 
 from __future__ import annotations
 

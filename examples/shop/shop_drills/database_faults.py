@@ -7,10 +7,10 @@ import secrets
 import signal
 from collections.abc import AsyncIterator, Iterable
 
-from holdfast.lab.drill.errors import FaultInjectionError
-from holdfast.lab.drill.hosts.probes import expect_stopped
 from holdfast.deploy.sandbox.ports import iter_free_ports
 from holdfast.deploy.sandbox.processes import ProcessHandle
+from holdfast.lab.drill.errors import FaultInjectionError
+from holdfast.lab.drill.hosts.probes import expect_stopped
 from shop_drills.deployment import Deployment, wait_for
 from shop_drills.load import send
 

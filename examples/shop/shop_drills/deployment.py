@@ -26,8 +26,6 @@ import psycopg
 
 from holdfast.api.requests import send_request
 from holdfast.core.config.toml_writer import to_toml
-from holdfast.lab.drill.errors import FaultInjectionError
-from holdfast.lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.deploy.sandbox.configs import build_proxy_settings
@@ -37,6 +35,8 @@ from holdfast.deploy.sandbox.ports import is_port_free
 from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
 from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.deploy.sandbox.supervisor import wait_for_exit
+from holdfast.lab.drill.errors import FaultInjectionError
+from holdfast.lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
 from shop_drills.spawner import Spawner, open_spawner
 
 PROXIES: Final = ("proxy1", "proxy2")

@@ -17,9 +17,9 @@ import psycopg
 from sqlalchemy.exc import SQLAlchemyError
 
 from holdfast import __version__
-from holdfast.lab.drill.standalone import StandaloneOptions
 from holdfast.core.model.errors import HoldfastError
 from holdfast.incident.html.page import compile_template, read_resource, read_stylesheet, write_report_file
+from holdfast.lab.drill.standalone import StandaloneOptions
 from shop_drills.deployment import Deployment, deploy
 from shop_drills.results import COLUMNS, TRIALS, DrillResult, TrialResult
 from shop_drills.trial import ShopDrill, Trial

@@ -70,7 +70,7 @@ OPERATIONS: Final = {
     "GET /activity": Operation(
         "Sample the backends that need a CPU or a disk, and return what the proxies throttle.", response=ServerActivity
     ),
-    "GET /evidence": Operation("Sample the server for a second, for `holdfast diagnose`.", response=NodeEvidence),
+    "GET /evidence": Operation("Sample the server for a second, for `holdfast check now`.", response=NodeEvidence),
     "GET /role": Operation(
         "Return a role's SCRAM secret and the HBA rules. Internal to the proxies, which use `api.auth_token_file`.",
         {"name": "Name of the role."},
@@ -86,7 +86,7 @@ OPERATIONS: Final = {
         {"known": "Digest of the version that the caller has."},
         response=ClientTrust,
     ),
-    "GET /host": Operation("Return the facts about the host that `holdfast doctor` checks.", response=HostFacts),
+    "GET /host": Operation("Return the facts about the host that `holdfast check setup` checks.", response=HostFacts),
     "GET /inventory": Operation("Return the objects that procedures treat specially.", response=Inventory),
     "GET /inventory/unlogged": Operation("List the unlogged tables and sequences.", response=list[str]),
     "POST /inventory/check": Operation(

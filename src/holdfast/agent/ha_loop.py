@@ -200,7 +200,7 @@ class Agent:
         """Make a leader lease outlast a restart of the agent, for a `leave` in the block. Raises `HoldfastError`."""
         try:
             if not await self._lease_keeper.prolong():
-                raise errors.HoldfastError("could not prolong the leader lease: check etcd with `holdfast doctor`")
+                raise errors.HoldfastError("could not prolong the leader lease: check etcd with `holdfast check setup`")
             yield
         finally:
             if not self._is_leaving:

@@ -197,7 +197,7 @@ class ClusterControl:
             return target, "; ".join((message, *problems))
         return None, (
             f"the switchover would lose logical slots: {'; '.join(problems)}. "
-            "Wait until `holdfast slots` shows them as ready, or use --force to lose them"
+            "Wait until `holdfast status slots` shows them as ready, or use --force to lose them"
         )
 
     async def _check_unlogged(self, *, force: bool) -> str | None:
@@ -345,7 +345,7 @@ class ClusterControl:
                 if new_revision is not None:
                     break
             else:
-                return False, "too many concurrent policy changes: check `holdfast policy show` and try again"
+                return False, "too many concurrent policy changes: check `holdfast config policy show` and try again"
         except (ConfigurationError, StoredStateError, DcsUnavailableError) as error:
             return False, str(error)
         self._dcs_cache.update_policy(DcsEntry(self._keys.policy, after.to_json(), new_revision))
@@ -408,19 +408,19 @@ class ClusterControl:
         try:
             entry = await self._dcs.get(name)
             if entry is None:
-                return False, f"there is no quarantined query {key}: see `holdfast quarantine list`"
+                return False, f"there is no quarantined query {key}: see `holdfast traffic quarantine list`"
             after = apply_operator_decision(QuarantinedQuery.from_json(entry.value), decision, time.time() * 1000)
             new_revision = await self._dcs.compare_and_swap(name, after.to_json(), entry.revision)
         except (DcsUnavailableError, StoredStateError) as error:
             return False, str(error)
         if new_revision is None:
-            return False, "the quarantine record changed: check `holdfast quarantine list` and try again"
+            return False, "the quarantine record changed: check `holdfast traffic quarantine list` and try again"
         self._record(
             "quarantine.reviewed", after.epochs[-1], timestamp, query=key, statement=after.text, decision=decision.value
         )
         if decision is QuarantineDecision.RELEASE:
             return True, f"{key} is released: clients can run it again"
-        return True, f"{key} is kept in quarantine until `holdfast quarantine release {key}`"
+        return True, f"{key} is kept in quarantine until `holdfast traffic quarantine release {key}`"
 
 
 def _select_values(values: Any, changes: Any) -> Any:

@@ -19,7 +19,7 @@ from holdfast.system.files import write_durably
 
 STATE_FILE = "promise.json"
 RELEASED_FILE = "released"
-"""Marker that `holdfast release` leaves in the state directory. An agent would stop the released server."""
+"""Marker that `holdfast cluster release` leaves in the state directory. An agent would stop the released server."""
 PERSISTENT_STATE_FORMAT = 2
 """Version of everything that an agent stores. Format 1 had different field names in reports and in the DCS."""
 

@@ -44,7 +44,7 @@ class ZoneService:
             return None
         if in_policy:
             detail = f"The policy's zone {in_policy} overrides it."
-            hint = f"Correct the file, or run `holdfast policy set {self.name}.zone={self.zone}`."
+            hint = f"Correct the file, or run `holdfast config policy set {self.name}.zone={self.zone}`."
         elif self.control.is_awaiting_clone():
             return None  # a second zone would make every failover wait for this node's clone
         else:

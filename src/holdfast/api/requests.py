@@ -102,7 +102,7 @@ async def send_request(cluster: ClusterClient, path: str, body: dict[str, Any]) 
     if timed_out:
         raise HoldfastError(
             f"request to {' and '.join(timed_out)} timed out, possibly because the DCS is unavailable. It may have "
-            "taken effect. Check `holdfast status` and `holdfast policy show` before you repeat it"
+            "taken effect. Check `holdfast status` and `holdfast config policy show` before you repeat it"
         )
     if starting:
         raise HoldfastError(

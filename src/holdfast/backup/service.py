@@ -140,7 +140,7 @@ class BackupService:
     async def _evaluate(self) -> None:
         agent = self._agent
         if self.is_paused():
-            self._runner.cancel(self._scheduled_test_id, "the node is short of resources: see `holdfast diagnose`")
+            self._runner.cancel(self._scheduled_test_id, "the node is short of resources: see `holdfast check now`")
         is_primary = agent.serves_writes()
         if not is_primary:
             self._report_findings([])

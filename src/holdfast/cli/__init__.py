@@ -7,89 +7,247 @@ internal error; 130 Ctrl-C; 143 SIGTERM.
 from __future__ import annotations
 
 import importlib
+from collections.abc import Iterator
+from typing import Any
 
 import click
 
-from holdfast import __version__
-from holdfast.cli.exit_status import report_errors
+SUMMARIES = {
+    "Try": {
+        "demo": "Crash the primary of a temporary cluster, and show the result.",
+        "up": "Start a cluster on this machine.",
+        "down": "Stop the cluster on this machine.",
+        "lab": "Run drills and simulations, or print the failover rules.",
+    },
+    "Set up": {
+        "init": "Write the configuration for a cluster on real hosts.",
+        "adopt": "Take over a running primary and its standbys.",
+        "run": "Run an agent, a witness, a proxy or the virtual address.",
+    },
+    "Observe": {
+        "status": "Show the nodes, the logical slots or the error budget.",
+        "check": "Find problems in the service, the setup, tuning or failover.",
+        "traffic": "Show the top queries, and control the ramp and quarantine.",
+        "incident": "Examine failovers, events, captures and lost transactions.",
+    },
+    "Operate": {
+        "switchover": "Move the primary role to a standby, as planned work.",
+        "failover": "Promote a standby after a failure, or approve a promotion.",
+        "pause": "Suspend automatic failover for maintenance.",
+        "resume": "End a pause.",
+        "restart": "Restart the servers or the agents one at a time.",
+        "node": "Add, remove, restart or reinitialize one node.",
+        "config": "Change PostgreSQL parameters, HBA rules and the policy.",
+        "cluster": "Manage etcd, certificates, alerts and game days, or release.",
+    },
+    "Protect": {
+        "backup": "Create, list, verify and expire backups.",
+        "restore": "Restore a cluster to a point in time, or rescue a table.",
+        "region": "Manage a standby region.",
+    },
+    "Change": {
+        "migrate": "Check and run schema changes online.",
+        "upgrade": "Upgrade to a new major version of PostgreSQL.",
+    },
+}
+"""The visible commands by task. The summaries are kept here so that ``--help`` imports no command."""
 
 _COMMANDS = {
-    "adopt": "holdfast.cli.adoption:adopt",
-    "advise": "holdfast.cli.advise:advise",
-    "agent": "holdfast.cli.daemons:agent",
-    "approve": "holdfast.cli.policy:approve",
-    "backup": "holdfast.cli.backup:backup",
-    "canary": "holdfast.cli.canary:canary",
-    "capture": "holdfast.cli.capture:capture",
-    "certificates": "holdfast.cli.certificates:certificates",
-    "check": "holdfast.cli.check:check",
-    "config": "holdfast.cli.config:config",
-    "dcs": "holdfast.cli.dcs:dcs",
-    "demo": "holdfast.cli.demo:demo",
-    "diagnose": "holdfast.cli.diagnose:diagnose",
-    "doctor": "holdfast.cli.doctor:doctor",
-    "down": "holdfast.cli.up:down",
-    "drill": "holdfast.cli.drill:drill",
-    "events": "holdfast.cli.events:show_events",
-    "failover": "holdfast.cli.failover:failover",
-    "game-day": "holdfast.cli.slo:game_day",
-    "incident": "holdfast.cli.incident:incident",
-    "index": "holdfast.cli.index:index",
-    "init": "holdfast.cli.init:init",
-    "lost": "holdfast.cli.lost:lost",
-    "migrate": "holdfast.cli.migrate:migrate",
-    "monitoring": "holdfast.cli.monitoring:monitoring",
-    "node": "holdfast.cli.node:node",
-    "outcome": "holdfast.cli.outcome:outcome",
-    "pause": "holdfast.cli.policy:pause",
-    "policy": "holdfast.cli.policy:policy",
-    "procedure": "holdfast.cli.procedure:procedure",
-    "proxy": "holdfast.cli.daemons:proxy",
-    "quarantine": "holdfast.cli.quarantine:quarantine",
-    "queries": "holdfast.cli.queries:queries",
-    "ramp": "holdfast.cli.ramp:ramp",
-    "region": "holdfast.cli.region:region",
-    "release": "holdfast.cli.adoption:release",
-    "rescue": "holdfast.cli.rescue:rescue",
-    "restart": "holdfast.cli.restart:restart",
-    "restore": "holdfast.cli.restore:restore",
-    "resume": "holdfast.cli.policy:resume",
-    "rules": "holdfast.cli.rules:rules",
-    "sim": "holdfast.cli.sim:sim",
-    "slo": "holdfast.cli.slo:slo",
-    "slots": "holdfast.cli.slots:slots",
-    "status": "holdfast.cli.status:status",
-    "supervise": "holdfast.cli.daemons:supervise",
-    "switchover": "holdfast.cli.switchover:switchover",
-    "up": "holdfast.cli.up:up",
-    "upgrade": "holdfast.cli.upgrade:upgrade",
-    "version": "holdfast.cli.version:version",
-    "vip": "holdfast.cli.daemons:vip",
-    "witness": "holdfast.cli.daemons:witness",
+    "adopt": ".adoption:adopt",
+    "backup": ".backup:backup",
+    "check consistency": ".check_consistency:consistency",
+    "check failover": ".check_failover:failover",
+    "check index": ".index:index",
+    "check now": ".diagnose:diagnose",
+    "check setup": ".doctor:doctor",
+    "check tuning": ".advise:advise",
+    "cluster certificates": ".certificates:certificates",
+    "cluster dcs": ".dcs:dcs",
+    "cluster game-day": ".slo:game_day",
+    "cluster monitoring": ".monitoring:monitoring",
+    "cluster procedure": ".procedure:procedure",
+    "cluster release": ".adoption:release",
+    "config": ".config:config",
+    "config canary": ".canary:canary",
+    "config policy": ".policy:policy",
+    "demo": ".demo:demo",
+    "down": ".up:down",
+    "failover": ".failover:failover",
+    "failover approve": ".policy:approve",
+    "incident": ".incident:incident",
+    "incident capture": ".capture:capture",
+    "incident events": ".events:show_events",
+    "incident lost": ".lost:lost",
+    "incident outcome": ".outcome:outcome",
+    "init": ".init:init",
+    "lab drill": ".drill:drill",
+    "lab rules": ".rules:rules",
+    "lab sim": ".sim:sim",
+    "migrate": ".migrate:migrate",
+    "node": ".node:node",
+    "pause": ".policy:pause",
+    "region": ".region:region",
+    "restart": ".restart:restart",
+    "restore": ".restore:restore",
+    "restore rescue": ".rescue:rescue",
+    "resume": ".policy:resume",
+    "run agent": ".daemons:agent",
+    "run proxy": ".daemons:proxy",
+    "run vip": ".daemons:vip",
+    "run witness": ".daemons:witness",
+    "status": ".status:status",
+    "status slo": ".slo:slo",
+    "status slots": ".slots:slots",
+    "supervise": ".daemons:supervise",
+    "switchover": ".switchover:switchover",
+    "traffic quarantine": ".quarantine:quarantine",
+    "traffic queries": ".queries:queries",
+    "traffic ramp": ".ramp:ramp",
+    "up": ".up:up",
+    "upgrade": ".upgrade:upgrade",
+    "version": ".version:version",
 }
+"""The module and the function of each command. A group that has no entry consists only of those below it."""
+
+FORMER_NAMES = {
+    "advise": "check tuning",
+    "agent": "run agent",
+    "approve": "failover approve",
+    "canary": "config canary",
+    "capture": "incident capture",
+    "certificates": "cluster certificates",
+    "dcs": "cluster dcs",
+    "diagnose": "check now",
+    "doctor": "check setup",
+    "drill": "lab drill",
+    "events": "incident events",
+    "game-day": "cluster game-day",
+    "index": "check index",
+    "lost": "incident lost",
+    "monitoring": "cluster monitoring",
+    "outcome": "incident outcome",
+    "policy": "config policy",
+    "procedure": "cluster procedure",
+    "proxy": "run proxy",
+    "quarantine": "traffic quarantine",
+    "queries": "traffic queries",
+    "ramp": "traffic ramp",
+    "release": "cluster release",
+    "rescue": "restore rescue",
+    "rules": "lab rules",
+    "sim": "lab sim",
+    "slo": "status slo",
+    "slots": "status slots",
+    "vip": "run vip",
+    "witness": "run witness",
+}
+"""Hidden aliases, which units and scripts use."""
+
+_VISIBLE = {name: summary for section in SUMMARIES.values() for name, summary in section.items()}
 
 
-class _LazyGroup(click.Group):
-    """A command group that imports a command's module on first use."""
+def _load(path: str) -> click.Command:
+    module, _, name = _COMMANDS[path].partition(":")
+    command = getattr(importlib.import_module(module, __name__), name)
+    assert isinstance(command, click.Command)
+    return command
+
+
+def _list_children(name: str) -> list[str]:
+    return [path.split()[1] for path in _COMMANDS if path.startswith(f"{name} ")]
+
+
+def _keep_whole_summaries(command: click.Command) -> click.Command:
+    """Make lists of commands wrap each first sentence, which Click would truncate."""
+    command.short_help = command.get_short_help_str(limit=1000)
+    for child in getattr(command, "commands", {}).values():
+        _keep_whole_summaries(child)
+    return command
+
+
+class _TaskGroup(click.Group):
+    """A command with subcommands from other modules. ``default_command`` runs unless the first argument names one."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name, help=_VISIBLE[name])
+        self._children = _list_children(name)
+        self.default_command: click.Command | None = None
+        own = _load(name) if name in _COMMANDS else None
+        if isinstance(own, click.Group):
+            self.commands = own.commands
+            self.help = own.help
+        elif own is not None:
+            own.epilog = "See also: " + ", ".join(f"holdfast {name} {child}" for child in self._children)
+            self.default_command = own
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return sorted(_COMMANDS)
+        return sorted([*self.commands, *self._children])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        target = _COMMANDS.get(cmd_name)
-        if target is None:
-            return None
-        module, _, name = target.partition(":")
-        command = getattr(importlib.import_module(module), name)
-        assert isinstance(command, click.Command)
-        return command
+        if cmd_name in self._children:
+            return _keep_whole_summaries(_load(f"{self.name} {cmd_name}"))
+        return self.commands.get(cmd_name)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        _, command, rest = super().resolve_command(ctx, args)
+        return args[0], command, rest  # the function may have another name
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        if self.default_command is None or (args and args[0] in self._children):
+            return super().make_context(info_name, args, parent, **extra)
+        return self.default_command.make_context(info_name, args, parent, **extra)
+
+
+class _RootGroup(click.Group):
+    """The top-level commands, which are imported on first use."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # Checks that depend on the command, such as those of a standby region, know only its present name.
+        if args and args[0] in FORMER_NAMES:
+            args = [*FORMER_NAMES[args[0]].split(), *args[1:]]
+        elif args[:1] == ["--version"]:
+            args = ["version", *args[1:]]
+        return super().parse_args(ctx, args)
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(_VISIBLE)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in _VISIBLE and _list_children(cmd_name):
+            return _keep_whole_summaries(_TaskGroup(cmd_name))
+        return _keep_whole_summaries(_load(cmd_name)) if cmd_name in _COMMANDS else None
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, _VISIBLE))
+        for task, summaries in SUMMARIES.items():
+            with formatter.section(task):
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
 
     def invoke(self, ctx: click.Context) -> object:
+        from holdfast.cli.exit_status import report_errors
+
         with report_errors(ctx):
             return super().invoke(ctx)
 
 
-@click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(__version__, prog_name="holdfast", message="%(prog)s %(version)s")
+@click.group(cls=_RootGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.option(
+    "--version", is_flag=True, expose_value=False, help="Print the version, and whether the proxy is compiled."
+)
 def main() -> None:
     """High availability for PostgreSQL: automatic failover, a connection proxy, and incident analysis."""
+
+
+def walk_commands(group: click.Group = main) -> Iterator[tuple[str, click.Command]]:
+    """Yield every listed command and group, with the words that select it. This imports them all."""
+    ctx = click.Context(group)
+    for name in group.list_commands(ctx):
+        command = group.get_command(ctx, name)
+        assert command is not None
+        yield name, getattr(command, "default_command", None) or command
+        if isinstance(command, click.Group):
+            yield from ((f"{name} {path}", child) for path, child in walk_commands(command))

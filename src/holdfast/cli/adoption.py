@@ -1,4 +1,4 @@
-"""``holdfast adopt`` and ``holdfast release``."""
+"""``holdfast adopt`` and ``holdfast cluster release``."""
 
 from __future__ import annotations
 

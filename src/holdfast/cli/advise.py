@@ -1,4 +1,4 @@
-"""``holdfast advise``."""
+"""``holdfast check tuning``."""
 
 from __future__ import annotations
 

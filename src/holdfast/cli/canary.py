@@ -1,4 +1,4 @@
-"""``holdfast canary``, and the option ``--canary`` of other commands."""
+"""``holdfast config canary``, and the option ``--canary`` of other commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``holdfast capture``."""
+"""``holdfast incident capture``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``holdfast certificates``: the private certificate authority."""
+"""``holdfast cluster certificates``: the private certificate authority."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def issue(
     file = CertificateFile(path, name, addresses)
     if path.exists() or file.key_path.exists():
         raise ConfigurationError(
-            f"{path} or {file.key_path} exists: use `holdfast certificates renew`, or choose another --output"
+            f"{path} or {file.key_path} exists: use `holdfast cluster certificates renew`, or choose another --output"
         )
     _write([file], ca_dir, days, as_json=as_json)
 

@@ -48,7 +48,7 @@ def consistency(
 
     The check takes no blocking locks, and does not report rows that are merely being modified. For each difference it
     prints the table, the blocks and some keys. An inconsistent standby is excluded from reads until you run `holdfast
-    policy set NODE.readable=true`. Exit with status 1 if rows differ or data is corrupted.
+    config policy set NODE.readable=true`. Exit with status 1 if rows differ or data is corrupted.
     """
     from holdfast.api.requests import record_audit_event
     from holdfast.incident.forensics.consistency.operations import Throttle, compare_standbys, exclude_from_reads
@@ -82,7 +82,11 @@ def consistency(
         for result in results:
             _print_result(result)
         for node in excluded:
-            echo(expand_commands(f"{node} is excluded from reads until `holdfast policy set {node}.readable=true`"))
+            echo(
+                expand_commands(
+                    f"{node} is excluded from reads until `holdfast config policy set {node}.readable=true`"
+                )
+            )
     ctx.exit(0 if consistent else EXIT_FAILED)
 
 

@@ -19,11 +19,27 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PRIMARY_REGION_COMMANDS = frozenset({
-    "advise", "backup create", "backup expire", "backup mark", "check consistency", "config edit", "config set",
-    "config unset", "game-day run", "index migration", "migrate abort", "migrate check",
-    "migrate contract", "migrate run", "outcome", "rescue", "slots",
-})  # fmt: skip
+PRIMARY_REGION_COMMANDS = frozenset(
+    {
+        "backup create",
+        "backup expire",
+        "backup mark",
+        "check consistency",
+        "check index migration",
+        "check tuning",
+        "cluster game-day run",
+        "config edit",
+        "config set",
+        "config unset",
+        "incident outcome",
+        "migrate abort",
+        "migrate check",
+        "migrate contract",
+        "migrate run",
+        "restore rescue",
+        "status slots",
+    }
+)
 """The commands that a standby or fenced region refuses before they begin. Agents refuse requests themselves."""
 
 

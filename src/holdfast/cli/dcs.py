@@ -1,4 +1,4 @@
-"""``holdfast dcs``."""
+"""``holdfast cluster dcs``."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def _print_proposal(proposal: RebuildProposal) -> None:
         click.echo(f"  {line}")
     for risk in proposal.recovery.risks:
         click.echo(f"  RISK {risk}")
-    click.echo(expand_commands("  the policy currently in the DCS will apply (see `holdfast policy show`)"))
+    click.echo(expand_commands("  the policy currently in the DCS will apply (see `holdfast config policy show`)"))
 
 
 def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> None:

@@ -1,4 +1,4 @@
-"""``holdfast diagnose``."""
+"""``holdfast check now``."""
 
 from __future__ import annotations
 

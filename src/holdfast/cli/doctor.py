@@ -1,4 +1,4 @@
-"""``holdfast doctor``."""
+"""``holdfast check setup``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``holdfast drill``."""
+"""``holdfast lab drill``."""
 
 from __future__ import annotations
 
@@ -327,7 +327,7 @@ def history(as_json: bool, report_dir: Path, as_table: bool) -> None:
         print_json({"runs": [{"at": entry.started_at, **entry.to_run_dict()} for entry in entries]})
         return
     if not entries:
-        click.echo(expand_commands(f"no drill results in {report_dir}: run `holdfast drill run all`"))
+        click.echo(expand_commands(f"no drill results in {report_dir}: run `holdfast lab drill run all`"))
         return
     if as_table:
         rows = summarize(entries)

@@ -1,4 +1,4 @@
-"""``holdfast events``."""
+"""``holdfast incident events``."""
 
 from __future__ import annotations
 

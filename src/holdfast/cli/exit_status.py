@@ -23,7 +23,7 @@ EXIT_BUG = 70
 EXIT_INTERRUPTED = 130
 EXIT_TERMINATED = 143
 
-_DAEMON_COMMANDS = {"agent", "proxy", "supervise", "witness"}
+_DAEMON_COMMANDS = {"run", "supervise"}
 
 T = TypeVar("T")
 

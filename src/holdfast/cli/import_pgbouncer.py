@@ -33,7 +33,7 @@ _DEFAULT_DCS_URL = "http://127.0.0.1:2379"
 def import_pgbouncer(file: Path, cluster: str, dcs_urls: tuple[str, ...], output: Path | None, as_json: bool) -> None:
     """Convert a PgBouncer configuration to a proxy configuration, and list the settings that need review.
 
-    PGBOUNCER.INI and the files it includes are not modified. Start the proxy with `holdfast proxy --config FILE`.
+    PGBOUNCER.INI and the files it includes are not modified. Start the proxy with `holdfast run proxy --config FILE`.
     """
     from holdfast.core.config.toml_writer import to_toml
     from holdfast.proxy.admin.pgbouncer.conversion import import_config

@@ -1,4 +1,4 @@
-"""``holdfast index``."""
+"""``holdfast check index``."""
 
 from __future__ import annotations
 

@@ -193,7 +193,10 @@ def _print_next_steps(
         command = f"region add --standby {directory / OPERATOR / 'holdfast.toml'}, with the configuration of {home}"
     echo(f"Then: holdfast {'adopt --dry-run, on the primary' if is_adoption else command}")
     if len(plan.inventory.list_names("node")) == 2:
-        echo("With two nodes, writes wait after either fails, unless you `holdfast policy set durability=degrading`.")
+        echo(
+            "With two nodes, writes wait after either fails, "
+            "unless you `holdfast config policy set durability=degrading`."
+        )
 
 
 def _list_warnings(plan: OutputPlan, hosts: list[Host]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""``holdfast lost``."""
+"""``holdfast incident lost``."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def rows(table: str | None, node: str | None, epoch: int | None, identity: Path 
     """Show the rows that lost transactions inserted, updated or deleted, with their old and new values.
 
     The rows were extracted before the former primary rejoined. They are downloaded from its agent, which stores them
-    in the evidence directory that `holdfast lost show` prints: `rows/` has one JSON Lines file per table.
+    in the evidence directory that `holdfast incident lost show` prints: `rows/` has one JSON Lines file per table.
     """
     reports, notes = _select_reports_with_rows(node, epoch)
     run_with_cluster(lambda cluster: print_rows(cluster, reports, notes, table, identity, as_json=as_json))

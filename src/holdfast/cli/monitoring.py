@@ -1,4 +1,4 @@
-"""``holdfast monitoring``."""
+"""``holdfast cluster monitoring``."""
 
 from __future__ import annotations
 

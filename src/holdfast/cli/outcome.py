@@ -1,4 +1,4 @@
-"""``holdfast outcome``."""
+"""``holdfast incident outcome``."""
 
 from __future__ import annotations
 

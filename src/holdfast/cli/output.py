@@ -98,7 +98,11 @@ def _format_cluster_option(arguments: str) -> str:
     for word in arguments.split():
         if not isinstance(command, click.Group):
             break
-        command = command.get_command(ctx, word)
+        child = command.get_command(ctx, word)
+        if child is None:
+            break
+        command = child
+    command = getattr(command, "default_command", None) or command
     accepted = {name for parameter in command.params for name in parameter.opts} if command is not None else set()
     # The daemons have no --dir, and their --config names another kind of file.
     return f" {option} {shlex.quote(str(path))}" if {"--dir", option} <= accepted else ""

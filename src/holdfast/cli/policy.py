@@ -1,4 +1,4 @@
-"""``holdfast policy``, ``pause``, ``resume`` and ``approve``."""
+"""``holdfast config policy``, ``pause``, ``resume`` and ``approve``."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def show(as_json: bool) -> None:
 def set_policy(changes: tuple[str, ...], as_json: bool) -> None:
     """Validate policy changes and apply them to all nodes.
 
-    NAME is a setting listed by `holdfast policy show`, NODE.TAG, or classes.CLASS.SETTING. Examples:
+    NAME is a setting listed by `holdfast config policy show`, NODE.TAG, or classes.CLASS.SETTING. Examples:
     `durability=degrading`, `synchronous_node_count=2`, `n3.promotable=false`, `classes.background.users=etl,reports`.
     An empty VALUE resets a setting, or a whole class (`classes.background=`), to its default.
     """

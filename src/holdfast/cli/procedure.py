@@ -1,4 +1,4 @@
-"""``holdfast procedure``, and the output that the commands of all procedures share."""
+"""``holdfast cluster procedure``, and the output that the commands of all procedures share."""
 
 from __future__ import annotations
 

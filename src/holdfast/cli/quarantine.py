@@ -1,4 +1,4 @@
-"""``holdfast quarantine``."""
+"""``holdfast traffic quarantine``."""
 
 from __future__ import annotations
 

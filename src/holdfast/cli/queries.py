@@ -1,4 +1,4 @@
-"""``holdfast queries``."""
+"""``holdfast traffic queries``."""
 
 from __future__ import annotations
 

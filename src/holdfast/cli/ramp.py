@@ -1,4 +1,4 @@
-"""``holdfast ramp``."""
+"""``holdfast traffic ramp``."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def show(ctx: click.Context, as_json: bool) -> None:
 @cluster_options
 @json_option
 def hold(as_json: bool) -> None:
-    """Hold the ramp at its current step until `holdfast ramp resume`."""
+    """Hold the ramp at its current step until `holdfast traffic ramp resume`."""
     submit_request("/ramp", {"action": "hold"}, as_json)
 
 

@@ -1,4 +1,4 @@
-"""``holdfast lost reconcile``."""
+"""``holdfast incident lost reconcile``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``holdfast rescue``."""
+"""``holdfast restore rescue``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``holdfast rules``."""
+"""``holdfast lab rules``."""
 
 from __future__ import annotations
 

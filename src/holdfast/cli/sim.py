@@ -1,4 +1,4 @@
-"""``holdfast sim``."""
+"""``holdfast lab sim``."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def list_rules(as_json: bool) -> None:
 @click.option("--first", type=click.IntRange(0), default=None, help="First seed.  [default: 0]")
 @click.option("--seed", type=click.IntRange(0), default=None, help="Run only this seed, and print its timeline.")
 @click.option(
-    "--break", "disabled_rule", default=None, metavar="RULE", help="Leave a rule out (see `holdfast sim rules`)."
+    "--break", "disabled_rule", default=None, metavar="RULE", help="Leave a rule out (see `holdfast lab sim rules`)."
 )
 @click.option("--membership", is_flag=True, help="Run the seeds that add, remove and reinitialize nodes during faults.")
 @click.option("--rollback", is_flag=True, help="Run the seeds that restore disks from earlier snapshots during faults.")

@@ -1,4 +1,4 @@
-"""``holdfast slo`` and ``holdfast game-day``."""
+"""``holdfast status slo`` and ``holdfast cluster game-day``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``holdfast slots``."""
+"""``holdfast status slots``."""
 
 from __future__ import annotations
 

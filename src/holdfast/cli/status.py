@@ -191,7 +191,7 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
     if snapshot.paused:
         yield "PAUSED: agents take no action until `holdfast resume`", "bold"
     for name in snapshot.unreadable_nodes:
-        yield f"{name} is excluded from reads (undo with `holdfast policy set {name}.readable=true`)", "yellow"
+        yield f"{name} is excluded from reads (undo with `holdfast config policy set {name}.readable=true`)", "yellow"
     if snapshot.wait_reason:
         yield f"BLOCKED: {snapshot.wait_reason}", "bold red"
     if _may_need_manual_failover(snapshot):
@@ -209,7 +209,7 @@ def _may_need_manual_failover(snapshot: ClusterStatus) -> bool:
 def _format_policy(snapshot: ClusterStatus) -> list[str]:
     """Format the non-default policy settings as arguments of ``policy set``."""
     changes = [f"{name}={_format_setting(value)}" for name, value in snapshot.policy_changes.items()]
-    rest = expand_commands(f"{'otherwise ' if changes else ''}the defaults (`holdfast policy show`)")
+    rest = expand_commands(f"{'otherwise ' if changes else ''}the defaults (`holdfast config policy show`)")
     return _format_section("policy", [*changes, rest]) if snapshot.policy else []
 
 

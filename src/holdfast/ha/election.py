@@ -199,7 +199,7 @@ def _describe_failure(o: Observation, state: ClusterState) -> tuple[str, str]:
 def _on_leader_failed(o: Observation, state: ClusterState) -> tuple[Action, ...]:
     reason, summary = _describe_failure(o, state)
     if o.policy.needs_approval and o.approved_epoch != state.epoch:
-        text = f"{summary}: a failover waits for `holdfast approve`, as the policy asks"
+        text = f"{summary}: a failover waits for `holdfast failover approve`, as the policy asks"
         return (ReportWait(text, WaitCondition.APPROVAL),)
     return _try_open_epoch(o, state, reason, summary)
 

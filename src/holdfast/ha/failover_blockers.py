@@ -13,7 +13,7 @@ from holdfast.ha.durability import is_async
 from holdfast.ha.quorum import has_enough_participants
 from holdfast.ha.zones import ZoneRule
 
-DEGRADE_HINT = "`holdfast policy set durability=degrading` allows writes without a standby"
+DEGRADE_HINT = "`holdfast config policy set durability=degrading` allows writes without a standby"
 _REBUILDING = "is being rewound or cloned"
 
 
@@ -82,7 +82,7 @@ def explain_prevote_failure(
         return FailoverBlocker(
             f"no available node is promotable by policy ({available_names}): {text}",
             nodes,
-            f"{format_restore_hint(nodes, rebuilding)}, or `holdfast policy set NODE.promotable=true`",
+            f"{format_restore_hint(nodes, rebuilding)}, or `holdfast config policy set NODE.promotable=true`",
         )
     others = [name for name in responding if name not in {m.node for m in available}]
     ineligible = missing | {
@@ -110,7 +110,7 @@ def _explain_missing_participants(
     restore_hint = format_restore_hint(intact, () if intact else rebuilding)
     if is_async(quorum):
         message = f"replication was asynchronous, and no standby is known to be close enough to {leader}: {text}"
-        hint = "or accept more data loss with `holdfast policy set max_failover_lag_bytes=`"
+        hint = "or accept more data loss with `holdfast config policy set max_failover_lag_bytes=`"
         return FailoverBlocker(message, nodes, f"{restore_hint}, {hint}")
     member_names = sorted({m.node for m in quorum.members})
     needed_count = quorum.participants_needed

@@ -286,7 +286,7 @@ def _find_failover_blockers(snapshot: ClusterSnapshot, survivors: NodeReports) -
 def _find_failover_delays(snapshot: ClusterSnapshot) -> list[str]:
     messages = []
     if snapshot.policy.needs_approval:
-        messages.append("the policy requires approval: a failover waits for `holdfast approve`")
+        messages.append("the policy requires approval: a failover waits for `holdfast failover approve`")
     if not snapshot.cluster_state.committed.quorum.num_sync:
         length_ms = lease_duration_ms(snapshot.lease, snapshot.timeouts)
         messages.append(f"replication is asynchronous: a failover waits until the lease expires ({length_ms} ms)")

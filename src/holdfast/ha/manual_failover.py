@@ -71,12 +71,12 @@ def find_working_primary(state: ClusterState | None, reports: Reports) -> str | 
 def plan_election(state: ClusterState | None, policy: Policy, reports: Reports, target: str | None) -> FailoverPlan:
     """Plan an ordinary election, which needs no votes and no approval but must preserve every acknowledged commit."""
     if state is None:
-        raise HoldfastError("cannot fail over: etcd has no valid cluster state: run `holdfast dcs rebuild`")
+        raise HoldfastError("cannot fail over: etcd has no valid cluster state: run `holdfast cluster dcs rebuild`")
     _check_request(state.membership, policy, target)
     if target is not None and reports.get(target) is None:
         raise HoldfastError(f"cannot fail over to {target}: its agent does not respond: start it, or omit --to")
     if target is not None and not policy.is_promotable(target):
-        raise HoldfastError(f"{target} is not promotable: run `holdfast policy set {target}.promotable=true`")
+        raise HoldfastError(f"{target} is not promotable: run `holdfast config policy set {target}.promotable=true`")
     if (primary := find_working_primary(state, reports)) is not None:
         steps = () if target in (None, primary) else (f"{primary} is working: switch over to {target}",)
         return FailoverPlan(target or primary, steps)
@@ -276,7 +276,7 @@ def describe_absence(target: str, absent: str) -> tuple[str, ...]:
     """Return the risks of promoting ``target`` without the ``absent`` hosts. Both arguments are phrases."""
     return (
         f"acknowledged commits that {target} has not received from {absent} are lost; their number is unknown "
-        "until those hosts rejoin and `holdfast lost show` lists them; a WAL archive may have some of them",
+        "until those hosts rejoin and `holdfast incident lost show` lists them; a WAL archive may have some of them",
         f"hosts that are running but cannot reach {target} may keep or elect another primary, whose commits are "
         f"lost too: power off or disconnect from all clients {absent}",
     )

@@ -43,10 +43,12 @@ class ClusterStateProblem(StrEnum):
         return f"{self.value}: {_HINTS[self]}"
 
 
-_STALE_DCS_HINT = "if etcd was restored from a backup, run `holdfast dcs rebuild`; otherwise correct dcs.endpoints"
+_STALE_DCS_HINT = (
+    "if etcd was restored from a backup, run `holdfast cluster dcs rebuild`; otherwise correct dcs.endpoints"
+)
 _HINTS = {
     ClusterStateProblem.MISSING: "check dcs.endpoints and cluster.name; if etcd has lost its data, run "
-    "`holdfast dcs rebuild`",
+    "`holdfast cluster dcs rebuild`",
     ClusterStateProblem.FOREIGN: "correct dcs.endpoints or cluster.name; to move this node to that cluster, empty "
     "node.state_dir and remove postgres.data_dir",
     ClusterStateProblem.SYSTEM_ID_MISMATCH: "correct postgres.data_dir, dcs.endpoints or cluster.name; if the data is "
@@ -57,7 +59,7 @@ _HINTS = {
     "correct dcs.endpoints",
     ClusterStateProblem.FORCED_TWICE: "run `holdfast failover --force --to NODE` on the host of the node to keep",
     ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if the value is damaged or has an "
-    "earlier format, run `holdfast dcs rebuild`",
+    "earlier format, run `holdfast cluster dcs rebuild`",
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "
     "postgres.data_dir; to create a new cluster, move postgres.data_dir away",
 }

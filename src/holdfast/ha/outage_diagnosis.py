@@ -44,7 +44,7 @@ def find_cluster_blocker(snapshot: ClusterSnapshot) -> FailoverBlocker | None:
     if leader is not None:
         if snapshot.policy.needs_approval:
             message = f"{subject.node} has failed, and the policy requires approval for a failover"
-            return FailoverBlocker(message, (), "`holdfast approve`")
+            return FailoverBlocker(message, (), "`holdfast failover approve`")
         majority_blocker = _find_majority_blocker(snapshot, leader)
         if majority_blocker is not None:
             prevote_blocker = _find_prevote_blocker(snapshot, majority_blocker.missing_nodes)
@@ -72,7 +72,7 @@ def find_bootstrap_blocker(reports: Mapping[str, NodeReport | None]) -> Failover
     return FailoverBlocker(
         message,
         unresponsive,
-        f"{format_restore_hint(unresponsive)}, or start another with `holdfast agent --bootstrap`",
+        f"{format_restore_hint(unresponsive)}, or start another with `holdfast run agent --bootstrap`",
     )
 
 

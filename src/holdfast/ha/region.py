@@ -304,7 +304,8 @@ def find_promotion_blocker(o: Observation, state: ClusterState) -> str | None:
     if len(ZoneRule(o.policy, state.data_nodes).select(candidate.member.node, (n.member for n in others))) < needed:
         return (
             f"too few nodes of region {state.cluster} could confirm the commits of {candidate.member.node}: start "
-            "another node (in another zone, if there are several), or run `holdfast policy set durability=degrading` "
+            "another node (in another zone, if there are several), "
+            "or run `holdfast config policy set durability=degrading` "
             "there"
         )
     return None

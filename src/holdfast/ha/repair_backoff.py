@@ -171,7 +171,7 @@ def find_blocked_rebuild(o: Observation) -> Iterator[HealthFinding]:
             Severity.ALARM,
             "the standby must be rebuilt, but the quorum cannot do without it",
             f"{cause}. Under durability=strict, its copy of the acknowledged commits is not discarded.",
-            "Restore another standby, or run `holdfast policy set durability=degrading`, which lets the primary "
+            "Restore another standby, or run `holdfast config policy set durability=degrading`, which lets the primary "
             "continue without this one while it is rebuilt. Set durability=strict again once it streams.",
         )
 

@@ -330,7 +330,9 @@ def _raise_alarm(o: Observation) -> tuple[Action, ...]:
     if o.state_problem in (ClusterStateProblem.SUPERSEDED, ClusterStateProblem.FORCED_TWICE) and may_be_primary:
         return (StopPostgres(immediate=True), alarm)
     is_wal_end_unknown = o.server.status is ServerStatus.STOPPED and o.stopped_end_of_wal is None
-    return (alarm, ReadEndOfWal()) if is_wal_end_unknown else (alarm,)  # `holdfast dcs rebuild` needs the end of WAL
+    return (
+        (alarm, ReadEndOfWal()) if is_wal_end_unknown else (alarm,)
+    )  # `holdfast cluster dcs rebuild` needs the end of WAL
 
 
 def _join(o: Observation) -> tuple[Action, ...]:

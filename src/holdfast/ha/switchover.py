@@ -27,7 +27,10 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     if requested is not None and requested not in state.data_nodes:
         return None, f"there is no node {requested}; the nodes are {', '.join(state.data_nodes)}"
     if requested is not None and not o.policy.is_promotable(requested):
-        return None, f"{requested} is not promotable: run `holdfast policy set {requested}.promotable=true` first"
+        return (
+            None,
+            f"{requested} is not promotable: run `holdfast config policy set {requested}.promotable=true` first",
+        )
     ineligible = {name: text for name in state.data_nodes if (text := find_ineligibility_reason(o, name)) is not None}
     if requested is not None and requested in ineligible:
         return None, f"{requested} {ineligible[requested]}"

@@ -58,5 +58,5 @@ def _forecast_zone_loss(snapshot: ClusterSnapshot, zone: str) -> ZoneLossForecas
     if not writes_resume and (voting >= majority or state.committed.leader.node not in lost):
         problems.append(blocker)
     if problems and (unknown := [name for name in lost if not policy.get_zone(name)]):
-        problems.append(f"counted in every zone: {', '.join(unknown)} (`holdfast policy set NODE.zone=ZONE`)")
+        problems.append(f"counted in every zone: {', '.join(unknown)} (`holdfast config policy set NODE.zone=ZONE`)")
     return ZoneLossForecast(zone, lost, keeps_commits, voting >= majority, writes_resume, tuple(problems))

@@ -258,7 +258,10 @@ def _assess_region_loss(
         doubts = tuple(find_durability_exceptions(incident_events, range(history.epoch)))  # unlogged tables
         return slo_impact.DataLoss(not doubts, 0, doubts, None if doubts else 0)
     cause = "the switchover was interrupted" if history.switchover else "replication between regions is asynchronous"
-    hint = f"once region {history.former_region} has rejoined, `holdfast lost show` there lists the lost transactions"
+    hint = (
+        f"once region {history.former_region} has rejoined, "
+        "`holdfast incident lost show` there lists the lost transactions"
+    )
     return slo_impact.DataLoss(False, 0, (f"{cause}; {hint}",))
 
 

@@ -94,7 +94,7 @@ _CAUSES_BY_RULE = {
         "postmaster-freeze",
     ),
 }
-_GAME_DAY_CAUSE = PossibleCause("a game day injected the fault on purpose", (), "`holdfast game-day history`")
+_GAME_DAY_CAUSE = PossibleCause("a game day injected the fault on purpose", (), "`holdfast cluster game-day history`")
 _DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STALLED.value, HealthState.DISK_FULL.value}
 """Health states that need not trigger a failover but may explain a later one."""
 
@@ -108,7 +108,7 @@ def find_causes(
     if history.former_region is not None:
         evidence = tuple(f"{e.source} {e.message}" for e in history.entries if e.kind == "region.promoted")
         cause = "a region switchover was requested" if history.switchover else "an operator promoted this region"
-        return (PossibleCause(cause, evidence, f"`holdfast events` in region {history.former_region}"),)
+        return (PossibleCause(cause, evidence, f"`holdfast incident events` in region {history.former_region}"),)
     opened = [e for e in incident_events if e.kind == "epoch.opened"]
     health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
     return (
@@ -252,7 +252,7 @@ def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Even
             evidence.append(f"{ago} before: {text}")
     if evidence:
         yield PossibleCause(
-            "the policy was changed shortly before", tuple(evidence[-_MAX_EVIDENCE:]), "`holdfast events`"
+            "the policy was changed shortly before", tuple(evidence[-_MAX_EVIDENCE:]), "`holdfast incident events`"
         )
 
 
@@ -292,7 +292,7 @@ def build_recommendations(
 def _format_policy_command(policy: Policy | None, **settings: bool | str) -> str:
     """Return the command that applies those ``settings`` that are not in effect, or "" if all are."""
     missing = [f"{k}={str(v).lower()}" for k, v in settings.items() if policy is None or getattr(policy, k) != v]
-    return f"holdfast policy set {' '.join(missing)}" if missing else ""
+    return f"holdfast config policy set {' '.join(missing)}" if missing else ""
 
 
 def _recommend_for_durability(incident_events: Sequence[Event], policy: Policy | None) -> Iterator[Recommendation]:
@@ -376,4 +376,4 @@ def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event])
     rules = [e.rule for e in incident_events if e.kind == "health_status.changed" and e.rule in _CAUSES_BY_RULE]
     default = "primary-crash" if history.former_region is None else "region-loss"
     drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else default
-    yield Recommendation("Rehearse this failure on a separate test cluster", f"holdfast drill run {drill}")
+    yield Recommendation("Rehearse this failure on a separate test cluster", f"holdfast lab drill run {drill}")

@@ -71,7 +71,9 @@ class SkipReason(StrEnum):
 
     PLANNED = "planned switchover: no node failed"
     SAME_LEADER = "the same node is the primary again"
-    OTHER_REGION = "the old primary is in the other region: see `holdfast events` and `holdfast lost show` there"
+    OTHER_REGION = (
+        "the old primary is in the other region: see `holdfast incident events` and `holdfast incident lost show` there"
+    )
     NO_PROXY_REPORT = "no proxy reported held statements"
     NO_RAMP = "no proxy limited the load"
     REJOINED_WITHOUT_CAPTURE = "the node rejoined without a capture (capture_timeout_s is 0, or it was needed urgently)"
@@ -183,7 +185,7 @@ class VerificationEvidence:
     def message(self) -> str:
         lost = "no acknowledged commit was lost (proved)"
         if not (self.nothing_lost or self.transactions):
-            lost = "unknown whether acknowledged commits were lost: see `holdfast lost show`"
+            lost = "unknown whether acknowledged commits were lost: see `holdfast incident lost show`"
         elif not self.nothing_lost:
             lost = f"{pluralize(self.transactions, 'transaction')} lost, {pluralize(self.rows, 'row')} salvaged"
         wal = (
@@ -304,7 +306,7 @@ def evaluate_playbook(context: PlaybookContext) -> tuple[StepStatus, ...]:
             continue
         status = _EVALUATORS[step.letter](context, step, waits_for, statuses)
         if context.is_superseded and not status.is_finished:
-            note = "see `holdfast lost show`" if step.letter == "V" else ""
+            note = "see `holdfast incident lost show`" if step.letter == "V" else ""
             status = StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.SUPERSEDED, note=note)
         statuses[step.letter] = status
     return tuple(statuses.values())

@@ -32,7 +32,7 @@ from holdfast.incident.playbook import StepState
 from holdfast.incident.slo_impact import CLASS_TABLE_HEADER, ServiceObjectives, build_class_rows
 
 MAX_LISTED = 200
-"""Maximum number of transactions per table. `holdfast lost show` lists all of them."""
+"""Maximum number of transactions per table. `holdfast incident lost show` lists all of them."""
 
 
 _REPORT_STEP_TEXT = "this report"

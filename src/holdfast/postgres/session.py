@@ -33,7 +33,7 @@ DATABASE = "postgres"
 DEFAULT_DEADLINE = -1.0
 """Sentinel for the session's default timeout."""
 UNTRACKED = {"pg_stat_statements.track": "none"}
-"""Setting that keeps the statements of a superuser's session out of `holdfast queries`."""
+"""Setting that keeps the statements of a superuser's session out of `holdfast traffic queries`."""
 SUPERUSER_SETTINGS = {
     **UNTRACKED,
     "session_replication_role": "replica",  # no triggers or event triggers

@@ -172,7 +172,7 @@ def build_directory_mismatch_error(node: str) -> m.ErrorReport:
 def build_writes_rejected_error(reason: str) -> m.ErrorReport:
     hint = (
         "The statement was not executed. Reads, DELETE, TRUNCATE, DROP and VACUUM still work, and writes resume when "
-        "space is free. `holdfast diagnose` names the cause."
+        "space is free. `holdfast check now` names the cause."
     )
     return m.error("53100", f"statements that add data are rejected: {reason}", hint=hint)
 
@@ -196,7 +196,7 @@ def build_foreign_token_error(token: str) -> m.ErrorReport:
         "55000",
         f'holdfast.wait_for position "{token}" is not in the history of the primary region',
         detail="The token is from the other region. Its writes were lost in a promotion, or that region is not fenced.",
-        hint="Discard the token. `holdfast lost` lists the lost transactions.",
+        hint="Discard the token. `holdfast incident lost` lists the lost transactions.",
     )
 
 

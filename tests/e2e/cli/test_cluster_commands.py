@@ -325,7 +325,7 @@ def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_p
     assert sum(part["ms"] for part in shown_output["phases"]) == pytest.approx(
         shown_output["history"]["serving_ms"], abs=2
     )
-    assert any("holdfast drill run primary-crash" in g["command"] for g in shown_output["recommendations"])
+    assert any("holdfast lab drill run primary-crash" in g["command"] for g in shown_output["recommendations"])
     assert "RTO met" in shown_output["against_objectives"][0]
     assert run_json("policy", "set", "objective_rpo_ms=0", *running.config)["ok"]
     text_output = holdfast("incident", "show", crash["number"], *running.config).stdout

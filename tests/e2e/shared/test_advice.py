@@ -1,4 +1,4 @@
-"""`holdfast queries` and `holdfast advise` on a cluster, with clients that use the proxy."""
+"""`holdfast traffic queries` and `holdfast check tuning` on a cluster, with clients that use the proxy."""
 
 from __future__ import annotations
 
@@ -81,4 +81,4 @@ async def test_advise_lists_the_index_for_a_repeatedly_canceled_statement(cluste
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
     (advice,) = [item for item in (await advise(cluster)).advice if item.check is Check.MISSING_INDEX]
-    assert (advice.subject, advice.commands[0][:25]) == ("public.sold (i)", "holdfast index migration ")
+    assert (advice.subject, advice.commands[0][:25]) == ("public.sold (i)", "holdfast check index migration ")

@@ -1,4 +1,6 @@
-"""``holdfast monitoring export`` on a running cluster. tests/extended/api/monitoring runs Prometheus on its files."""
+"""``holdfast cluster monitoring export`` on a running cluster. tests/extended/api/monitoring runs Prometheus on its
+files.
+"""
 
 from __future__ import annotations
 

@@ -132,7 +132,7 @@ async def test_failover_waits_for_approval_if_policy_requires_it(policy_cluster:
         await policy_cluster.kill_postgres(leader)
         report = await wait_for_report(policy_cluster, voter, lambda r: r.wait_reason is not None)
         assert report.wait_reason is not None
-        assert "waits for `holdfast approve`" in report.wait_reason
+        assert "waits for `holdfast failover approve`" in report.wait_reason
         assert (await read_cluster_state(policy_cluster)).epoch == before.epoch
         assert "is approved" in await send_request(
             policy_cluster,

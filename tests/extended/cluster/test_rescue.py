@@ -1,4 +1,6 @@
-"""``holdfast rescue`` and the delayed standby on a local cluster. The drill dropped-table covers load and failover."""
+"""``holdfast restore rescue`` and the delayed standby on a local cluster. The drill dropped-table covers load and
+failover.
+"""
 
 from __future__ import annotations
 

@@ -66,7 +66,9 @@ async def test_rebooted_lone_primary_is_forced_and_other_hosts_return(cluster: H
     assert "restart etcd on n1" in first["steps"][0]
     await write(cluster, "n1", 2)
     assert json.loads(survivor.run(f"{force} --yes --json"))["epoch"] == first["epoch"]
-    assert "was forced, and n2 has not rejoined" in " ".join(survivor.attempt("holdfast lost show").stdout.split())
+    assert "was forced, and n2 has not rejoined" in " ".join(
+        survivor.attempt("holdfast incident lost show").stdout.split()
+    )
 
     survivor.power_off()
     survivor.power_on()

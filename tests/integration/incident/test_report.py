@@ -48,7 +48,7 @@ def test_page_contains_incident_summary() -> None:
         "12 statements had to wait, the longest for 870 ms; 1 statement was refused.",
         "RTO missed: the outage was 870 ms, the objective is 500 ms.",
         "host, network or power failure",
-        "holdfast drill run power-loss",
+        "holdfast lab drill run power-loss",
         "passed the barrier and accepts writes",
         "health.unreachable",
     ):
@@ -127,7 +127,7 @@ def test_markdown_tables_escape_event_text() -> None:
     rows = [line for line in text.splitlines() if line.startswith("|")]
     assert {len(re.findall(r"(?<!\\)\|", row)) for row in rows} == {4, 5, 6}
     assert "- n1 failed, and n2 took over." in text
-    assert "`holdfast drill run power-loss`" in text
+    assert "`holdfast lab drill run power-loss`" in text
 
 
 def test_playbook_steps_are_shown_with_evidence() -> None:

@@ -137,7 +137,7 @@ async def test_statement_of_the_crashed_backend_is_put_on_probation_and_others_a
         await other.execute("begin")
         with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="on probation") as rejection:
             await other.execute(QUICK)  # a transaction may hold locks, so it is not queued
-        assert f"holdfast quarantine release {ID}" in str(rejection.value.diag.message_hint)
+        assert f"holdfast traffic quarantine release {ID}" in str(rejection.value.diag.message_hint)
         assert other.closed  # otherwise the transaction could commit without the rejected statement
         other = await cluster.connect()
         await clients[0].cancel_safe()  # a canceled run does not count toward probation

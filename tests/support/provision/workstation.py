@@ -64,8 +64,10 @@ class Workstation:
         return json.loads(done.stdout)
 
     def run_doctor(self, options: str = "") -> list[dict[str, str]]:
-        """Return the results of ``holdfast doctor``, after checking that its only findings concern the test's host."""
-        done = self.attempt(f"holdfast doctor --json {options}")
+        """Return the results of ``holdfast check setup``, after checking that its only findings concern the test's
+        host.
+        """
+        done = self.attempt(f"holdfast check setup --json {options}")
         assert done.stdout, done.stderr
         results: list[dict[str, str]] = json.loads(done.stdout)["results"]
         findings = [

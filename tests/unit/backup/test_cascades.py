@@ -26,6 +26,6 @@ def test_each_logged_table_is_copied_once_and_under_a_free_name() -> None:
     dependents = [refer(1, 1, "c"), Dependent(("other", "t1"), True), Dependent(("s", "cache"), False)]
     event = TableEvent(EventKind.DROP, 7, Lsn(1), 0)
     cascades = describe_cascades(RescueRequest("my db", "s.t1"), event, ("s", "t1"), "rescue_7", dependents)
-    command = """holdfast rescue '"other"."t1"' --dbname 'my db' --xid 7 --into rescue_7_2"""
+    command = """holdfast restore rescue '"other"."t1"' --dbname 'my db' --xid 7 --into rescue_7_2"""
     assert [cascade.command for cascade in cascades] == [None, command, None]
     assert "logical backup" in str(cascades[2].note)

@@ -1,4 +1,4 @@
-"""``holdfast certificates``."""
+"""``holdfast cluster certificates``."""
 
 from __future__ import annotations
 

@@ -33,14 +33,14 @@ def test_bash_completes_subcommands_and_options(tmp_path: Path) -> None:
     script = """
         eval "$(_HOLDFAST_COMPLETE=bash_source holdfast)"
         COMP_WORDS=(holdfast check fail); COMP_CWORD=2; _holdfast_completion holdfast
-        COMP_WORDS=(holdfast doctor --lo); COMP_CWORD=2; _holdfast_completion holdfast
+        COMP_WORDS=(holdfast check setup --lo); COMP_CWORD=3; _holdfast_completion holdfast
         printf '%s\\n' "${COMPREPLY[@]}"
     """
     assert run_in_bash(tmp_path, script) == ["failover", "--local"]
 
 
-@pytest.mark.parametrize(("shell", "word"), [("zsh", "1"), ("fish", "doct")])
+@pytest.mark.parametrize(("shell", "word"), [("zsh", "1"), ("fish", "swit")])
 def test_other_shells_get_a_script_and_candidates(tmp_path: Path, shell: str, word: str) -> None:
     assert f"{shell}_complete" in "".join(run_in_bash(tmp_path, f"_HOLDFAST_COMPLETE={shell}_source holdfast"))
-    request = f"_HOLDFAST_COMPLETE={shell}_complete COMP_WORDS='holdfast doct' COMP_CWORD={word} holdfast"
-    assert "doctor" in "".join(run_in_bash(tmp_path, request))
+    request = f"_HOLDFAST_COMPLETE={shell}_complete COMP_WORDS='holdfast swit' COMP_CWORD={word} holdfast"
+    assert "switchover" in "".join(run_in_bash(tmp_path, request))

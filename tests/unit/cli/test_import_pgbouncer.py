@@ -66,7 +66,7 @@ def test_import_yields_valid_config_and_reports_every_setting(ini: Path) -> None
     ]
     assert settings.dcs.endpoints == ("http://10.0.0.9:2379",)
     review = {remark["setting"]: remark["message"] for remark in report["needs_review"]}
-    assert review["query_timeout"] == "run `holdfast policy set classes.normal.statement_timeout_ms=30000`"
+    assert review["query_timeout"] == "run `holdfast config policy set classes.normal.statement_timeout_ms=30000`"
     assert "cannot be disabled" in review["query_wait_timeout"]
     assert review["default_pool_size"] == "left at its default: expected a number, not 'many'"
     assert "one cluster" in review["[databases]"]

@@ -3,31 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
 import pytest
 from click.testing import CliRunner
 
-from holdfast.cli import main
+from holdfast.cli import main, walk_commands
 from tests.support.cli.runner import holdfast
 
-DAEMONS = {"agent", "dcs member", "proxy", "supervise", "vip", "witness"}
-
-
-def walk(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, click.Command]]:
-    if not isinstance(command, click.Group):
-        yield " ".join(path), command
-        return
-    ctx = click.Context(command)
-    for name in command.list_commands(ctx):
-        child = command.get_command(ctx, name)
-        assert child is not None
-        yield from walk(child, (*path, name))
-
-
-COMMANDS = dict(walk(main))
+DAEMONS = {"run agent", "cluster dcs member", "run proxy", "run vip", "run witness"}
+COMMANDS = {name: command for name, command in walk_commands() if not isinstance(command, click.Group)}
 
 
 @pytest.mark.parametrize("name", sorted(COMMANDS.keys() - DAEMONS))

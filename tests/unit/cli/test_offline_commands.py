@@ -24,7 +24,7 @@ from tests.unit.deploy.sandbox.test_layout import cluster_file
 def test_version_is_printed_as_text_and_json() -> None:
     assert holdfast("version").stdout.startswith(f"holdfast {__version__} ")
     assert json.loads(holdfast("version", "--json").stdout)["holdfast"] == __version__
-    assert holdfast("--version").stdout == f"holdfast {__version__}\n"
+    assert holdfast("--version").stdout == holdfast("version").stdout
 
 
 def test_version_imports_no_heavy_modules() -> None:
@@ -39,7 +39,7 @@ def test_version_imports_no_heavy_modules() -> None:
 
 def test_help_lists_all_but_hidden_commands() -> None:
     text = holdfast("--help").stdout
-    for command in ("up", "down", "status", "switchover", "demo", "drill", "rules", "version", "agent", "proxy"):
+    for command in ("up", "down", "status", "switchover", "demo", "lab", "run"):
         assert f"\n  {command} " in text
     assert "supervise" not in text
 

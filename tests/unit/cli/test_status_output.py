@@ -94,7 +94,9 @@ def test_manual_failover_is_named_only_if_missing_hosts_may_block_the_cluster() 
 def hinting() -> None:
     """Print four kinds of hint."""
     click.echo(
-        expand_commands("`holdfast approve`, `holdfast policy set a=b`, `holdfast up --dir x`, `holdfast version`")
+        expand_commands(
+            "`holdfast failover approve`, `holdfast config policy set a=b`, `holdfast up --dir x`, `holdfast version`"
+        )
     )
 
 
@@ -102,23 +104,27 @@ def test_hints_include_selected_directory(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setitem(_COMMANDS, "hinting", f"{__name__}:hinting")
     plain = CliRunner().invoke(main, ["hinting"]).output
     elsewhere = CliRunner().invoke(main, ["hinting", "--dir", "/data/my cluster"]).output
-    assert plain.strip() == "`holdfast approve`, `holdfast policy set a=b`, `holdfast up --dir x`, `holdfast version`"
+    assert (
+        plain.strip()
+        == "`holdfast failover approve`, `holdfast config policy set a=b`, `holdfast up --dir x`, `holdfast version`"
+    )
     assert elsewhere.strip() == (
-        "`holdfast approve --dir '/data/my cluster'`, `holdfast policy set a=b --dir '/data/my cluster'`, "
+        "`holdfast failover approve --dir '/data/my cluster'`, "
+        "`holdfast config policy set a=b --dir '/data/my cluster'`, "
         "`holdfast up --dir x`, `holdfast version`"
     )
     assert CliRunner().invoke(main, ["hinting", "--config", "c.toml"]).output.strip() == (
-        "`holdfast approve --config c.toml`, `holdfast policy set a=b --config c.toml`, "
+        "`holdfast failover approve --config c.toml`, `holdfast config policy set a=b --config c.toml`, "
         "`holdfast up --dir x`, `holdfast version`"
     )
 
 
 def test_problems_and_alarms_are_shown_once() -> None:
     dead = "n3: does not stay up (exit status 2): no such setting; its log is /data/n3/log/agent.log"
-    alarm = "n2: ALARM: the cluster state is outdated: run `holdfast dcs rebuild`; its log is /data/log"
+    alarm = "n2: ALARM: the cluster state is outdated: run `holdfast cluster dcs rebuild`; its log is /data/log"
     nodes = (
         PRIMARY,
-        replace(CLONING, alarm="the cluster state is outdated: run `holdfast dcs rebuild`"),
+        replace(CLONING, alarm="the cluster state is outdated: run `holdfast cluster dcs rebuild`"),
     )
     lines = render(replace(STATUS, problems=(dead, alarm), nodes=nodes))
     assert dead in lines

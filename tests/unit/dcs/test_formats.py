@@ -29,13 +29,13 @@ def build_format_1_event() -> bytes:
 
 
 def test_format_1_cluster_state_is_rejected_with_a_hint() -> None:
-    with pytest.raises(StoredStateError, match=r"has format 1, this version reads 2: .*holdfast dcs rebuild"):
+    with pytest.raises(StoredStateError, match=r"has format 1, this version reads 2: .*holdfast cluster dcs rebuild"):
         ClusterState.from_json(CLUSTER_STATE)
 
 
 @pytest.mark.parametrize("raw", [b'{"confirmations":2,"format":1}', b'{"format":1}'])
 def test_format_1_policy_is_rejected_with_a_hint(raw: bytes) -> None:
-    with pytest.raises(StoredStateError, match=r"has format 1, this version reads 2: .*holdfast policy set"):
+    with pytest.raises(StoredStateError, match=r"has format 1, this version reads 2: .*holdfast config policy set"):
         Policy.from_json(raw)
 
 

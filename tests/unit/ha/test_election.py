@@ -234,7 +234,7 @@ def test_failover_waits_for_required_approval() -> None:
     rule, (waits,) = rule_and_actions(o)
     assert rule == "epoch.leader-failed"
     assert isinstance(waits, a.ReportWait)
-    assert "holdfast approve" in waits.reason
+    assert "holdfast failover approve" in waits.reason
     assert isinstance(rule_and_actions(replace(o, approved_epoch=0))[1][0], a.ReportWait)
     assert isinstance(rule_and_actions(replace(o, approved_epoch=1))[1][0], a.OpenEpoch)
 

@@ -93,7 +93,7 @@ def test_asynchronous_rpo_is_candidate_lag() -> None:
 def test_pause_and_approval_are_reported() -> None:
     careful = Policy(promotion=PromotionMode.APPROVED, paused=True)
     failover = forecast_for(HEALTHY, policy=careful).on_primary_loss
-    assert "the policy requires approval: a failover waits for `holdfast approve`" in failover.blockers
+    assert "the policy requires approval: a failover waits for `holdfast failover approve`" in failover.blockers
     assert failover.candidate is None
     assert failover.reason == "the cluster is paused by policy: there is no failover until `holdfast resume`"
 
@@ -135,7 +135,7 @@ def test_forecast_names_candidate_after_primary_failure() -> None:
         (),
     )
     assert forecast.on_primary_loss.blockers == (
-        "the policy requires approval: a failover waits for `holdfast approve`",
+        "the policy requires approval: a failover waits for `holdfast failover approve`",
     )
 
 

@@ -181,7 +181,7 @@ def test_blocked_writes_advise_waiting_in_each_phase_of_a_rejoin(standby: NodeRe
     blocker = find_blocker({"n1": leading(), "n2": standby, "n3": rebuilding(N3)})
     assert blocker is not None
     assert blocker.message.endswith(f"{description}, n3 is being rewound or cloned")
-    assert blocker.hint.startswith("wait for n2, n3 to rejoin, which needs no action, or: `holdfast policy set")
+    assert blocker.hint.startswith("wait for n2, n3 to rejoin, which needs no action, or: `holdfast config policy set")
 
 
 def test_node_with_an_alarm_is_not_waited_for() -> None:

@@ -22,7 +22,7 @@ def test_staleness_overrides_require_fingerprint_keys() -> None:
     ).max_staleness_s_by_query == {"a1b2c3d4e5f6": 300}
     for wrong in ("select 1", "A1B2C3D4E5F6", "a1b2"):
         with pytest.raises(
-            ConfigurationError, match="is not a fingerprint: compute one with `holdfast quarantine fingerprint"
+            ConfigurationError, match="is not a fingerprint: compute one with `holdfast traffic quarantine fingerprint"
         ):
             DEFAULT_POLICY.with_changes({"max_staleness_s_by_query": {wrong: 300}})
 

@@ -282,7 +282,9 @@ def test_resumed_old_primary_is_fenced() -> None:
 def test_invalid_cluster_state_only_raises_alarm() -> None:
     for problem in set(ClusterStateProblem) - {ClusterStateProblem.SUPERSEDED, ClusterStateProblem.FORCED_TWICE}:
         for server in (ABSENT_SERVER, STOPPED, standby(1, 100), primary(1, 100), primary(1, 100, BARRIER)):
-            read = (a.ReadEndOfWal(),) if server is STOPPED else ()  # `holdfast dcs rebuild` needs the end of WAL
+            read = (
+                (a.ReadEndOfWal(),) if server is STOPPED else ()
+            )  # `holdfast cluster dcs rebuild` needs the end of WAL
             assert actions_for(observation(state_problem=problem, server=server)) == (
                 a.RaiseAlarm(problem.description),
                 *read,
@@ -290,7 +292,7 @@ def test_invalid_cluster_state_only_raises_alarm() -> None:
             assert actions_for(observation(state_problem=problem, server=server, stopped_end_of_wal=at(1, 5))) == (
                 a.RaiseAlarm(problem.description),
             )
-        assert "dcs.endpoints" in problem.description or "`holdfast dcs rebuild`" in problem.description
+        assert "dcs.endpoints" in problem.description or "`holdfast cluster dcs rebuild`" in problem.description
 
 
 def test_leader_without_data_directory_waits_for_new_leader() -> None:

@@ -122,7 +122,7 @@ def test_likeliest_cause_comes_first_with_evidence_and_hint() -> None:
     assert first.description.startswith("host, network or power failure")
     assert first.evidence == ("n2: as the test says", "n3: as the test says")
     assert "n1" in first.hint
-    assert incident.recommendations[-1].command == "holdfast drill run power-loss"
+    assert incident.recommendations[-1].command == "holdfast lab drill run power-loss"
 
 
 def test_earlier_resource_pressure_is_a_cause() -> None:
@@ -213,7 +213,9 @@ def test_settings_in_effect_are_not_recommended() -> None:
 
     def list_settings(**changes: object) -> list[str]:
         (incident,) = build_incidents(events, policy=DEFAULT_POLICY.with_changes(changes))
-        return [r.command.removeprefix("holdfast policy set ") for r in incident.recommendations if "=" in r.command]
+        return [
+            r.command.removeprefix("holdfast config policy set ") for r in incident.recommendations if "=" in r.command
+        ]
 
     assert list_settings() == []
     assert list_settings(durability="asynchronous", commit_tracking=False, throttling="observe") == [

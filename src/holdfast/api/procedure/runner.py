@@ -99,7 +99,7 @@ async def forget_procedure(
         if not dry_run:
             await claim.acquire(progress)
         if await cluster.dcs().get(key) is None:
-            raise HoldfastError(f"cannot forget {title}: it has no record. See `holdfast procedure list`")
+            raise HoldfastError(f"cannot forget {title}: it has no record. See `holdfast cluster procedure list`")
         if kind is ProcedureKind.UPGRADE and not force:
             await _require_final_move(cluster)
         if dry_run:
@@ -151,7 +151,7 @@ class Procedure:
             if rules.excludes_procedure(self.record.kind, other.kind):
                 raise ProcedureConflictError(
                     f"cannot start {self.record.title}: {other.title} is unfinished. {rules.describe_commands(other)}"
-                    ". If that is impossible, see `holdfast procedure forget --help`"
+                    ". If that is impossible, see `holdfast cluster procedure forget --help`"
                 )
 
     async def save(self, **data: Any) -> None:

@@ -249,7 +249,7 @@ class DelayedStandby:
         self._report_stall(str(error))
 
     def _report_stall(self, reason: str) -> None:
-        hint = "The agent retries. Until it succeeds, `holdfast rescue` restores a backup."
+        hint = "The agent retries. Until it succeeds, `holdfast restore rescue` restores a backup."
         detail = f"{reason.rstrip('.')}."
         self._report_findings(
             [HealthFinding("delayed_standby_stalled", Severity.WARNING, "the delayed standby is stalled", detail, hint)]

@@ -1,4 +1,4 @@
-"""The agent's part of ``holdfast rescue``.
+"""The agent's part of ``holdfast restore rescue``.
 
 The job runs on any node. Only the primary's own agent can connect to it as a superuser, so the job sends it the rows.
 """

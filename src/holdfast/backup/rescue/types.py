@@ -30,7 +30,7 @@ class EventKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RescueRequest(JsonRecord):
-    """The arguments of ``holdfast rescue``. ``table`` is written as in SQL."""
+    """The arguments of ``holdfast restore rescue``. ``table`` is written as in SQL."""
 
     dbname: str
     table: str

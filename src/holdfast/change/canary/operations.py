@@ -28,7 +28,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.system.tasks import cancel_and_wait
 
-_ABORT_COMMAND = "holdfast canary abort"
+_ABORT_COMMAND = "holdfast config canary abort"
 _RECORD = ProcedureRecord(ProcedureKind.CANARY, "", "the canary", "", _ABORT_COMMAND)
 _PERIODS_BEFORE = 3
 _PERIODS_ALWAYS_ASSESSED = 30
@@ -213,7 +213,7 @@ class _Canary:
             parts = [
                 f"{node} still runs the new binaries, because the previous ones no longer exist, and is excluded from "
                 f"reads. Install the previous version, and run `holdfast node restart {node}` and "
-                f"`holdfast policy set {node}.readable=true`; or accept the new version with only the latter."
+                f"`holdfast config policy set {node}.readable=true`; or accept the new version with only the latter."
             ]
         if NEW_BINARIES in names:
             parts.append("Every server uses the new binaries at its next start, until you revert their installation.")

@@ -140,7 +140,9 @@ class TrialService:
     async def _begin(self, request: TrialRequest) -> None:
         instance = self._instance
         if self._status.state != "ended":
-            raise HoldfastError("an earlier canary has not been rolled back yet: see `holdfast events`, and try again")
+            raise HoldfastError(
+                "an earlier canary has not been rolled back yet: see `holdfast incident events`, and try again"
+            )
         await self._controls.check_config(replace(instance.configuration.cluster_config, parameters=request.parameters))
         trial = _Trial(request.canary_id, request.text, instance.postmaster_pid)
         if request.includes_binaries:

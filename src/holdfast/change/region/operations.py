@@ -150,7 +150,9 @@ async def switch_regions(
         # An abort is the second change after ``old``. An agent may report the first one late.
         has_ended = source and source.state.generation > old.state.generation + is_new
         if source and has_ended and source.primary and source.state.switchover_target is None:
-            raise HoldfastError(f"the switchover was aborted, and {old.name} remains primary: see `holdfast events`")
+            raise HoldfastError(
+                f"the switchover was aborted, and {old.name} remains primary: see `holdfast incident events`"
+            )
         return [] if view is not None and view.is_writable else [f"waiting for the promotion of {new.name}"]
 
     await _wait(describe, progress)
@@ -310,7 +312,7 @@ async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
     period = f", committed from {min(lost)} to {max(lost)}" if lost else ""
     message = (
         f"{own.name} is the standby region of {other.name}. Lost transactions found in its WAL: {len(lost)}{period}. "
-        "See `holdfast lost show`."
+        "See `holdfast incident lost show`."
     )
     return RegionResult(message, tuple(warnings), fields={"lost_transactions": len(lost)})
 

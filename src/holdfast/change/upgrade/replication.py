@@ -130,7 +130,7 @@ async def subscribe(upgrade: Upgrade, lsn: Lsn) -> None:
                 break
             await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
         for problem in problems:
-            upgrade.report(f"warning: {problem}, so a failover would stop the replication; see `holdfast slots`")
+            upgrade.report(f"warning: {problem}, so a failover would stop the replication; see `holdfast status slots`")
 
 
 async def _list_proxies(cluster: ClusterClient) -> list[tuple[str, str]]:

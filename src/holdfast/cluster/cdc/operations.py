@@ -45,7 +45,7 @@ async def clear_gap(cluster: ClusterClient, name: str) -> None:
         registry, revision = await _read_registry(cluster)
         remaining = tuple(gap for gap in registry.gaps if gap.name != name)
         if remaining == registry.gaps:
-            raise ConfigurationError(f'--clear-gap: no gap is recorded for slot "{name}"; see `holdfast slots`')
+            raise ConfigurationError(f'--clear-gap: no gap is recorded for slot "{name}"; see `holdfast status slots`')
         key = DcsKeys(cluster.name).logical_slots
         value = replace(registry, gaps=remaining).to_json()
         if await cluster.dcs().compare_and_swap(key, value, revision) is not None:

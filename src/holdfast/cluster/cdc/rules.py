@@ -207,7 +207,7 @@ def describe_gap(gap: SlotGap) -> HealthFinding:
         Severity.ALARM,
         f'logical slot "{gap.name}" was lost in epoch {gap.epoch}',
         f"The consumer can have missed changes, even if the slot has been recreated: {gap.reason}.",
-        f"Resynchronize the consumer from a new snapshot, then run `holdfast slots --clear-gap {gap.name}`.",
+        f"Resynchronize the consumer from a new snapshot, then run `holdfast status slots --clear-gap {gap.name}`.",
     )
 
 
@@ -227,5 +227,5 @@ def list_findings(status: SlotStatus, *, is_overdue: bool) -> Iterator[HealthFin
             Severity.WARNING,
             f'a failover could lose logical slot "{status.name}"',
             " ".join(f"It is not ready on {node}: {problem}." for node, problem in status.not_ready_on.items()),
-            "See `holdfast slots`.",
+            "See `holdfast status slots`.",
         )

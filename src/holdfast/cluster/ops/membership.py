@@ -166,7 +166,7 @@ def _name_role(state: ClusterState) -> str:
 def _build_cancelled_error(operation: NodeOperation, node: str) -> HoldfastError:
     return HoldfastError(
         f"the request to {operation.value} {node} was cancelled, by another request or because {node} became the "
-        "primary: see `holdfast status` and `holdfast events`"
+        "primary: see `holdfast status` and `holdfast incident events`"
     )
 
 

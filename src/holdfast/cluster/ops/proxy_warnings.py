@@ -49,7 +49,7 @@ def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:
 def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
     for s in queries:
         counts = f"{s['in_flight']} running, {s['waiting']} waiting, {s['refused']} refused"
-        yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): `holdfast quarantine list` shows the statement"
+        yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): `holdfast traffic quarantine list` shows the statement"
 
 
 def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
@@ -91,7 +91,7 @@ def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
     else:
         rule = f"the {port} port enforces the policy's class limits"
     if details:
-        yield f"{rule}; {', '.join(details)} (`holdfast ramp show`)"
+        yield f"{rule}; {', '.join(details)} (`holdfast traffic ramp show`)"
 
 
 def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[str]:

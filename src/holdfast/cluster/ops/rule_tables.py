@@ -1,4 +1,4 @@
-"""Rule tables for ``holdfast rules`` and the documentation."""
+"""Rule tables for ``holdfast lab rules`` and the documentation."""
 
 from __future__ import annotations
 

@@ -124,7 +124,9 @@ async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, tar
                 leader = cluster_state.leader
                 if leader is not None and leader.node != before.committed.leader.node:
                     if target not in (None, leader.node):
-                        raise HoldfastError(f"{leader.node} was promoted instead of {target}: see `holdfast events`")
+                        raise HoldfastError(
+                            f"{leader.node} was promoted instead of {target}: see `holdfast incident events`"
+                        )
                     return f"{leader.node} is primary of epoch {cluster_state.epoch}"
                 if started and leader is not None and cluster_state.switchover_target is None:
                     raise HoldfastError(f"the switchover was aborted, and {leader.node} remains primary")

@@ -44,7 +44,7 @@ class PromotionMode(StrEnum):
 
     AUTOMATIC = "automatic"
     APPROVED = "approved"
-    """The voters wait for ``holdfast approve``. A switchover needs no approval."""
+    """The voters wait for ``holdfast failover approve``. A switchover needs no approval."""
 
 
 class QuarantineMode(StrEnum):
@@ -91,7 +91,7 @@ _DEFAULT_TAGS = NodeTags()
 
 
 class Policy(validation.DynamicSettings):
-    """The policy of a cluster, changed at run time with ``holdfast policy set``."""
+    """The policy of a cluster, changed at run time with ``holdfast config policy set``."""
 
     durability: Durability = Durability.STRICT
     """`strict`: commits wait for synchronous standbys. `degrading`: the same, but asynchronous while no standby is
@@ -101,7 +101,7 @@ class Policy(validation.DynamicSettings):
     max_failover_lag_bytes: int = Field(DEFAULT_MAX_FAILOVER_LAG_BYTES, ge=0, le=1 << 50)
     """WAL that a failover may lose under asynchronous replication. A standby that lags more is not promoted."""
     promotion: PromotionMode = PromotionMode.AUTOMATIC
-    """Start a failover automatically, or only after `holdfast approve`."""
+    """Start a failover automatically, or only after `holdfast failover approve`."""
     paused: bool = False
     """Maintenance mode: agents do not start, stop, promote or rejoin servers."""
     nodes: dict[NodeName, NodeTags] = Field({})
@@ -222,7 +222,7 @@ class Policy(validation.DynamicSettings):
 
     @property
     def needs_approval(self) -> bool:
-        """True if a failover waits for ``holdfast approve``."""
+        """True if a failover waits for ``holdfast failover approve``."""
         return self.promotion is PromotionMode.APPROVED or not self.responds_to(IncidentKind.PRIMARY_OUTAGE)
 
     @property
@@ -253,7 +253,7 @@ class Policy(validation.DynamicSettings):
         return {**traffic_classes.BUILT_IN_CLASSES, **self.classes}
 
     def flatten(self) -> dict[str, Any]:
-        """Return the JSON value of every setting under its name in ``holdfast policy set``."""
+        """Return the JSON value of every setting under its name in ``holdfast config policy set``."""
         values = self.model_dump(mode="json", exclude={"nodes", "classes", "format"})
         sections: dict[str, validation.DynamicSettings] = {
             **self.nodes,
@@ -294,7 +294,7 @@ class Policy(validation.DynamicSettings):
         """Parse the stored value; raise `StoredStateError` if it is malformed or has another format."""
         hint = (
             "note its values (`etcdctl get /holdfast/CLUSTER/policy`), delete that key, and set them again with "
-            f"`holdfast policy set` under the names in {validation.SETTINGS_PAGE}"
+            f"`holdfast config policy set` under the names in {validation.SETTINGS_PAGE}"
         )
         check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
@@ -308,7 +308,8 @@ class Policy(validation.DynamicSettings):
         for name in max_staleness_s_by_query:
             if not (len(name) == FINGERPRINT_DIGITS and set(name) <= set("0123456789abcdef")):
                 raise ValueError(
-                    f"{name!r} is not a fingerprint: compute one with `holdfast quarantine fingerprint 'SELECT …'`"
+                    f"{name!r} is not a fingerprint: compute one with "
+                    "`holdfast traffic quarantine fingerprint 'SELECT …'`"
                 )
         return max_staleness_s_by_query
 

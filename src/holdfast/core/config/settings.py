@@ -294,7 +294,7 @@ class ClusterSettings(Section):
     nodes: tuple[NodeName, ...] = ()
     """Names of all PostgreSQL nodes; required to create the cluster."""
     witnesses: tuple[NodeName, ...] = ()
-    """Names of voters without PostgreSQL (`holdfast witness`); read when the cluster is created."""
+    """Names of voters without PostgreSQL (`holdfast run witness`); read when the cluster is created."""
 
     @field_validator("nodes")
     @classmethod
@@ -472,7 +472,7 @@ class BackupSettings(RepositorySettings):
     scheduled: bool = True
     """Run the backups, test restores and expiry that the policy schedules. If false, jobs run only on request."""
     delayed_standby_s: int = Field(0, ge=0, le=24 * 86400)
-    """Delay of an additional, private standby on this node, which speeds up `holdfast rescue`. 0 removes it."""
+    """Delay of an additional, private standby on this node, which speeds up `holdfast restore rescue`. 0 removes it."""
 
     def select(self, number: int) -> Self:
         """Return the settings with repository ``number``, 1 or 2, in the place of the first."""
@@ -524,7 +524,7 @@ class HookSettings(Section):
 
 
 class NodeSettings(ProcessSettings):
-    """Configuration of ``holdfast agent``."""
+    """Configuration of ``holdfast run agent``."""
 
     cluster: ClusterSettings = ClusterSettings()
     node: NodeIdentity
@@ -553,7 +553,7 @@ class WitnessIdentity(Section):
 
 
 class WitnessSettings(ProcessSettings):
-    """Configuration of ``holdfast witness``."""
+    """Configuration of ``holdfast run witness``."""
 
     cluster: ClusterSettings = ClusterSettings()
     witness: WitnessIdentity
@@ -728,7 +728,7 @@ class ListenerSettings(ListeningSection):
 
 
 class ProxySettings(ProcessSettings):
-    """Configuration of ``holdfast proxy``."""
+    """Configuration of ``holdfast run proxy``."""
 
     cluster: ClusterSettings = ClusterSettings()
     proxy: ListenerSettings
@@ -738,7 +738,7 @@ class ProxySettings(ProcessSettings):
 
 
 class VipSettings(Section):
-    """Configuration of ``holdfast vip``. The file that ``holdfast init`` writes explains it."""
+    """Configuration of ``holdfast run vip``. The file that ``holdfast init`` writes explains it."""
 
     address: IPv4Address = Field(strict=False)
     rank: int = Field(ge=0)

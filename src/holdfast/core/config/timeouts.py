@@ -102,11 +102,11 @@ INVENTORY_REQUEST_TIMEOUT_MS = 600_000
 DUMP_CATCH_UP_TIMEOUT_S = 10
 """Time for which a logical backup waits for the replay of a standby before it uses the primary."""
 DOCTOR_TIMEOUT_S = 10
-"""Time for one connection attempt or query of `holdfast doctor`."""
+"""Time for one connection attempt or query of `holdfast check setup`."""
 ADVICE_QUERY_TIMEOUT_MS = 20_000
 ADVICE_LOCK_TIMEOUT_MS = 1000
 ADVICE_SAMPLE_INTERVAL_S = 0.1
-"""Interval at which `holdfast advise` samples the writing sessions."""
+"""Interval at which `holdfast check tuning` samples the writing sessions."""
 STATEMENT_SNAPSHOT_INTERVAL_S = 300
 STATEMENT_CACHE_S = 5
 """Time for which an agent answers requests from the same reading of pg_stat_statements."""
@@ -341,7 +341,7 @@ class Timeouts(Section):
     min_response_interval_ms: ClassVar[int] = 250
     """That interval when a volume has little free space."""
     evidence_sample_interval_ms: ClassVar[int] = 200
-    """Interval between the samples of the sessions for `holdfast diagnose`."""
+    """Interval between the samples of the sessions for `holdfast check now`."""
     evidence_timeout_ms: ClassVar[int] = 10_000
     """Time for an agent to return those samples."""
     deadlock_check_interval_ms: ClassVar[int] = 2000
@@ -495,7 +495,7 @@ class LocalTimeouts(BaseModel):
     local_stagger_ms: int = Field(700, ge=0, le=60_000)
     """Head start of the first agent of a new cluster, whose data directory the others clone."""
     local_outcome_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
-    """Timeout of `holdfast outcome`."""
+    """Timeout of `holdfast incident outcome`."""
     local_replay_timeout_ms: int = Field(2000, ge=0, le=60_000)
     """Time for standbys to replay a newly created role and database."""
     local_poll_interval_ms: int = Field(50, ge=5, le=5000)

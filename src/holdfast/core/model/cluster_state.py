@@ -191,7 +191,7 @@ class NodeChange:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Membership:
-    """The voters in one version of the cluster state. Agents remember it for `holdfast dcs rebuild`."""
+    """The voters in one version of the cluster state. Agents remember it for `holdfast cluster dcs rebuild`."""
 
     version: ClusterStateVersion
     data_nodes: tuple[NodeName, ...]
@@ -421,7 +421,7 @@ class ClusterState(JsonRecord):
     @classmethod
     def from_json(cls, raw: bytes) -> ClusterState:
         """Parse the stored value; raise `StoredStateError` if it is malformed or has another format."""
-        hint = "upgrade every process of the cluster, then run `holdfast dcs rebuild` to replace it"
+        hint = "upgrade every process of the cluster, then run `holdfast cluster dcs rebuild` to replace it"
         check_format(raw, "cluster state", CLUSTER_STATE_FORMAT, hint)
         return super(ClusterState, cls).from_json(raw)  # slots=True breaks super() without arguments
 

@@ -1,4 +1,4 @@
-"""Observations of the etcd cluster, for ``holdfast doctor``."""
+"""Observations of the etcd cluster, for ``holdfast check setup``."""
 
 from __future__ import annotations
 

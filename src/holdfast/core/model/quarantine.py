@@ -57,7 +57,7 @@ class QuarantinedQuery(JsonRecord):
 
     @property
     def is_permanent(self) -> bool:
-        """True if the operator has banned the statement with ``holdfast quarantine keep``."""
+        """True if the operator has banned the statement with ``holdfast traffic quarantine keep``."""
         return self.state is QuarantineState.REFUSED and self.rule == "quarantine.operator"
 
     @property

@@ -108,7 +108,7 @@ async def plan_adoption(settings: NodeSettings, agent_file: Path, server: Runnin
     if saved is not None and saved.cluster_id != record.cluster_id:
         plan.refusals.append(
             f"{settings.node.state_dir} belongs to a Holdfast cluster that the DCS does not have: check "
-            "dcs.endpoints, or run `holdfast dcs rebuild`"
+            "dcs.endpoints, or run `holdfast cluster dcs rebuild`"
         )
     elif facts.is_standby:
         if saved is None:
@@ -254,7 +254,7 @@ class _NodeAdoption:
         ]
         members = frozenset(record.get_member(node) for node in self.standbys if policy.is_promotable(node))
         if not members:
-            plan.refusals.append("no standby is promotable: change the policy with `holdfast policy set`")
+            plan.refusals.append("no standby is promotable: change the policy with `holdfast config policy set`")
         # An asynchronous primary needs the leader lease, so only its agent may relax the quorum.
         quorum = Quorum(members, compute_num_sync(policy, len(members)) or default_num_sync(len(members)))
         if (current := self.facts.get_value("synchronous_standby_names")) != str(quorum):

@@ -47,7 +47,7 @@ _REVERTED: Final = frozenset(
 """Settings that only serve the agent. They return to the values in ``postgresql.conf``, or to the defaults."""
 _FILE_SETTINGS: Final = ("ssl_cert_file", "ssl_key_file", "ssl_ca_file")
 _FILE_OPTIONS: Final = ("passfile", "sslrootcert")
-_TITLE: Final = "Added by holdfast release."
+_TITLE: Final = "Added by holdfast cluster release."
 
 
 async def plan_release(settings: NodeSettings, server: RunningServer, dcs: Dcs) -> Plan:
@@ -112,7 +112,7 @@ async def _check_cluster(settings: NodeSettings, facts: ServerFacts, dcs: Dcs) -
         if has_agent and is_async(state.committed.quorum):
             reasons.append(
                 "replication is asynchronous, so the primary is killed when its agent stops renewing the lease: run "
-                "`holdfast policy set durability=strict` before you pause the cluster"
+                "`holdfast config policy set durability=strict` before you pause the cluster"
             )
         if not (DEFAULT_POLICY if stored is None else Policy.from_json(stored.value)).paused:
             reasons.append("the cluster is not paused, so the agents would fail over: run `holdfast pause`")

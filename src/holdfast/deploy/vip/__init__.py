@@ -1,1 +1,1 @@
-"""The virtual IP address of the proxies (``holdfast vip``)."""
+"""The virtual IP address of the proxies (``holdfast run vip``)."""

@@ -1,4 +1,4 @@
-"""The checks of ``holdfast doctor``. A missing fact gives the status "unknown", never "passed"."""
+"""The checks of ``holdfast check setup``. A missing fact gives the status "unknown", never "passed"."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def _skip_cluster_checks() -> Results:
 
 
 def _skip_host_checks(name: str) -> Results:
-    hint = "Make the agent reachable, or run `holdfast doctor --local --config AGENT_FILE` on its host."
+    hint = "Make the agent reachable, or run `holdfast check setup --local --config AGENT_FILE` on its host."
     for area in (CheckArea.VERSIONS, CheckArea.TLS, CheckArea.CLOCKS, CheckArea.LIMITS, CheckArea.DISKS):
         yield _Check(area, "not_checked", name).unknown("the agent did not report on its host", hint)
 
@@ -92,7 +92,7 @@ def _check_cluster(facts: ClusterFacts) -> Results:
         if agent.region is not None:
             yield _check_region(name, agent.region)
     if not facts.proxies:
-        hint = "Start `holdfast proxy`, unless clients connect to PostgreSQL directly."
+        hint = "Start `holdfast run proxy`, unless clients connect to PostgreSQL directly."
         yield _Check(CheckArea.REACHABILITY, "proxy", "cluster").unknown("no proxy has published its address", hint)
     for name, proxy in facts.proxies.items():
         yield from _check_proxy(name, proxy)

@@ -1,4 +1,4 @@
-"""The facts that ``holdfast doctor`` collects, and the results of its checks."""
+"""The facts that ``holdfast check setup`` collects, and the results of its checks."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ def render_cluster_files(label: str, targets: list[Target], ca_pem: str | None) 
         for target in targets
         if target.url
     ]
-    heading = "# Written by `holdfast monitoring export`. Repeat it after adding or removing a node or proxy.\n"
+    heading = "# Written by `holdfast cluster monitoring export`. Repeat it after adding or removing a node or proxy.\n"
     files = {f"holdfast-targets/{label}.yml": heading + yaml.safe_dump(groups, sort_keys=False)}
     return files if ca_pem is None else {**files, f"holdfast-targets/{label}.crt": ca_pem}
 

@@ -41,7 +41,7 @@ _ACTIONS: Final = {
 _THROTTLING: Final = (
     _LATENCY,
     "expensive_query",
-    "Add the missing index or change the query; see `holdfast index list`.",
+    "Add the missing index or change the query; see `holdfast check index list`.",
 )
 _RESTRICTIONS: Final = {
     "THROTTLED": (*_THROTTLING, "the proxy limits it"),

@@ -37,7 +37,7 @@ async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str
         detail = next(iter((*alarms, *status.problems)), status.wait_reason or status.tolerates)
         return [f"the cluster is not healthy ({detail}): see `holdfast status`"]
     reasons = [
-        f"the {objective.name} error budget is spent: see `holdfast slo`"
+        f"the {objective.name} error budget is spent: see `holdfast status slo`"
         for objective in (await read_slo_report(cluster)).objectives
         if objective.is_spent
     ]
@@ -73,7 +73,7 @@ def _list_risks(status: ClusterStatus, state: ClusterState, policy: Policy) -> I
     if is_async(state.committed.quorum) or policy.durability is Durability.ASYNCHRONOUS:
         yield "a crash could lose data: replication is asynchronous"
     if policy.needs_approval:
-        yield "the failover would wait for `holdfast approve`"
+        yield "the failover would wait for `holdfast failover approve`"
 
 
 def _list_findings(status: ClusterStatus) -> list[tuple[str, HealthFinding]]:

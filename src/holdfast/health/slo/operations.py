@@ -51,7 +51,8 @@ async def start_game_day(cluster: ClusterClient, fault: GameDayFault, *, dry_run
         reply = await agent.submit(GAME_DAY_PATH, body, cluster.timeouts.local_start_timeout_ms)
     except AgentUnavailableError as error:
         raise HoldfastError(
-            f"the agent of {primary} did not respond: {error}. Check `holdfast game-day history` before you try again"
+            f"the agent of {primary} did not respond: {error}. "
+            "Check `holdfast cluster game-day history` before you try again"
         ) from error
     if not reply.ok:
         raise HoldfastError(reply.message)

@@ -75,7 +75,9 @@ def evaluate_game_day(
         committed_at = [t.committed_at for report in with_commits for t in report.client_transactions]
         max_rpo_ms = compute_loss_window_ms(committed_at, incident.history.began_at_ms)
         commits = pluralize(len(committed_at), "commit")
-        notes = [f"{commits} had not reached the quorum, for which clients normally wait: see `holdfast lost show`"]
+        notes = [
+            f"{commits} had not reached the quorum, for which clients normally wait: see `holdfast incident lost show`"
+        ]
     return replace(
         day,
         result=GameDayResult.FAILED if problems else GameDayResult.PASSED,

@@ -41,7 +41,9 @@ T = TypeVar("T")
 
 
 class GameDayService:
-    """The scheduler, and the handler of ``holdfast game-day run``. It reads the DCS only when it has work to do."""
+    """The scheduler, and the handler of ``holdfast cluster game-day run``. It reads the DCS only when it has work to
+    do.
+    """
 
     def __init__(
         self,
@@ -127,7 +129,7 @@ class GameDayService:
     async def _check(self, day: GameDay) -> GameDay:
         """Return ``day`` unchanged, or refused."""
         if day.fault not in (faults := self._agent.policy.game_day_faults):
-            command = f"holdfast policy set game_day_faults={','.join((*faults, day.fault))}"
+            command = f"holdfast config policy set game_day_faults={','.join((*faults, day.fault))}"
             reasons = [f"the policy does not permit a {day.fault}: permit it with `{command}`"]
         elif self._history.running is not None:
             reasons = ["another game day is running"]

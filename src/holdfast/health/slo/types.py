@@ -14,7 +14,7 @@ MAX_GAME_DAYS: Final = 200
 MAX_REASON_LENGTH: Final = 1000
 """Limit for a refusal, which keeps the history far below the maximum size of a value in etcd."""
 SUSPENSION_REASON: Final = (
-    "the schedule is suspended because a game day failed: pass one with `holdfast game-day run`, or change "
+    "the schedule is suspended because a game day failed: pass one with `holdfast cluster game-day run`, or change "
     "game_day_schedule"
 )
 

@@ -1,7 +1,8 @@
 """The routes that the console polls.
 
-The agent only relays bytes. A child process (`holdfast.health.web.collector`) queries the cluster and renders the data, so
-that no viewer can delay the HA loop. All viewers share it and its results, and it runs only while there are viewers.
+The agent only relays bytes. A child process (`holdfast.health.web.collector`) queries the cluster and renders the
+data, so that no viewer can delay the HA loop. All viewers share it and its results, and it runs only while there are
+viewers.
 """
 
 from __future__ import annotations

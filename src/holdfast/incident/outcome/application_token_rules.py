@@ -1,7 +1,8 @@
 """Outcome of a transaction identified by an application token.
 
 The application writes the token to the WAL inside the transaction, so any WAL that contains the commit also contains
-the token. A match yields an XID for `holdfast.incident.outcome.rules`. Absence is conclusive only if all relevant WAL was read.
+the token. A match yields an XID for `holdfast.incident.outcome.rules`. Absence is conclusive only if all relevant WAL
+was read.
 """
 
 from __future__ import annotations

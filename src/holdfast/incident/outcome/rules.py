@@ -117,7 +117,7 @@ def check_epoch(epoch: int, current_epoch: int) -> None:
     if epoch > current_epoch:
         raise ConfigurationError(
             f"epoch {epoch} has not begun: the current epoch is {current_epoch}. See `holdfast incident list`, or, if "
-            "the epoch belongs to a deposed region, `holdfast lost` in that region"
+            "the epoch belongs to a deposed region, `holdfast incident lost` in that region"
         )
 
 
@@ -358,7 +358,7 @@ class _OutcomeResolver:
         clients = filter_in_doubt(attribute_transactions(self._evidence.events).filter_by_epoch(epoch))
         named = [f"in-doubt client in epoch {epoch}: {c.client.description}" for c in clients[:MAX_CLIENTS_NAMED]]
         more = len(clients) - MAX_CLIENTS_NAMED
-        return (*named, f"and {more} more: see `holdfast lost show`") if more > 0 else tuple(named)
+        return (*named, f"and {more} more: see `holdfast incident lost show`") if more > 0 else tuple(named)
 
     def _describe_divergence(self, epoch: int) -> str:
         start = self._epoch_starts[next(e for e in self._lineage if e > epoch)]

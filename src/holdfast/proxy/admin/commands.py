@@ -31,7 +31,7 @@ _DATABASE_REQUIRED: Final = frozenset(("disable", "enable", "kill"))
 
 _UNSUPPORTED_HINTS: Final = {
     "suspend": "Use PAUSE to hold new statements, or SIGTERM to stop the proxy between transactions.",
-    "shutdown": "Stop `holdfast proxy` with SIGTERM or through its service manager.",
+    "shutdown": "Stop `holdfast run proxy` with SIGTERM or through its service manager.",
 }
 
 _COMMAND = re.compile(r"\s*(?P<verb>\w+)(?P<rest>.*?)\s*\Z", re.DOTALL)

@@ -218,7 +218,9 @@ class Routing(Versioned):
 
     def _apply_delete(self, key: str) -> None:
         if key == self._keys.cluster_state:
-            log.error("cluster_state.deleted", fix="run `holdfast dcs rebuild`; the last known state remains in use")
+            log.error(
+                "cluster_state.deleted", fix="run `holdfast cluster dcs rebuild`; the last known state remains in use"
+            )
         elif key == self._keys.policy:
             self.policy = DEFAULT_POLICY
         elif key.startswith(self._keys.nodes):

@@ -429,7 +429,7 @@ def _build_probation_error(query: QuarantinedQuery) -> m.ErrorReport:
         f"statement {query.id} is on probation after a server crash and cannot be admitted now",
         detail=f"query={query.id} state=probation retry_after_ms={retry_ms}",
         hint=f"Nothing was executed. Try again in {retry_ms} ms, or lift the restriction with "
-        f"`holdfast quarantine release {query.id}`.",
+        f"`holdfast traffic quarantine release {query.id}`.",
     )
 
 
@@ -442,7 +442,7 @@ def _build_blocked_error(query: QuarantinedQuery, quarantine_duration_s: int) ->
         SQLSTATE_QUARANTINED,
         f"statement {query.id} is refused because a server crash was attributed to it",
         detail=f"query={query.id} state=refused",
-        hint=f"Nothing was executed. {expiry} To lift it, run `holdfast quarantine release {query.id}`.",
+        hint=f"Nothing was executed. {expiry} To lift it, run `holdfast traffic quarantine release {query.id}`.",
     )
 
 

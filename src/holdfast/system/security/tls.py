@@ -22,7 +22,7 @@ PROXY_NAME: Final = "proxy.holdfast.invalid"
 """The additional DNS name that marks the certificate of a proxy. It never resolves (RFC 6761)."""
 _DAY_S: Final = 86_400
 _EXPIRY_HINTS: Final = {
-    "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast certificates renew`.",
+    "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast cluster certificates renew`.",
     "ca": "Replace the CA as described in docs/admin/security.md.",
 }
 

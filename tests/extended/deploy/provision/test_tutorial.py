@@ -244,7 +244,7 @@ def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation
     for host in HOSTS:
         workstation.bed.hosts[host].run("systemctl start holdfast-etcd")
     check_status(is_reachable=True)
-    workstation.run("holdfast dcs rebuild --yes")
+    workstation.run("holdfast cluster dcs rebuild --yes")
     assert workstation.wait_until_healthy()["epoch"] > epoch
     assert workstation.run(f"{PSQL} 'table greetings'") == rows
     assert "user name is empty" in workstation.send((f"https://{ADDRESS}:2379/v3/kv/put", READER, READER, PUT))[0][1]
@@ -323,7 +323,7 @@ def test_cluster_with_dns_names_ipv6_and_own_intermediate_ca_serves(bed: Bed) ->
         bed.hosts[name].run(r"printf '127.0.0.1 localhost\nfd00:1::10 pg1\nfd00:3::10 w.example.test\n' > /etc/hosts")
     for name in IPV6_NAMES:
         bed.hosts[name].run(f"{name}/install.sh {'--bootstrap' if name == 'pg1' else ''}")
-    workstation.run("until holdfast policy set durability=degrading; do sleep 1; done")
+    workstation.run("until holdfast config policy set durability=degrading; do sleep 1; done")
     workstation.wait_until_healthy()
     workstation.run_doctor()
     psql = "PGPASSWORD=$(cat cluster/operator/superuser) psql -U postgres -Atc"

@@ -1,4 +1,4 @@
-"""The facts that ``holdfast doctor`` collects from real listeners, files and etcd."""
+"""The facts that ``holdfast check setup`` collects from real listeners, files and etcd."""
 
 from __future__ import annotations
 

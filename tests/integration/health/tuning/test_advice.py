@@ -1,4 +1,6 @@
-"""`holdfast advise` with its default thresholds: each planted problem is found, and its SQL removes the finding."""
+"""`holdfast check tuning` with its default thresholds: each planted problem is found, and its SQL removes the
+finding.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The files of ``holdfast monitoring export``, and their protection against being overwritten."""
+"""The files of ``holdfast cluster monitoring export``, and their protection against being overwritten."""
 
 from __future__ import annotations
 

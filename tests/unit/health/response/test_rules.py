@@ -93,11 +93,11 @@ def test_outage_comes_first_and_names_the_blocker() -> None:
     problems = diagnose(
         build_node(),
         failure=("dead", "no process"),
-        wait_reason="`holdfast approve`",
+        wait_reason="`holdfast failover approve`",
         restrictions=["LOGINS are paced"],
     )
     assert [cause for cause, _ in problems] == ["dead", "login_storm"]
-    assert "holdfast approve" in problems[0][1]
+    assert "holdfast failover approve" in problems[0][1]
 
 
 def test_policy_turns_off_single_incidents() -> None:

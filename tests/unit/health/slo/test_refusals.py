@@ -34,7 +34,7 @@ CASES: dict[str, tuple[dict[str, Any], str, str]] = {
     "opt-out in a proxy": ({"findings": {"proxy p1": OPT_OUT}}, "role batch", ""),
     "degraded quorum": ({"num_sync": 0}, "asynchronous", ""),
     "asynchronous policy": ({"policy": {"durability": "asynchronous"}}, "asynchronous", ""),
-    "approval": ({"policy": {"promotion": "approved"}}, "holdfast approve", ""),
+    "approval": ({"policy": {"promotion": "approved"}}, "holdfast failover approve", ""),
 }
 """The difference from a ready cluster, and the reasons for refusing a crash and a switchover."""
 

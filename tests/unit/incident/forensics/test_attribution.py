@@ -77,4 +77,4 @@ def test_unknown_outcome_lists_in_doubt_clients() -> None:
         f"in-doubt client in epoch 1: u{MAX_CLIENTS_NAMED + 1}@app (shop) from 10.0.0.7:{MAX_CLIENTS_NAMED + 1}"
         in named
     )
-    assert "and 2 more: see `holdfast lost show`" in result.evidence
+    assert "and 2 more: see `holdfast incident lost show`" in result.evidence

@@ -129,7 +129,7 @@ def test_incident_causes_include_symptoms_of_old_primary() -> None:
     (detected,) = [c for c in incident.causes if c.description == "long-running statements"]
     assert detected.evidence == ("n1, 20.00 s before: a statement had run for 9 s",)
     assert "on n2" in detected.hint
-    assert "holdfast policy set admission=true throttling=on" in [g.command for g in incident.recommendations]
+    assert "holdfast config policy set admission=true throttling=on" in [g.command for g in incident.recommendations]
 
 
 def test_old_or_unrelated_symptoms_yield_no_recommendation() -> None:
@@ -148,7 +148,7 @@ def test_unknown_outcomes_recommend_commit_tracking() -> None:
     counts = {"held": 1, "longest_ms": 300, "refused": 0, "unknown": 2, "rolled_back": 0}
     held = event(230, "p1", "clients.held", 2, None, **counts)
     (incident,) = build_incidents([CREATED, SERVING, *failover(0, "n1", "n2", 2), held])
-    assert "holdfast policy set commit_tracking=true" in [g.command for g in incident.recommendations]
+    assert "holdfast config policy set commit_tracking=true" in [g.command for g in incident.recommendations]
 
 
 def test_every_symptom_kind_has_a_cause() -> None:

@@ -1,4 +1,4 @@
-"""Argument validation and output of `holdfast drill`."""
+"""Argument validation and output of `holdfast lab drill`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Collection of the facts for `holdfast advise` from all nodes. A failure is recorded, and the rest continues."""
+"""Collection of the facts for `holdfast check tuning` from all nodes. A failure is recorded, and the rest continues."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def check_shared_buffers(facts: ClusterFacts) -> Iterator[Advice]:
             yield Advice(Check.SHARED_BUFFERS, None, node, evidence, hint, commands=commands)
         elif data_bytes > memory_bytes:
             hint = "A larger value is unlikely to help. Make the statements read less, or add memory."
-            command = "holdfast queries --sort io"
+            command = "holdfast traffic queries --sort io"
             yield Advice(Check.SHARED_BUFFERS, None, node, evidence, hint, commands=(command,), severity="notice")
 
 
@@ -77,7 +77,7 @@ def check_hot_rows(facts: ClusterFacts) -> Iterator[Advice]:
                     f"about {table.rows:,.0f} rows and {table.updates:,} recorded updates",
                     "Update such a row last in its transaction, spread a counter over several rows, or insert the "
                     "increments and add them up periodically (write-behind). For a queue, use SKIP LOCKED.",
-                    commands=("holdfast queries --sort total-time",),
+                    commands=("holdfast traffic queries --sort total-time",),
                 )  # fmt: skip
 
 
@@ -104,7 +104,7 @@ def check_write_headroom(facts: ClusterFacts) -> Iterator[Advice]:
     cpus = facts.server.cpus
     tables = [(t.writes, f"{format_name(d.name)}.{t.label}") for d in facts.databases.values() for t in d.tables]
     busiest = f"; most rows were written to {max(tables)[1]}" if tables else ""
-    commands = ("holdfast queries --sort wal",)
+    commands = ("holdfast traffic queries --sort wal",)
     if waiting >= WRITERS_MIN and 2 * states["wal"] >= states.total():
         evidence = (
             f"on average {waiting:.1f} of {states.total() / samples:.1f} writing sessions waited for the WAL to be "

@@ -1,4 +1,4 @@
-"""Queries for `holdfast advise`. They read catalogs and statistics, and no table."""
+"""Queries for `holdfast check tuning`. They read catalogs and statistics, and no table."""
 
 from __future__ import annotations
 

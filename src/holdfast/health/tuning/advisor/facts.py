@@ -1,4 +1,4 @@
-"""The facts that `holdfast advise` collects, and the advice that it derives from them."""
+"""The facts that `holdfast check tuning` collects, and the advice that it derives from them."""
 
 from __future__ import annotations
 
@@ -242,7 +242,7 @@ class ClusterFacts:
     databases: dict[str, DatabaseFacts] = field(default_factory=dict)
     samples: list[list[WriterSample]] = field(default_factory=list)
     suggestions: list[tuple[IndexProposal, str]] = field(default_factory=list)
-    """Missing indexes for statements that were canceled repeatedly, each with its ID in `holdfast index list`."""
+    """Missing indexes for statements that were canceled repeatedly, each with its ID in `holdfast check index list`."""
     unchecked: list[Unchecked] = field(default_factory=list)
 
     @property

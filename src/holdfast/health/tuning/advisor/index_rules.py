@@ -159,7 +159,7 @@ def check_missing_indexes(facts: ClusterFacts) -> Iterator[Advice | Unchecked]:
                     f"{scans:,} sequential scans on all nodes read {rows // scans:,} rows each, but no index follows "
                     "from the primary's most expensive statements",
                     "Find the statements, which may run on standbys, and examine them with EXPLAIN.",
-                    commands=("holdfast queries",), severity="notice",
+                    commands=("holdfast traffic queries",), severity="notice",
                 )  # fmt: skip
         if has_large_scans and database.statements.failures:
             yield Unchecked((Check.MISSING_INDEX,), format_name(database.name), "; ".join(database.statements.failures))
@@ -173,7 +173,7 @@ def _advise_index(proposal: IndexProposal, statement: str, key: str) -> Advice:
     )
     hint = f"The build blocks neither reads nor writes. The index needs about {format_bytes(proposal.size_bytes)}."
     hint += " Save the statement in a file, and apply that with `holdfast migrate run`."
-    remedy = ((), (f"holdfast index migration {key}",)) if key else ((proposal.build_statement(),), ())
+    remedy = ((), (f"holdfast check index migration {key}",)) if key else ((proposal.build_statement(),), ())
     return Advice(Check.MISSING_INDEX, proposal.database, proposal.display_name, evidence, hint, *remedy)
 
 

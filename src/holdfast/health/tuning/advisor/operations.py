@@ -66,7 +66,7 @@ async def find_missing_index(cluster: ClusterClient, key: str) -> IndexProposal:
     """
     suggestions = {suggestion.id: suggestion for suggestion in await read_indexes(cluster)}
     if key not in suggestions:
-        raise ConfigurationError(f"no index is suggested for statement {key}. See `holdfast index list`")
+        raise ConfigurationError(f"no index is suggested for statement {key}. See `holdfast check index list`")
     suggestion = suggestions[key]
     if suggestion.status is SuggestionStatus.MISSING:
         return suggestion.index

@@ -10,7 +10,7 @@ const SUCCESS_SHOWN_MS = 30_000;
 const ACTIONS = {
   approve: {
     label: "Approve failover",
-    isOffered: (s) => s.primary_lost && s.wait_reason?.includes("`holdfast approve`"),
+    isOffered: (s) => s.primary_lost && s.wait_reason?.includes("`holdfast failover approve`"),
     question: (s) => `Approve the failover from ${s.primary}?`,
     consequence: (s) =>
       `${s.primary} is fenced, and a standby is promoted. This cannot be undone. Commits that no standby has received are lost. Durability is ${s.durability}.`,
@@ -89,7 +89,7 @@ export class Actions {
       const { from, to, at } = this.#switchover;
       if (status.primary === from && Date.now() - at < SWITCHOVER_TIMEOUT_MS) return;
       if (status.primary === to) showResult("good", `The switchover is complete: ${to} is the primary.`);
-      else showResult("bad", `The switchover to ${to} has not completed: ${status.primary} is the primary. See \`holdfast events\`.`);
+      else showResult("bad", `The switchover to ${to} has not completed: ${status.primary} is the primary. See \`holdfast incident events\`.`);
       this.#switchover = status.primary === from ? { from, to, at: Infinity } : null; // it may still complete
     }
   }

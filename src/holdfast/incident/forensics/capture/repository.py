@@ -185,7 +185,7 @@ class StoredCapture:
 
     def __init__(self, captures_dir: Path, name: str) -> None:
         if not name.startswith("epoch-") or "/" in name:
-            raise ConfigurationError(f"{name!r} is not the name of a capture. See `holdfast capture list`")
+            raise ConfigurationError(f"{name!r} is not the name of a capture. See `holdfast incident capture list`")
         self._directory = captures_dir / name
 
     async def verify(self) -> tuple[CaptureManifest, list[VerificationProblem]]:

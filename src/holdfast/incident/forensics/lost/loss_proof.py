@@ -170,7 +170,7 @@ def _list_epochs(
     changes = [(i, e) for i, e in enumerate(events) if e.kind in ("region.promoted", "region.demoted", "region.fenced")]
     if not changes and (region is None or region.is_primary):
         return range(2, epoch + 1), []
-    gaps = ["the other region has had the primary: run `holdfast lost show` there as well"]
+    gaps = ["the other region has had the primary: run `holdfast incident lost show` there as well"]
     for index, event in changes:
         if event.detail.get("fencing"):
             gaps.append(

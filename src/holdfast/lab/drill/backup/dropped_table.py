@@ -1,4 +1,6 @@
-"""Drill ``dropped-table``: ``holdfast rescue`` under load, with a failover between the backup and the mistake."""
+"""Drill ``dropped-table``: ``holdfast restore rescue`` under load, with a failover between the backup and the
+mistake.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +90,8 @@ DROPPED_TABLE: Final = BackupDrill(
     "dropped-table",
     "A table is dropped and another is truncated",
     "After a backup and a failover, and under load, one table is truncated and another is dropped.",
-    "`holdfast rescue` recovers exactly the rows committed before each, from the delayed standby or from the backup.",
+    "`holdfast restore rescue` recovers exactly the rows committed before each, "
+    "from the delayed standby or from the backup.",
     _run,
     settings={"delayed_standby_s": _DELAY_S},
 )

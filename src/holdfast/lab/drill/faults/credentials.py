@@ -95,7 +95,7 @@ async def _has_restarted(cluster: HostCluster, node: str, previous: ProcessHandl
 
 @dataclass(frozen=True, slots=True)
 class RenewCertificates(DrillAction):
-    """Equivalent of `holdfast certificates renew` with the CA from `TrustNewCa`."""
+    """Equivalent of `holdfast cluster certificates renew` with the CA from `TrustNewCa`."""
 
     description = "every certificate and key is replaced"
 

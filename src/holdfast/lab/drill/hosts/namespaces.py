@@ -37,7 +37,7 @@ _NAMESPACE_ENV_VAR = "HOLDFAST_DRILL_NAMESPACE"
 _MAC_PREFIX = "02:48:46:00"
 
 REQUIRED_PROGRAMS = ("unshare", "nsenter", "ip", "bridge", "tc")
-LOOPBACK_HINT = "primary-crash runs without them: holdfast drill run primary-crash --on loopback"
+LOOPBACK_HINT = "primary-crash runs without them: holdfast lab drill run primary-crash --on loopback"
 
 
 class TrafficDirection(StrEnum):
@@ -317,7 +317,7 @@ class RegionLink:
 def create_network(region: int = 0) -> None:
     """Create the bridge of a region and assign it an address of the clients' host."""
     if not is_in_namespace():
-        raise HostEnvironmentError("the drill network requires a private network namespace: use holdfast drill run")
+        raise HostEnvironmentError("the drill network requires a private network namespace: use holdfast lab drill run")
     _run("ip", "link", "set", "lo", "up")
     # Without an address of its own, a bridge takes that of a port, and changes it when that host loses power.
     _run("ip", "link", "add", BRIDGES[region], "address", f"{_MAC_PREFIX}:{region:02x}:00", "up", "type", "bridge")

@@ -107,7 +107,7 @@ class OverloadScenario:
 
     @property
     def protected_policy(self) -> Mapping[str, object]:
-        """Policy changes, in the format of `holdfast policy set`."""
+        """Policy changes, in the format of `holdfast config policy set`."""
         return {} if self.is_unannounced else CRITICAL_CLASS_POLICY
 
     def get_window_s(self, *, protected: bool) -> tuple[float, float]:

@@ -77,7 +77,7 @@ class ResponseContext:
                 await asyncio.sleep(0.25)
 
     async def expect_diagnosis(self, incident: IncidentKind, cause: str, text: str) -> None:
-        """Check that `holdfast diagnose` names ``cause``, with ``text`` in its message and an automatic action."""
+        """Check that `holdfast check now` names ``cause``, with ``text`` in its message and an automatic action."""
         problems = [p for p in (await diagnose(self.cluster)).problems if p.incident is incident]
         for problem in problems:
             self.report(f"diagnosis of {problem.node} ({problem.cause}): {problem.message}; action: {problem.action}")

@@ -163,7 +163,7 @@ class OverloadTrialResult(_ResultModel):
 
     critical: CriticalClientStats
     policy: dict[str, JsonValue]
-    """Policy of the trial, in the format of `holdfast policy set`."""
+    """Policy of the trial, in the format of `holdfast config policy set`."""
     scenario: str = ""
     """In a drill with several scenarios, the name of the one with the worst result, which these figures describe."""
     servers: PeakServerLoad | None = None
@@ -226,7 +226,9 @@ class DrillResult(_ResultModel):
     lost_transactions: LostTransactionStats | None = None
     """None for drills that allow no data loss."""
     no_loss_proven: bool | None = None
-    """True if `holdfast lost show` proves that nothing was lost; None if unknown. Must not be true after a loss."""
+    """True if `holdfast incident lost show` proves that nothing was lost; None if unknown. Must not be true after a
+    loss.
+    """
     capacity_tps: NonNegativeFloat | None = None
     """Measured server capacity in an overload drill. The critical clients' load is 30 % of it."""
     unprotected: OverloadTrialResult | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-_POLICY_COMMAND: Final = "run `holdfast policy set classes.normal."
+_POLICY_COMMAND: Final = "run `holdfast config policy set classes.normal."
 _QUOTA_COMMAND: Final = f"{_POLICY_COMMAND}max_concurrent_statements={{value}} classes.normal.quota_scope="
 
 MIGRATION_ADVICE: Final[dict[str, str]] = {

@@ -263,7 +263,9 @@ class SalvageJob:
         if failure:
             wal_note = f"The divergent WAL is in {self._report.evidence_dir}/pg_wal"
             if self._report.omitted:
-                wal_note = "The divergent WAL was not copied either; see `holdfast capture list` for another copy"
+                wal_note = (
+                    "The divergent WAL was not copied either; see `holdfast incident capture list` for another copy"
+                )
             notes.append(f"{failure}. The remaining rows were not salvaged. {wal_note}")
         if xids := [t.xid for t in self._report.transactions if t.is_partial and not t.is_internal]:
             count_text = pluralize(len(xids), "transaction")

@@ -1,0 +1,57 @@
+"""The grouping of commands, their help, and their former names."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from holdfast.cli import FORMER_NAMES, main, walk_commands
+from tests.support.project_files import ROOT
+
+COMMANDS = dict(walk_commands())
+
+
+def test_help_lists_few_commands_and_imports_none() -> None:
+    code = "import sys; from holdfast.cli import main; main(['-h'], standalone_mode=False); print(*sys.modules)"
+    output = subprocess.check_output([sys.executable, "-c", code], text=True)
+    assert 0 < len(re.findall(r"^  [a-z]+  ", output, re.MULTILINE)) <= 26
+    assert re.findall(r"\bholdfast\.\S+", output) == ["holdfast.cli"]
+
+
+@pytest.mark.parametrize("name", [name for name, command in COMMANDS.items() if isinstance(command, click.Group)])
+def test_summaries_are_not_truncated(name: str) -> None:
+    _, summaries = CliRunner().invoke(main, [*name.split(), "--help"]).output.split("Commands:")
+    assert "..." not in summaries
+
+
+@pytest.mark.parametrize(("former", "path"), FORMER_NAMES.items())
+def test_former_name_selects_the_present_command(former: str, path: str) -> None:
+    assert CliRunner().invoke(main, [former, "--help"]).output.startswith(f"Usage: main {path} [OPTIONS]")
+
+
+@pytest.mark.parametrize("line", ["failover aprove", "failover --yes approve", "restore --dry-run rescue"])
+def test_misplaced_subcommand_does_not_run_its_parent(line: str) -> None:
+    done = CliRunner().invoke(main, line.split())
+    assert done.exit_code == 2
+    assert "unexpected extra argument" in done.output
+
+
+def test_manual_and_hints_use_no_former_name() -> None:
+    former = re.compile(rf"[`/]holdfast ({'|'.join(FORMER_NAMES)})[` ]")
+    paths: list[Path] = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("src/**/*.py")]
+    assert [path for path in paths if former.search(path.read_text())] == []
+
+
+def test_commands_for_patroni_users_exist_with_their_options() -> None:
+    lines = re.findall(r"`holdfast ([^`]+)`", (ROOT / "docs/admin/patroni.md").read_text())
+    assert lines
+    for line in lines:
+        name = max((name for name in COMMANDS if f"{line} ".startswith(f"{name} ")), key=len)
+        assert not isinstance(COMMANDS[name], click.Group), line
+        COMMANDS[name].make_context(name, line.removeprefix(name).split())
