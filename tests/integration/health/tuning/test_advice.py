@@ -140,6 +140,9 @@ async def test_schema_problems_are_found_and_similar_indexes_are_not(site: Site)
         SELECT setval('identity_id_seq', -2000000000);
         CREATE SEQUENCE cycling MAXVALUE 9 CYCLE; SELECT setval('cycling', 9);
         CREATE TABLE big (id bigserial); SELECT setval('big_id_seq', 3000000000);
+        CREATE TABLE parent (tenant int2, id bigserial, PRIMARY KEY (tenant, id));
+        CREATE TABLE child (id bigint UNIQUE, tenant int2, FOREIGN KEY (tenant, id) REFERENCES parent);
+        CREATE TABLE grandchild (id int REFERENCES child (id)); SELECT setval('parent_id_seq', 2000000000);
         CREATE TABLE manual (id int) WITH (autovacuum_enabled = off); INSERT INTO manual VALUES (0)
     """)
     with pytest.raises(psycopg.errors.DivisionByZero):
@@ -148,7 +151,7 @@ async def test_schema_problems_are_found_and_similar_indexes_are_not(site: Site)
     expected = {
         *((Check.DUPLICATE_INDEX, name) for name in ("same_as_key", "prefix", "same_expression", "same_partitioned")),
         (Check.DUPLICATE_INDEX, "same_as_identity"),
-        *((Check.SEQUENCE_LIMIT, name) for name in ("t_id_seq", "wide", "identity_id_seq")),
+        *((Check.SEQUENCE_LIMIT, name) for name in ("t_id_seq", "wide", "identity_id_seq", "parent_id_seq")),
         (Check.INVALID_INDEX, "failed"),
         (Check.AUTOVACUUM_DISABLED, "manual"),
     }

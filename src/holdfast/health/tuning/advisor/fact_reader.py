@@ -151,11 +151,15 @@ SELECT {_RELATION_COLUMNS}, greatest(c.reltuples, CASE WHEN x.indpred IS NULL TH
  WHERE t.oid >= 16384 AND t.relkind <> 't' AND t.relpersistence <> 't' ORDER BY c.relpages DESC, c.oid
 """
 _SEQUENCES_QUERY: Final = """
-WITH uses AS (
+WITH RECURSIVE filled AS (
     SELECT objid AS sequence, refobjid AS relation, refobjsubid AS attnum FROM pg_depend
      WHERE classid = 'pg_class'::regclass AND refclassid = classid AND deptype = 'i'
     UNION SELECT refobjid, adrelid, adnum FROM pg_depend JOIN pg_attrdef d ON d.oid = objid
      WHERE classid = 'pg_attrdef'::regclass AND refclassid = 'pg_class'::regclass
+), uses AS (
+    SELECT * FROM filled
+    UNION SELECT sequence, conrelid, conkey[array_position(confkey, attnum::int2)]
+      FROM uses JOIN pg_constraint ON contype = 'f' AND confrelid = relation AND attnum = ANY (confkey)
 ), columns AS (
     SELECT sequence, json_agg(json_build_array(n.nspname, c.relname, a.attname,
                                                CASE a.attlen WHEN 2 THEN 32767 ELSE 2147483647 END))

@@ -129,7 +129,7 @@ class Index(Relation):
 
 @dataclass(frozen=True, slots=True)
 class SequenceUse:
-    """A sequence that does not cycle. ``columns`` has the schema, table, name and maximum of those that it fills."""
+    """A sequence that does not cycle."""
 
     schema: str
     name: str
@@ -139,6 +139,7 @@ class SequenceUse:
     limit: int
     """Its maximum, or its minimum if it descends."""
     columns: tuple[tuple[str, str, str, int], ...]
+    """The schema, table, name and maximum of the narrow columns that it fills, directly or through foreign keys."""
 
 
 @dataclass(frozen=True, slots=True)
