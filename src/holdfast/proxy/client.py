@@ -17,6 +17,7 @@ import structlog
 
 from holdfast.core.config.policy import ReadRoute
 from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.client_errors import OTHER
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.role_lookup import (
@@ -47,6 +48,7 @@ from holdfast.proxy.admin.commands import ConsoleError
 from holdfast.proxy.admin.session import SERVER_PARAMETERS, AdminConsole
 from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from holdfast.proxy.endpoint.error_counter import ErrorCounter
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginSteps, LoginThrottle
 from holdfast.proxy.endpoint.login_verifier import LoginRefusedError, LoginVerifier
@@ -108,6 +110,7 @@ class ProxyContext(Protocol):
     login_throttle: LoginThrottle
     pending_logins: PendingConnections
     login_log_limit: LogRateLimiter
+    errors: ErrorCounter
 
     def has_client_capacity(self, client: ProxyClient) -> bool: ...
 
@@ -403,6 +406,7 @@ class ProxyClient(asyncio.Protocol):
             await self._run_restartable(partial(self._start_session, login))
         except (_LoginRejectedError, HoldFailedError, ServerRefusedError) as error:
             is_failure = is_service_error(error.report.sqlstate)
+            self._count_failed_login(login, error.report.sqlstate)
             raise
         except asyncio.CancelledError:  # the client has given up
             is_failure = is_authenticated and not self._endpoint.can_serve()
@@ -413,6 +417,12 @@ class ProxyClient(asyncio.Protocol):
                 histogram = self._endpoint.latency[self._endpoint.admission.create_permit(login).traffic_class]
                 histogram.add(time.monotonic() - started_s)
                 histogram.failed_service += 1
+
+    def _count_failed_login(self, login: StartupMessage, sqlstate: str) -> None:
+        """Keep only names that are known to exist: a client can send any text, even a misplaced password."""
+        database = login.database if self._endpoint.databases.is_known(login.database) else OTHER
+        user = login.user if self._context.users.find_valid_user(login.user) else ""
+        self._context.errors.record(database, sqlstate, user)
 
     async def _receive_login(self) -> StartupMessage | None:
         """Process startup packets up to the startup message; return None after a cancel request."""
@@ -428,6 +438,7 @@ class ProxyClient(asyncio.Protocol):
                 case StartupMessage():
                     if self._context.requires_tls and not self._is_encrypted():
                         hint = "Connect with sslmode=require or a stricter mode."
+                        self._count_failed_login(packet, "28000")
                         raise _LoginRejectedError(
                             m.fatal("28000", "connections to this proxy must be encrypted", hint=hint)
                         )

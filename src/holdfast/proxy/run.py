@@ -48,6 +48,7 @@ from holdfast.proxy.cluster_move import ClusterMover
 from holdfast.proxy.endpoint.client_trust import check_login_certificate
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from holdfast.proxy.endpoint.error_counter import ErrorCounter
 from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactCounters, ImpactMonitor
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
@@ -122,7 +123,9 @@ class Proxy:
         self.group = group or WorkerGroup()
         self.users = users
         self.routing = Routing(settings.cluster.name)
-        self.observer = StatementObserver(create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name))
+        self.errors = ErrorCounter(lambda: {database.name: database.stats.transactions for database in self.databases})
+        spans = create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name)
+        self.observer = StatementObserver(spans, self.errors)
         self._load_credentials(settings)
         keys = DcsKeys(settings.cluster.name)
         process_name = uuid.uuid4().hex
@@ -337,6 +340,7 @@ class Proxy:
             self._event_log.run,
             self._impact.run,
             self._budget.run,
+            self.errors.run,
             self._quarantine_records.run,
             self.quarantine.run,
             partial(poll_load_during_ramp, write_admission, self.routing, self.settings.timeouts.peer_timeout_ms),
@@ -825,6 +829,7 @@ class Proxy:
             "servers": dict(servers),
             "slo": self._budget.status(),
             "databases": self.databases.status(),
+            "client_errors": self.errors.status(),
             "counters": {kind.value: endpoint.counters.status() for kind, endpoint in self.endpoints.items()},
             "latency": self.latency_status(),
             "tracing": {"enabled": self.observer.is_tracing, "rate_limited": self.observer.rate_limited_count},

@@ -8,7 +8,8 @@ import psycopg
 import pytest
 
 from holdfast.api.monitoring.exposition import render_metrics
-from holdfast.api.monitoring.proxy_metrics import NAMED_SERIES_MAX, OTHER, PROXY_METRICS
+from holdfast.api.monitoring.proxy_metrics import NAMED_SERIES_MAX, PROXY_METRICS
+from holdfast.core.model.client_errors import OTHER
 from holdfast.core.model.ramp import RampAction
 from tests.integration.proxy.test_admission import admission, set_policy
 from tests.support.metrics import parsed, scrape

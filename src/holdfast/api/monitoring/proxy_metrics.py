@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from holdfast.api.monitoring.exposition import Metric, Samples, ms_to_seconds
+from holdfast.core.model.client_errors import OTHER
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.quarantine import QuarantineState
 
@@ -15,7 +16,6 @@ ValueGetter = str | Callable[[Any], Any]
 
 NAMED_SERIES_MAX: Final = 500
 """Number of databases, and of pools, that are exported under their own names. The others are summed as `OTHER`."""
-OTHER: Final = "(other)"
 
 
 def _metric_factory(
@@ -49,6 +49,10 @@ def _sample_latency(status: ProxyStatus) -> Samples:
 def _sample_failures(status: ProxyStatus) -> Samples:
     for port, name, histogram in _sample_latency(status):
         yield from ((port, name, cause, histogram[f"failed_{cause}"]) for cause in ("service", "client"))
+
+
+def _sample_errors(status: ProxyStatus) -> Samples:
+    return [(name, *item) for name, counts in status["client_errors"]["totals"].items() for item in counts.items()]
 
 
 def _sample_databases(status: ProxyStatus) -> Samples:
@@ -107,6 +111,7 @@ _class_metric = _metric_factory(("port", "class"), _sample_classes)
 _pool_metric = _metric_factory(("port", "user", "database", "class"), _sample_pools)
 _database_metric = _metric_factory(("database",), _sample_databases)
 _failure_metric = _metric_factory(("port", "class", "cause"), _sample_failures)
+_error_metric = _metric_factory(("database", "sqlstate"), _sample_errors)
 _breaker_metric = _metric_factory(("node",), _sample_breakers)
 _quarantine_metric = _metric_factory(("state",), _sample_quarantine)
 _standby_metric = _metric_factory(
@@ -131,6 +136,7 @@ PROXY_METRICS: Final[tuple[Metric[ProxyStatus], ...]] = (
         lambda status: [(port, name, (h["counts"], h["sum_s"])) for port, name, h in _sample_latency(status)],
         LATENCY_BOUNDS_S,
     ),
+    _error_metric("client_errors_total", int, "Failed transactions and logins, by their first error."),
     _failure_metric(
         "transactions_failed_total", int, "Failed transactions and refused connections, by cause (service or client)."
     ),

@@ -70,6 +70,9 @@ class DatabaseRegistry:
             database = self._by_name[name] = DatabaseState(name)
         return database
 
+    def is_known(self, name: str) -> bool:
+        return name in self._by_name and self._by_name[name].is_known
+
     def get_catalog(self, name: str, source: str) -> CatalogCache:
         """Return a database's catalog as seen from ``source``, a port or a standby: standbys may lag."""
         catalogs = self.get(name).catalogs

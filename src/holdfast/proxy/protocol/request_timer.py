@@ -72,7 +72,7 @@ class LatencyHistogram:
 
 
 class RequestObserver:
-    """Receiver of the requests that are slow or may be traced. The attributes spare it the call for all others."""
+    """Receiver of the requests that fail, are slow or may be traced. The attributes spare it all other calls."""
 
     def __init__(self) -> None:
         self.slow_s = math.inf
@@ -82,6 +82,9 @@ class RequestObserver:
 
     def observe(self, timer: RequestTimer, now_s: float) -> None:
         """Process the request that ``timer`` has just completed."""
+
+    def observe_error(self, timer: RequestTimer, sqlstate: str) -> None:
+        """Process the error that fails the transaction of ``timer``."""
 
 
 class RequestTimer:
@@ -176,6 +179,7 @@ class RequestTimer:
         else:
             is_service = is_service_error(sqlstate) and not (self.is_cancelled and sqlstate == _QUERY_CANCELED)
         self._failure = _FAILED_SERVICE if is_service else _FAILED_CLIENT
+        self._observer.observe_error(self, sqlstate)
 
     def finish(self, status: int, text: bytes | None, now_s: float) -> None:
         """End the request with the transaction ``status``. ``text`` contains its SQL, or is None if that is unknown."""

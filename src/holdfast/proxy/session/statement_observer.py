@@ -1,4 +1,4 @@
-"""The slow-query log, and the choice of the requests for which spans are exported."""
+"""The slow-query log, the counting of errors, and the choice of the requests for which spans are exported."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.core.sql.fingerprint import READ_BYTES_MAX, fingerprint
 from holdfast.core.sql.sqlcommenter import TraceParent, parse_traceparent
+from holdfast.proxy.endpoint.error_counter import ErrorCounter
 from holdfast.proxy.protocol.prerequisites import is_lone_begin, list_upcoming
 from holdfast.proxy.protocol.request_timer import RequestObserver, RequestTimer
 from holdfast.proxy.reads.canary import CanaryTraffic
@@ -25,13 +26,17 @@ log = structlog.get_logger(__name__)
 SAMPLE_INTERVAL_S: Final = 1.0
 """Interval between the spans of requests that are not slow and have no trace context."""
 _SLOW_EVENT: Final = "statement.slow"
+_IDLE_SESSION_TIMEOUT: Final = "57P05"
+_MALFORMED: Final = ("08P01", "42601")
+"""Protocol violations and syntax errors, whose values cannot be recognized, for example because a quote is missing."""
 
 
 class StatementObserver(RequestObserver):
     """The observer of all sessions of a proxy. Rate limits apply before a statement's text is normalized."""
 
-    def __init__(self, spans: SpanWriter | None) -> None:
+    def __init__(self, spans: SpanWriter | None, errors: ErrorCounter) -> None:
         super().__init__()
+        self._errors = errors
         self._spans = spans
         self.is_tracing = spans is not None
         self.rate_limited_count = 0
@@ -79,6 +84,11 @@ class StatementObserver(RequestObserver):
             trace = {} if parent is None else {"trace_id": f"{parent.trace_id:032x}"}
             self._log_limit.emit(log.warning, _SLOW_EVENT, **statement.to_log_fields(), **trace)
 
+    def observe_error(self, timer: RequestTimer, sqlstate: str) -> None:
+        if sqlstate != _IDLE_SESSION_TIMEOUT:
+            login = timer.session.login
+            self._errors.record(login.database, sqlstate, login.user, partial(_read_failed_text, timer, sqlstate))
+
     def _try_sample(self, parent: TraceParent | None, is_slow: bool, now_s: float) -> bool:
         is_due = now_s >= self.next_sample_s
         if not (is_slow or is_due if parent is None else parent.is_sampled):
@@ -101,14 +111,24 @@ def find_text(timer: RequestTimer) -> bytes:
     return next(filterfalse(is_lone_begin, texts), texts[0] if texts else b"")
 
 
-def _describe(timer: RequestTimer, sql: bytes) -> TimedStatement:
-    session: SessionView = timer.session
-    client = session.client.build_identity(session.login)
-    server = timer.server
+def _read_failed_text(timer: RequestTimer, sqlstate: str) -> str:
+    return "" if sqlstate in _MALFORMED else _normalize(find_text(timer))[1]
+
+
+def _normalize(sql: bytes) -> tuple[str, str]:
+    """Return the ID of a statement, and its text without values."""
     query_id, text = fingerprint(sql)
     if (end := sql.find(b"\\'", 0, READ_BYTES_MAX)) >= 0:
         # Whether this quote ends a constant depends on standard_conforming_strings, so the rest may be a value.
         text = fingerprint(sql[:end].rstrip(b"\\")).text.removesuffix("…") + "…"
+    return query_id, text
+
+
+def _describe(timer: RequestTimer, sql: bytes) -> TimedStatement:
+    session: SessionView = timer.session
+    client = session.client.build_identity(session.login)
+    server = timer.server
+    query_id, text = _normalize(sql)
     return TimedStatement(
         query=text,
         query_id=query_id,

@@ -31,6 +31,8 @@ _RULES: Final[Mapping[str, _Merge]] = {
     "open_files": _take_first,
     "latency.bounds_s": _take_first,
     "latency.ports.*.*.counts": lambda lists: [sum(counts) for counts in zip(*lists, strict=True)],
+    "client_errors.errors.age_s": max,
+    "client_errors.errors.example": max,
     "pools.*.size": max,
     "pools.*.use_percent": lambda percents: min(100, sum(percents)),
     "breakers.state": lambda states: max(states, key=lambda state: state != "closed"),
@@ -53,6 +55,7 @@ _RULES: Final[Mapping[str, _Merge]] = {
 
 _IDENTITIES: Final = {
     "pools.*": ("user", "database", "class"),
+    "client_errors.errors": ("database", "sqlstate", "is_login"),
     "breakers": ("node", "epoch"),
     "quarantine": ("id",),
     "throttling.limits": ("port", "query", "class", "rule"),
@@ -67,7 +70,7 @@ _CUMULATIVE: Final = (
     "reads.retried_on_primary", "reads.waited", "reads.wait_timeouts", "reads.samples",
     "commit_tracking.commits", "commit_tracking.resolved_committed", "commit_tracking.resolved_aborted",
     "transaction_replay.replayed", "transaction_replay.mismatched", "transaction_replay.abandoned",
-    "transaction_replay.ineligible",
+    "transaction_replay.ineligible", "client_errors.totals",
 )  # fmt: skip
 """The counters, which must not decrease when a worker exits."""
 
