@@ -123,7 +123,7 @@ class Proxy:
         self.group = group or WorkerGroup()
         self.users = users
         self.routing = Routing(settings.cluster.name)
-        self.errors = ErrorCounter(lambda: {database.name: database.stats.transactions for database in self.databases})
+        self.errors = ErrorCounter(lambda: {db.name: db.stats.transactions + db.routed_count for db in self.databases})
         spans = create_span_writer(settings.proxy.otlp_endpoint, settings.cluster.name)
         self.observer = StatementObserver(spans, self.errors)
         self._load_credentials(settings)

@@ -24,11 +24,15 @@ TRACKED_DATABASES_MAX: Final = 1000
 class DatabaseState:
     """The proxy's state for one database name."""
 
-    __slots__ = ("catalogs", "connection_limit_errors", "is_disabled", "is_paused", "is_used", "name", "stats")
+    __slots__ = (
+        "catalogs", "connection_limit_errors", "is_disabled", "is_paused", "is_used", "name", "routed_count", "stats",
+    )  # fmt: skip
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.stats = DatabaseStats()
+        self.routed_count = 0
+        """Transactions that read routing has sent to standbys. They bypass admission, and thus `stats`."""
         self.catalogs: dict[str, CatalogCache] = {}
         self.connection_limit_errors: dict[str, str] = {}
         """By user: the message with which a server refused the last connection for a limit on their number."""

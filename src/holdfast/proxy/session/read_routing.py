@@ -65,6 +65,7 @@ class ReadRouter:
         self._replicas = session.endpoint.replicas
         self._eligibility_cache = self._replicas.eligibility_cache
         login = session.login
+        self._database = session.endpoint.databases.get(login.database)
         self._key = make_pool_key(login.user, login.database, login.parameters.items())
         self._application_name = login.parameters.get("application_name", "")
         self._batch = FastBatch()
@@ -219,6 +220,7 @@ class ReadRouter:
     def _count_on_standby(self, work: RoutedWork) -> None:
         work.replica.reads_served += 1
         self._replicas.counters.on_standbys += 1
+        self._database.routed_count += 1
 
     def _count_on_primary(self, readable: list[ReadReplica], caught_up: list[ReadReplica]) -> None:
         counters = self._replicas.counters
