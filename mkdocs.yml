@@ -78,6 +78,7 @@ nav:
       - runbooks/rising-lag.md
       - runbooks/disk-exhaustion.md
       - runbooks/memory-and-connections.md
+      - runbooks/client-errors.md
       - runbooks/lost-transactions.md
       - runbooks/dcs-loss.md
       - runbooks/majority-loss.md
@@ -122,6 +123,7 @@ nav:
       - internals/archiving.md
       - internals/regions.md
       - internals/procedures.md
+      - internals/first-response.md
       - internals/simulator.md
       - internals/generated-sessions.md
       - internals/drills.md

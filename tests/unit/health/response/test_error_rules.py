@@ -1,0 +1,98 @@
+"""Client errors, from the counters of proxy workers to findings."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.core.model.client_errors import ClientErrors
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.json_record import get_adapter
+from holdfast.health.response.error_rules import diagnose_errors
+from holdfast.proxy.endpoint.error_counter import INTERVAL_S, LEARNING_S, SERIES_MAX, ErrorCounter
+from holdfast.proxy.workers.status_merge import merge_status
+
+
+class Worker:
+    def __init__(self) -> None:
+        self.transactions = 0
+        self.counter = ErrorCounter(lambda: {"app": self.transactions})
+
+    def run(self, duration_s: int, transactions: int, failures: int = 0, sqlstate: str = "23505") -> Worker:
+        """Simulate traffic. The counts are per interval."""
+        for _ in range(duration_s // INTERVAL_S):
+            self.transactions += transactions
+            for _ in range(failures):
+                self.counter.record("app", sqlstate, "shop", lambda: "insert into t values (?)")
+            self.counter.advance()
+        return self
+
+
+def merge(*workers: Worker) -> ClientErrors:
+    status = merge_status([{"client_errors": worker.counter.status()} for worker in workers])
+    errors: ClientErrors = get_adapter(ClientErrors).validate_python(status["client_errors"])
+    return errors
+
+
+def diagnose(worker: Worker, written_rows: int = 10**9) -> list[Finding]:
+    return diagnose_errors([merge(worker)], {"app": written_rows})
+
+
+@pytest.mark.parametrize("sqlstate", ["25006", "42501", "23502", "23505", "22001", "40001", "57014", "P0001", "ZZ123"])
+def test_failing_writes_among_reads_are_found_without_a_baseline_and_clear(sqlstate: str) -> None:
+    worker = Worker().run(20, 100_000, 5, sqlstate)
+    (finding,) = diagnose(worker, written_rows=20 if sqlstate == "23505" else 0)
+    assert (finding.subject, finding.database, finding.severity) == (f"SQLSTATE {sqlstate}", "app", Severity.ERROR)
+    assert not diagnose(worker.run(60, 100_000), written_rows=0)
+
+
+@pytest.mark.parametrize(("sqlstate", "percent"), [("23505", 30), ("23503", 10), ("40001", 60), ("P0001", 5)])
+@pytest.mark.parametrize("duration_s", [30, LEARNING_S + 60])
+def test_ordinary_errors_give_no_finding(sqlstate: str, percent: int, duration_s: int) -> None:
+    assert not diagnose(Worker().run(duration_s, 100, percent, sqlstate), written_rows=1200)
+
+
+def test_rise_above_the_baseline_is_found_and_does_not_become_the_baseline() -> None:
+    worker = Worker().run(LEARNING_S, 100, 1)
+    for duration_s in (60, 5 * LEARNING_S):
+        (finding,) = diagnose(worker.run(duration_s, 100, 15))
+        assert "the baseline is 1.0" in finding.detail
+    assert not diagnose(worker.run(60, 100, 1))
+
+
+def test_outage_since_the_start_does_not_become_the_baseline() -> None:
+    (finding,) = diagnose(Worker().run(2 * LEARNING_S, 5, 5))
+    assert "the baseline is 0.00%" in finding.detail
+
+
+def test_workers_and_proxies_are_added_before_they_are_judged() -> None:
+    proxy = merge(Worker().run(5, 10, 3, "42P01"), Worker().run(5, 10, 3, "42P01"))
+    assert not diagnose_errors([proxy], {})
+    assert diagnose_errors([proxy, proxy], {})[0].message.startswith("12 transactions failed")
+    assert not diagnose_errors([merge(Worker().run(30, 5, 5)), merge(Worker().run(30, 1000))], {})
+
+
+def test_infrequent_but_lasting_failures_are_a_warning() -> None:
+    worker = Worker()
+    for _ in range(10):
+        worker.run(5, 1000, 1, "42703").run(15, 1000)
+    assert [finding.severity for finding in diagnose(worker)] == [Severity.WARNING]
+
+
+@pytest.mark.parametrize(("user", "severity"), [("shop", Severity.ERROR), ("", Severity.WARNING)])
+def test_failing_logins_are_serious_only_for_existing_users(user: str, severity: Severity) -> None:
+    worker = Worker().run(60, 100_000)
+    for _ in range(10):
+        worker.counter.record("app", "28P01", user)
+    assert [(finding.code, finding.severity) for finding in diagnose(worker)] == [("logins_failing", severity)]
+
+
+def test_invented_sqlstates_neither_grow_the_counter_nor_hide_an_outage() -> None:
+    worker = Worker()
+    for number in range(3 * SERIES_MAX):
+        worker.counter.record("app", f"Z{number:04}", "shop", str)
+        if number > 2 * SERIES_MAX:
+            worker.counter.record("app", "25006", "shop", str)
+    status = worker.counter.status()
+    assert len(status["errors"]) == SERIES_MAX
+    assert sum(map(len, status["totals"].values())) == SERIES_MAX + 1
+    assert [finding.subject for finding in diagnose(worker)] == ["SQLSTATE 25006"]
