@@ -24,7 +24,7 @@ from holdfast.core.model.errors import (
     PostgresError,
     StoredStateError,
 )
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.config_status import add_server_status, find_overrides, read_own_parameters
@@ -188,7 +188,7 @@ class ConfigService:
             message = "the node cannot use the cluster-wide configuration"
             detail = f"It keeps version {self.config.version}: {error}."
             hint = "Correct the node, or change the configuration with `holdfast config set`."
-            findings.append(HealthFinding("config_rejected", Severity.WARNING, message, detail, hint))
+            findings.append(Finding("config_rejected", Severity.WARNING, message, detail, hint))
         self._agent.findings.replace("configuration", findings)
 
 

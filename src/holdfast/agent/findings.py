@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.dcs.event_log import EventLog
 
 
@@ -14,13 +14,13 @@ class HealthFindings:
     def __init__(self, event_log: EventLog, epoch: Callable[[], int]) -> None:
         self._event_log = event_log
         self._epoch = epoch
-        self._by_check: dict[str, dict[tuple[str, str], HealthFinding]] = {}
+        self._by_check: dict[str, dict[tuple[str, str], Finding]] = {}
 
     @property
-    def current(self) -> tuple[HealthFinding, ...]:
+    def current(self) -> tuple[Finding, ...]:
         return tuple(finding for findings in self._by_check.values() for finding in findings.values())
 
-    def replace(self, check: str, findings: Iterable[HealthFinding]) -> None:
+    def replace(self, check: str, findings: Iterable[Finding]) -> None:
         """Replace the findings of the check named ``check``; an empty collection clears them."""
         before = self._by_check.get(check, {})
         self._by_check[check] = after = {(finding.code, finding.message): finding for finding in findings}

@@ -9,13 +9,13 @@ from typing import Final
 
 from holdfast.agent.ha_loop import Agent
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.system import pacing
 
 FAILURE_REPORT_THRESHOLD: Final = 5
 """Consecutive failures after which a repair is reported. A restart or a short lock causes fewer."""
-_HBA_EDITED: Final = HealthFinding(
+_HBA_EDITED: Final = Finding(
     "hba_edited",
     Severity.WARNING,
     "pg_hba.conf has been edited",
@@ -49,7 +49,7 @@ class UpkeepService:
                 failures += 1
                 pacing.resume()
                 if failures >= FAILURE_REPORT_THRESHOLD:
-                    findings = [HealthFinding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
+                    findings = [Finding("upkeep_failed", Severity.WARNING, f"could not {purpose}", str(error))]
             self.agent.findings.replace(purpose, findings)
             await pacing.pause(self.agent.settings.timeouts.role_check_interval_ms)
 
@@ -74,7 +74,7 @@ class UpkeepService:
         detail = "Base backups of this node fail. The agent sets the file aside while another node rejoins."
         hint = "Move the file out of the server's directories, or change its owner."
         findings = [
-            HealthFinding("unreadable_file", Severity.WARNING, f'PostgreSQL cannot read "{path}"', detail, hint)
+            Finding("unreadable_file", Severity.WARNING, f'PostgreSQL cannot read "{path}"', detail, hint)
             for path in await self.repairs.check_files()
         ]
         self.agent.findings.replace("unreadable files", findings)

@@ -12,7 +12,7 @@ from holdfast.api.agent_client import AgentClient
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.region import acts_for_relay
 from holdfast.postgres.instance import Instance
@@ -71,7 +71,7 @@ class RegionConfigCopier:
             await agent.dcs.compare_and_swap(DcsKeys(o.cluster_state.cluster).config, revised.to_json(), revision)
 
 
-def _describe_failure(error: HoldfastError) -> HealthFinding:
+def _describe_failure(error: HoldfastError) -> Finding:
     message = "the configuration of the primary region cannot be copied"
     hint = "Give both regions the same api.token_file, and check this region's etcd."
-    return HealthFinding("config_not_copied", Severity.WARNING, message, f"{error}.", hint)
+    return Finding("config_not_copied", Severity.WARNING, message, f"{error}.", hint)

@@ -7,7 +7,7 @@ from holdfast.agent.coordinator import Coordinator
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.cluster_state import NO_INCARNATION, Member, NodeRecord, NodeState
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport, ReplicaReport
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus
@@ -45,7 +45,7 @@ def build_node_report(
     health: NodeHealth | None,
     system_identifier: str | None,
     isolated: str | None = None,
-    findings: tuple[HealthFinding, ...] = (),
+    findings: tuple[Finding, ...] = (),
 ) -> NodeReport:
     server = o.server if o is not None else ABSENT_SERVER
     local_wal_end = o.stopped_end_of_wal if o is not None else None

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.operator_requests import ClusterControl
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.ha.zones import check_zone_redundancy
 from holdfast.system import pacing
 
@@ -38,7 +38,7 @@ class ZoneService:
         alarm = check_zone_redundancy(self.control.policy(), state) if is_primary else None
         self.findings.replace("zones", [finding for finding in (alarm, await self._publish_zone()) if finding])
 
-    async def _publish_zone(self) -> HealthFinding | None:
+    async def _publish_zone(self) -> Finding | None:
         in_policy = self.control.policy().get_zone(self.name)
         if self.zone in ("", in_policy):
             return None
@@ -53,4 +53,4 @@ class ZoneService:
                 return None
             detail = "It could not be stored in the policy."
         message = f"the configured zone {self.zone} is not in effect"
-        return HealthFinding("zone_not_applied", Severity.WARNING, message, detail, hint)
+        return Finding("zone_not_applied", Severity.WARNING, message, detail, hint)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.cluster_state import Region
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
 IDLE_SWITCH_INTERVAL_MS = 300_000
@@ -115,12 +115,10 @@ class ActivityDetector:
             self.is_active = True
 
 
-def check_archive(
-    state: ArchiveState | None, error: str | None, lag_ms: int, timeouts: Timeouts
-) -> Iterator[HealthFinding]:
+def check_archive(state: ArchiveState | None, error: str | None, lag_ms: int, timeouts: Timeouts) -> Iterator[Finding]:
     """Evaluate the primary's archiving. ``error`` has lasted long enough to be reported."""
     if error is not None:
-        yield HealthFinding(
+        yield Finding(
             "wal_archive_failing",
             Severity.ALARM,
             "WAL cannot be archived to the backup repository",
@@ -128,7 +126,7 @@ def check_archive(
             "Commits continue. The nodes retain unarchived WAL up to max_slot_wal_keep_size.",
         )
     elif lag_ms >= _LAG_INTERVALS * timeouts.archive_switch_interval_ms:
-        yield HealthFinding(
+        yield Finding(
             "wal_archive_lagging",
             Severity.ALARM,
             "WAL archiving to the backup repository is behind",
@@ -138,7 +136,7 @@ def check_archive(
         )
     if state is not None and state.gaps:
         ranges = ", ".join(f"{gap.start_lsn} to {gap.end_lsn}" for gap in state.gaps)
-        yield HealthFinding(
+        yield Finding(
             "wal_archive_gap",
             Severity.ALARM,
             "the WAL archive has a gap, so later commits cannot be restored until the next backup",
@@ -148,8 +146,8 @@ def check_archive(
         )
 
 
-def describe_unusable_repository(error: str) -> HealthFinding:
-    return HealthFinding(
+def describe_unusable_repository(error: str) -> Finding:
+    return Finding(
         "repository_unusable",
         Severity.WARNING,
         "this node could not archive WAL if it became the primary",

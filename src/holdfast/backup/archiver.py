@@ -29,7 +29,7 @@ from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.cluster_state import NodeRecord, Region
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import BackupError, DcsUnavailableError, HoldfastError, PostgresError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
@@ -81,7 +81,7 @@ class Archiver:
         instance: Instance,
         tokens: Tokens,
         nodes: Mapping[str, NodeRecord],
-        report_findings: Callable[[list[HealthFinding]], None],
+        report_findings: Callable[[list[Finding]], None],
         first: Archiver | None = None,
     ) -> None:
         self.number = 1 if first is None else 2
@@ -427,7 +427,7 @@ class Archiver:
                     await self._agent.dcs.put(key, state.to_json())
                     published = state
 
-    def _list_findings(self) -> list[HealthFinding]:
+    def _list_findings(self) -> list[Finding]:
         now_ms = monotonic_ms()
         limit_ms = self._timeouts.archive_stall_timeout_ms
         findings = []
@@ -435,9 +435,7 @@ class Archiver:
         if "retention" in errors:
             message = "could not retain WAL for archiving"
             hint = "Check max_replication_slots and the server log."
-            findings.append(
-                HealthFinding("wal_retention_failed", Severity.WARNING, message, f"{errors['retention']}.", hint)
-            )
+            findings.append(Finding("wal_retention_failed", Severity.WARNING, message, f"{errors['retention']}.", hint))
         if self._settings.repository is None:
             if self._list_peer_states():
                 findings.append(rules.describe_unusable_repository("backup.repository is set only on other nodes"))

@@ -19,7 +19,7 @@ from holdfast.backup.configuration import ConfigurationVersion, StoredConfigurat
 from holdfast.core.config.timeouts import CONFIGURATION_POLL_INTERVAL_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import BackupError, DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
@@ -43,7 +43,7 @@ class ConfigurationRecorder:
         instance: Instance,
         archiver: Archiver,
         count_changes: Callable[[], int],
-        report_findings: Callable[[list[HealthFinding]], None],
+        report_findings: Callable[[list[Finding]], None],
     ) -> None:
         self._agent = agent
         self._instance = instance
@@ -147,7 +147,7 @@ class ConfigurationRecorder:
                 if monotonic_ms() - succeeded_ms >= self._agent.settings.timeouts.archive_stall_timeout_ms:
                     message = f"could not store the configuration in backup repository {self._archiver.number}"
                     hint = "Repair the repository. Until then, a restore would use earlier settings."
-                    finding = HealthFinding("configuration_not_stored", Severity.WARNING, message, f"{error}.", hint)
+                    finding = Finding("configuration_not_stored", Severity.WARNING, message, f"{error}.", hint)
                     self._report_findings([finding])
             else:
                 succeeded_ms = monotonic_ms()

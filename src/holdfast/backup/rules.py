@@ -16,7 +16,7 @@ from holdfast.backup.summary import BackupListing, BackupSummary, ExpiryPlan, Li
 from holdfast.backup.types import DUMP_LABEL_SUFFIX, BackupKind, JobKind
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_duration
 from holdfast.core.model.lsn import TimelineHistory
 
@@ -196,14 +196,14 @@ def find_backup(backups: Sequence[ListedBackup], label: str | None) -> ListedBac
     return ([entry for entry in matches if entry.is_physical] or matches)[-1]
 
 
-def list_findings(view: ScheduleInput, *, is_scheduled: bool) -> Iterator[HealthFinding]:
+def list_findings(view: ScheduleInput, *, is_scheduled: bool) -> Iterator[Finding]:
     """Yield the primary's findings. None is an alarm, because the cluster still serves and can fail over."""
     summary = view.summary
     for kind, attempts in summary.attempts.items():
         if attempts.error is not None:
             detail = f"On {attempts.node}: {attempts.error.rstrip('.')}."
             hint = f"Correct the cause, and run `holdfast backup {_COMMANDS[kind]}`."
-            yield HealthFinding("backup_job_failed", Severity.WARNING, f"the last {kind} did not finish", detail, hint)
+            yield Finding("backup_job_failed", Severity.WARNING, f"the last {kind} did not finish", detail, hint)
     for entry in (summary.last_tested, summary.newest_logical):
         if entry is not None and entry.verification is not None and entry.verification.error is not None:
             message = f"backup {entry.backup.label} failed its test restore"
@@ -212,14 +212,14 @@ def list_findings(view: ScheduleInput, *, is_scheduled: bool) -> Iterator[Health
             option = "" if entry.is_physical else " --type logical"
             hint = f"Run `holdfast backup create{option}`, and then `holdfast backup verify`."
             detail = f"{entry.verification.error.rstrip('.')}."
-            yield HealthFinding("backup_verification_failed", Severity.WARNING, message, detail, hint)
+            yield Finding("backup_verification_failed", Severity.WARNING, message, detail, hint)
     yield from _check_restore_time(summary.restore_duration_ms, view.policy)
     full = summary.newest_full
     allowed_ms = OVERDUE_MS + (2 * (full.backup.finished_ms - full.backup.started_ms) if full else 0)
     if is_scheduled and view.now_ms > (_find_backup_time(view) or view.settled_ms) + allowed_ms:
         detail = f"The newest is {summary.newest.backup.label}." if summary.newest else "The cluster has no backup."
         hint = "See `holdfast backup list` for a job that does not end, or run `holdfast backup create`."
-        yield HealthFinding("backup_overdue", Severity.WARNING, "a scheduled backup is overdue", detail, hint)
+        yield Finding("backup_overdue", Severity.WARNING, "a scheduled backup is overdue", detail, hint)
 
 
 def describe_missed_objective(restore_ms: int | None, policy: Policy) -> str | None:
@@ -230,14 +230,14 @@ def describe_missed_objective(restore_ms: int | None, policy: Policy) -> str | N
     return f"The restore took {format_duration(restore_ms)}, but the RTO is {format_duration(objective_ms)}."
 
 
-def _check_restore_time(restore_ms: int | None, policy: Policy) -> Iterator[HealthFinding]:
+def _check_restore_time(restore_ms: int | None, policy: Policy) -> Iterator[Finding]:
     if (detail := describe_missed_objective(restore_ms, policy)) is not None:
         message = "the last test restore missed the recovery time objective"
         hint = "Back up more often or raise backup.processes. If a restore may take longer, set objective_restore_ms."
-        yield HealthFinding("backup_restore_too_slow", Severity.WARNING, message, detail, hint)
+        yield Finding("backup_restore_too_slow", Severity.WARNING, message, detail, hint)
 
 
-def qualify_findings(findings: list[HealthFinding], repository: int) -> list[HealthFinding]:
+def qualify_findings(findings: list[Finding], repository: int) -> list[Finding]:
     """Make the messages and commands of findings name a repository other than the first."""
     if repository == 1:
         return findings

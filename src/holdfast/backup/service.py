@@ -50,7 +50,7 @@ from holdfast.core.model.errors import (
     RepositoryDamageError,
     StoredStateError,
 )
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
@@ -75,7 +75,7 @@ class BackupService:
         archiver: Archiver,
         recorder: ConfigurationRecorder,
         runner: JobRunner,
-        report_findings: Callable[[list[HealthFinding]], None],
+        report_findings: Callable[[list[Finding]], None],
     ) -> None:
         self._agent = agent
         self._instance = instance
@@ -83,7 +83,7 @@ class BackupService:
         self._runner = runner
         self._recorder = recorder
         self._number = archiver.number
-        self._report_findings: Callable[[list[HealthFinding]], None] = lambda findings: report_findings(
+        self._report_findings: Callable[[list[Finding]], None] = lambda findings: report_findings(
             rules.qualify_findings(findings, self._number)
         )
         self._settings = agent.settings.backup.select(self._number)

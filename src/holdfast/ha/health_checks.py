@@ -13,7 +13,7 @@ from enum import StrEnum
 
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.findings import ArchiverState, HealthFinding, RecoveryState, ServerSample, Severity
+from holdfast.core.model.findings import ArchiverState, Finding, RecoveryState, ServerSample, Severity
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
@@ -47,10 +47,10 @@ class HealthCondition(StrEnum):
     STORAGE_STALLED = "storage_stalled"
     CHECK_FAILED = "check_failed"
 
-    def describe(self, detail: str = "") -> HealthFinding:
+    def describe(self, detail: str = "") -> Finding:
         """Return the alarm for this condition."""
         message, hint = _TEXTS[self]
-        return HealthFinding(self.value, Severity.ALARM, message, detail, hint)
+        return Finding(self.value, Severity.ALARM, message, detail, hint)
 
 
 _C = HealthCondition
@@ -137,7 +137,7 @@ STALE_DATA = frozenset({
 _WAL_WAITS = ("/RecoveryWalStream", "/RecoveryRetrieveRetryInterval")
 
 
-def find_finding(report: NodeReport, conditions: Collection[str]) -> HealthFinding | None:
+def find_finding(report: NodeReport, conditions: Collection[str]) -> Finding | None:
     """Return the first finding in the report whose code is one of ``conditions``."""
     return next((finding for finding in report.findings if finding.code in conditions), None)
 
@@ -202,12 +202,12 @@ class HealthChecks:
         limit_ms = self._slowdown * (limit_ms or self._timeouts.health_stall_timeout_ms)
         return bool(state) and now_ms - self._since[key][1] >= limit_ms
 
-    def check_dcs(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:
+    def check_dcs(self, now_ms: int, error: str | None) -> Iterator[Finding]:
         """Evaluate the result of a write probe. Failures during an etcd leader election are ignored."""
         if self._persists("dcs", error is not None, now_ms, self._timeouts.health_stall_timeout_ms // 2):
             yield _C.DCS_NOT_WRITABLE.describe(f"{error}.")
 
-    def check_agent(self, now_ms: int, o: Observation, health: NodeHealth) -> Iterator[HealthFinding]:
+    def check_agent(self, now_ms: int, o: Observation, health: NodeHealth) -> Iterator[Finding]:
         """Evaluate the HA loop, given its latest observation, the connections to the other voters, and the disks."""
         self._slowdown = max(o.slowdown, health.slowdown)
         if self._persists("loop", o.now_ms, now_ms):
@@ -233,12 +233,12 @@ class HealthChecks:
         if (health.storage_probe_pending_ms or 0) >= health.slowdown * self._timeouts.health_stall_timeout_ms:
             yield _C.STORAGE_STALLED.describe()
 
-    def check_sampling(self, now_ms: int, error: str | None) -> Iterator[HealthFinding]:
+    def check_sampling(self, now_ms: int, error: str | None) -> Iterator[Finding]:
         """Evaluate an attempt to sample the server: a server that cannot be checked is not known to be healthy."""
         if self._persists("sampling", error is not None, now_ms):
             yield _C.CHECK_FAILED.describe(f"{error}.")
 
-    def check_server(self, now_ms: int, o: Observation, sample: ServerSample) -> Iterator[HealthFinding]:
+    def check_server(self, now_ms: int, o: Observation, sample: ServerSample) -> Iterator[Finding]:
         """Evaluate a sample of the local server; pass an empty one while the server is not running."""
         yield from self._check_receipt(now_ms, o, sample.recovery)
         yield from self._check_replay(now_ms, sample.recovery)
@@ -251,7 +251,7 @@ class HealthChecks:
         if sample.missing_locales:
             yield _C.LOCALE_MISSING.describe(f"Missing: {', '.join(sample.missing_locales)}.")
         if sample.changed_collations:  # not an alarm, because an upgrade of the operating system passes through this
-            yield HealthFinding(
+            yield Finding(
                 "collation_version_mismatch",
                 Severity.WARNING,
                 "the host's collation library has another version, so indexes on text can return wrong results",
@@ -259,7 +259,7 @@ class HealthChecks:
                 "Give all nodes the same version, then run REINDEX and ALTER DATABASE ... REFRESH COLLATION VERSION.",
             )
 
-    def _check_receipt(self, now_ms: int, o: Observation, recovery: RecoveryState | None) -> Iterator[HealthFinding]:
+    def _check_receipt(self, now_ms: int, o: Observation, recovery: RecoveryState | None) -> Iterator[Finding]:
         # The primary's heartbeat rows advance its LSN on an idle cluster too.
         primary_lsn = _get_primary_lsn(o)
         if recovery is None or primary_lsn is None or o.cluster_state is None:
@@ -276,7 +276,7 @@ class HealthChecks:
         elif catch_up_ms > (0 if ineligible else self._timeouts.max_catch_up_ms):
             yield _C.WAL_RECEIVE_LAG.describe(detail)
 
-    def _check_replay(self, now_ms: int, recovery: RecoveryState | None) -> Iterator[HealthFinding]:
+    def _check_replay(self, now_ms: int, recovery: RecoveryState | None) -> Iterator[Finding]:
         if recovery is None:
             self._replay.reset()
             return
@@ -295,7 +295,7 @@ class HealthChecks:
         elif catch_up_ms > self._timeouts.max_catch_up_ms:
             yield _C.REPLAY_BACKLOG.describe(f"{detail} Replay would take about {catch_up_ms / 1000:.0f} s.")
 
-    def _check_archiver(self, now_ms: int, archiver: ArchiverState | None) -> Iterator[HealthFinding]:
+    def _check_archiver(self, now_ms: int, archiver: ArchiverState | None) -> Iterator[Finding]:
         position = archiver and (archiver.oldest_file, archiver.archived_count)
         limit_ms = (
             self._timeouts.health_stall_timeout_ms

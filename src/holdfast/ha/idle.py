@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from holdfast.core.model.cluster_state import EpochPhase
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import HealthState, HealthStatus
 from holdfast.ha.durability import commits_asynchronously
 from holdfast.ha.observation import Observation, PeerState
@@ -29,7 +29,7 @@ class IdleDetector:
         self._lsn = 0
         self._advanced_ms = 0
 
-    def observe(self, o: Observation, rule: str, findings: tuple[HealthFinding, ...]) -> bool:
+    def observe(self, o: Observation, rule: str, findings: tuple[Finding, ...]) -> bool:
         """Record an iteration of the HA loop. Return whether all is well and only the heartbeats have written WAL."""
         server = o.server
         # The heartbeats advance this position unless replication or replay has stalled.

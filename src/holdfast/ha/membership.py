@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.cluster_state import ClusterState, Member, NodeChange, NodeOperation
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.actions import Action, CompleteNodeChange, DeleteNodeRecords
 from holdfast.ha.durability import compute_num_sync
@@ -274,10 +274,10 @@ def is_in_quorum(o: Observation, state: ClusterState, node: str) -> bool:
     return in_postgres is None or any(m.node == node for m in state.committed.quorum.members | in_postgres.members)
 
 
-def find_missing_membership(o: Observation) -> Iterator[HealthFinding]:
+def find_missing_membership(o: Observation) -> Iterator[Finding]:
     """Yield an alarm if this agent or witness is not a member of the cluster."""
     if o.is_outside_cluster:
-        yield HealthFinding(
+        yield Finding(
             NOT_A_MEMBER,
             Severity.ALARM,
             f"{o.node} is not a member of the cluster",

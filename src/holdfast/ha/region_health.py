@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import is_on_history
 from holdfast.core.model.region import NOT_PAIRED
 from holdfast.core.model.region_health import RegionHealth, RegionRole
@@ -201,7 +201,7 @@ class RegionTracker:
 
     def check(
         self, health: RegionHealth, o: Observation, goal_state: str, now_ms: int, errors: Collection[str] = ()
-    ) -> Iterator[HealthFinding]:
+    ) -> Iterator[Finding]:
         """Yield the findings. Only the primary or the relay reports those that concern the whole region.
 
         ``errors`` are the reasons why the last polls of the other region's agents failed.
@@ -232,7 +232,7 @@ class RegionTracker:
                 detail = f"{health.describe_rpo()}." if condition in (_C.NOT_STREAMING, _C.LAG) else ""
                 detail = f"{min(errors)}." if condition is _C.UNREACHABLE and errors else detail
                 message, hint = (text.format(peer=health.peer) for text in _TEXTS[condition])
-                yield HealthFinding(condition.value, severity, message, detail, hint)
+                yield Finding(condition.value, severity, message, detail, hint)
 
 
 def _compute_age_ms(commit_ms: int | None, wall_ms: int) -> int | None:

@@ -8,7 +8,7 @@ from typing import Final
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import EpochPhase
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.server_view import RESTART_REQUESTED
 from holdfast.ha import actions as a
 from holdfast.ha.discard_wal import is_removal_blocked
@@ -120,13 +120,13 @@ class ActionBackoff:
         """The action that the alarm is about and its number of attempts; None without an alarm."""
         return self._alarm
 
-    def describe(self, server_error: str | None) -> HealthFinding:
+    def describe(self, server_error: str | None) -> Finding:
         """Return the alarm. Its cause is the action's last failure or else ``server_error``, from the server log."""
         assert self._alarm is not None
         kind, count = self._alarm
         cause = self._attempts.get(kind, _Attempts()).error or server_error or "the server log shows no error"
         purpose = _REPAIRS.get(kind, f"perform {kind.__name__}")
-        return HealthFinding(
+        return Finding(
             REPAIR_FAILING,
             Severity.ALARM,
             "the agent cannot repair the node",
@@ -159,14 +159,14 @@ def _is_steady(o: Observation, decision: NodeDecision) -> bool:
     )
 
 
-def find_blocked_rebuild(o: Observation) -> Iterator[HealthFinding]:
+def find_blocked_rebuild(o: Observation) -> Iterator[Finding]:
     """Yield an alarm if this standby must be rewound or cloned, and cannot be without the operator."""
     if o.cluster_state is None or o.server.streaming or not is_removal_blocked(o, o.cluster_state):
         return
     has_diverged = o.is_on_leader_history() is False
     if has_diverged or o.needs_reinit:
         cause = "Its WAL has diverged" if has_diverged else "It does not stream even after a restart"
-        yield HealthFinding(
+        yield Finding(
             "rebuild_blocked",
             Severity.ALARM,
             "the standby must be rebuilt, but the quorum cannot do without it",
@@ -176,11 +176,11 @@ def find_blocked_rebuild(o: Observation) -> Iterator[HealthFinding]:
         )
 
 
-def find_external_changes(o: Observation) -> Iterator[HealthFinding]:
+def find_external_changes(o: Observation) -> Iterator[Finding]:
     """Yield an alarm for each change made outside Holdfast that the agent has to undo."""
     when = "after `holdfast resume`" if o.policy.paused else "automatically"
     if o.has_foreign_wal:
-        yield HealthFinding(
+        yield Finding(
             PROMOTED_EXTERNALLY,
             Severity.ALARM,
             "the standby was promoted outside Holdfast",
@@ -191,4 +191,4 @@ def find_external_changes(o: Observation) -> Iterator[HealthFinding]:
     elif o.server.restart_reason is not None and o.server.restart_reason != RESTART_REQUESTED:
         detail = f"{o.server.restart_reason[0].upper()}{o.server.restart_reason[1:]}."
         hint = f"The agent restarts it {when}."
-        yield HealthFinding("restart_required", Severity.ALARM, "PostgreSQL must be restarted", detail, hint)
+        yield Finding("restart_required", Severity.ALARM, "PostgreSQL must be restarted", detail, hint)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.cluster_state import ClusterState, Member
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +53,12 @@ def is_confirmed_outside(policy: Policy, state: ClusterState, zone: str) -> bool
     return quorum.num_sync > sum(policy.get_zone(m.node) in (zone, "") for m in quorum.members)
 
 
-def check_zone_redundancy(policy: Policy, state: ClusterState) -> HealthFinding | None:
+def check_zone_redundancy(policy: Policy, state: ClusterState) -> Finding | None:
     """Return an alarm if `ZoneRule` is in force but the committed quorum does not satisfy it."""
     zone = ZoneRule(policy, state.data_nodes).get_zone_to_avoid(state.committed.leader.node)
     if not zone or is_confirmed_outside(policy, state, zone):
         return None
-    return HealthFinding(
+    return Finding(
         "zone_redundancy_lost",
         Severity.ALARM,
         f"commits are acknowledged without a copy outside zone {zone}",

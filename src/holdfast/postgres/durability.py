@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
+from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
 from holdfast.core.model.inventory import format_names
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
@@ -67,9 +67,9 @@ class DurabilityCheck:
     def __init__(self, instance: Instance, commit_waits: CommitWaitMonitor) -> None:
         self._instance = instance
         self._commit_waits = commit_waits
-        self._unconfirmed: list[HealthFinding] = []
+        self._unconfirmed: list[Finding] = []
         self._previous_subscriptions: list[tuple[Any, ...]] = []
-        self._by_database: dict[str, list[HealthFinding]] = {}
+        self._by_database: dict[str, list[Finding]] = {}
         """Findings about functions and tables; the database that was scanned longest ago comes first."""
         self._current_scans: set[str] = set()
 
@@ -81,7 +81,7 @@ class DurabilityCheck:
     def outdate_scans(self) -> None:
         self._current_scans.clear()
 
-    async def inspect(self, *, scan_functions: bool) -> list[HealthFinding]:
+    async def inspect(self, *, scan_functions: bool) -> list[Finding]:
         """Return the current findings; ``scan_functions`` rescans one database. Raises PostgresError and OSError."""
         if not self._instance.running:
             return []
@@ -110,7 +110,7 @@ class DurabilityCheck:
                 severity = Severity.ALARM if is_global else Severity.WARNING
                 hint = "If this is not intended, reset it with ALTER ROLE or ALTER DATABASE and reconnect the sessions."
                 message = f"{setting} is the default for {scope}"
-                findings.append(HealthFinding("durability_opt_out", severity, message, _RISK_DETAIL, hint))
+                findings.append(Finding("durability_opt_out", severity, message, _RISK_DETAIL, hint))
         await self._scan_next_database(rescan=scan_functions)
         return findings + [finding for current in self._by_database.values() for finding in current]
 
@@ -118,7 +118,7 @@ class DurabilityCheck:
         """Scan every database now, because the findings can be old or incomplete. Raises `PostgresError`."""
         return await list_unlogged_relations(self._instance.build_superuser_conninfo())
 
-    async def _check_synchronous_commit(self) -> list[HealthFinding]:
+    async def _check_synchronous_commit(self) -> list[Finding]:
         """Derive the server-wide value from its sources, because the agent's sessions override it."""
         in_files = await self._instance.get_session("durability").fetch(_FILE_SETTINGS_QUERY, as_superuser=True)
         value, source = in_files[-1] if in_files else ("on", "default")
@@ -130,10 +130,10 @@ class DurabilityCheck:
         if (value == "remote_apply") != any(setting == "remote_apply" for setting, _ in in_files):
             message = f"synchronous_commit is {value}, which differs from the configuration files"
             hint = "Set it in postgres.parameters and let the agent restart PostgreSQL."
-            return [HealthFinding("setting_overridden", Severity.WARNING, message, hint=hint)]
+            return [Finding("setting_overridden", Severity.WARNING, message, hint=hint)]
         return []
 
-    async def _check_standbys(self, names: str) -> list[HealthFinding]:
+    async def _check_standbys(self, names: str) -> list[Finding]:
         """Report what two consecutive checks find; a quorum change or a disconnecting standby looks the same once."""
         current = []
         if self._instance.is_config_applied and names != self._instance.runtime.synchronous_names:
@@ -141,12 +141,12 @@ class DurabilityCheck:
         for name, address in await self._instance.get_session("durability").fetch(IMPOSTORS_QUERY):
             message = f'a replication client at {address} uses the name of synchronous standby "{name}"'
             hint = "Give the client another application_name; PostgreSQL counts it towards the quorum."
-            current.append(HealthFinding("impostor_standby", Severity.ALARM, message, _RISK_DETAIL, hint))
+            current.append(Finding("impostor_standby", Severity.ALARM, message, _RISK_DETAIL, hint))
         previous = self._unconfirmed
         self._unconfirmed = current
         return [finding for finding in current if finding in previous]
 
-    async def _check_subscriptions(self) -> list[HealthFinding]:
+    async def _check_subscriptions(self) -> list[Finding]:
         session = self._instance.get_session("durability")
         detail = "A failover can lose rows that the publisher does not send again."
         findings = []
@@ -161,11 +161,11 @@ class DurabilityCheck:
             message = f'subscription {name} in database "{database}" has synchronous_commit = {level}'
             hint = f"Run ALTER SUBSCRIPTION {name} SET (synchronous_commit = on)."
             severity = Severity.ALARM if is_default else Severity.WARNING
-            findings.append(HealthFinding("durability_opt_out", severity, message, detail, hint))
+            findings.append(Finding("durability_opt_out", severity, message, detail, hint))
         self._previous_subscriptions = rows
         for (name,) in await session.fetch(_EXTENSION_SETTINGS_QUERY):
             hint = f"Run `holdfast config set {name}=on`, then `holdfast restart --rolling`."
-            findings.append(HealthFinding("durability_opt_out", Severity.WARNING, f"{name} is off", detail, hint))
+            findings.append(Finding("durability_opt_out", Severity.WARNING, f"{name} is off", detail, hint))
         return findings
 
     async def _scan_next_database(self, *, rescan: bool) -> None:
@@ -192,29 +192,29 @@ def _read_options(pid: int) -> dict[str, str]:
     return {name.replace("-", "_"): value for name, value in re.findall(r"\0(?:--|-c\0?)([\w-]+)=([^\0]*)", text)}
 
 
-def _describe_setting(name: str, value: str, source: str) -> HealthFinding:
+def _describe_setting(name: str, value: str, source: str) -> Finding:
     if name == "wal_log_hints":  # the state of an adopted server until its first restart
         detail = "Without data checksums, a former primary is cloned instead of rewound."
         hint = "Restart PostgreSQL with `holdfast restart --rolling`."
-        return HealthFinding("restart_needed", Severity.WARNING, f"{name} is set to '{value}'", detail, hint)
+        return Finding("restart_needed", Severity.WARNING, f"{name} is set to '{value}'", detail, hint)
     detail = f"{_RISK_DETAIL} Source: {source}."
     hint = "Remove the setting, then reload or restart PostgreSQL."
-    return HealthFinding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
+    return Finding("durability_setting", Severity.ALARM, f"{name} is set to '{value}'", detail, hint)
 
 
-def _describe_unlogged(database: str, names: Sequence[str]) -> list[HealthFinding]:
+def _describe_unlogged(database: str, names: Sequence[str]) -> list[Finding]:
     message = f'database "{database}" has unlogged tables'
     detail = f"They are empty after a failover, switchover or crash: {format_names(names)}."
     hint = "If this is not intended, use ALTER TABLE ... SET LOGGED."
-    return [HealthFinding(UNLOGGED_TABLES, Severity.WARNING, message, detail, hint)] if names else []
+    return [Finding(UNLOGGED_TABLES, Severity.WARNING, message, detail, hint)] if names else []
 
 
-def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -> list[HealthFinding]:
+def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -> list[Finding]:
     findings = []
     if names := [name for name, body, clauses, _ in rows if scan_settings(f"{body};{clauses}".encode()) & SKIPS_WAIT]:
         message = f'functions in database "{database}" lower synchronous_commit'
         detail = f"{_RISK_DETAIL} Functions: {format_names(names)}."
-        findings.append(HealthFinding("durability_opt_out", Severity.WARNING, message, detail))
+        findings.append(Finding("durability_opt_out", Severity.WARNING, message, detail))
     # The operator cannot change the functions of an extension.
     user_functions = [(name, body) for name, body, _, in_extension in rows if not in_extension]
     if names := [name for name, body in user_functions if scan_settings(body.encode()) & HIDES_WARNINGS]:
@@ -222,5 +222,5 @@ def _describe_functions(database: str, rows: list[tuple[str, str, str, bool]]) -
         listed = format_names(names)
         detail = f"Their callers commit more slowly. They change client_min_messages: {listed}."
         hint = "Use the SET clause of CREATE FUNCTION instead, which ends before the commit."
-        findings.append(HealthFinding("commit_warning_hidden", Severity.WARNING, message, detail, hint))
+        findings.append(Finding("commit_warning_hidden", Severity.WARNING, message, detail, hint))
     return findings

@@ -8,7 +8,7 @@ import signal
 from functools import partial
 from pathlib import Path
 
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.postgres import operator_files, quorum_lsn, replication, schema
 from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.epochs import restore_epoch_records
@@ -84,10 +84,10 @@ class ServerRepairs:
         if is_primary and instance.runtime.synchronous_names == BARRIER and self.slot_nodes:
             await replication.ensure_slots(instance, self.slot_nodes)
 
-    async def check_parameters(self) -> list[HealthFinding]:
+    async def check_parameters(self) -> list[Finding]:
         return await find_masked_parameters(self._instance)
 
-    async def check_tablespaces(self) -> list[HealthFinding]:
+    async def check_tablespaces(self) -> list[Finding]:
         """Return an alarm for each tablespace whose files have disappeared under the running server."""
         instance = self._instance
         if not instance.running:
@@ -96,7 +96,7 @@ class ServerRepairs:
         missing = await instance.disk.call("files", partial(list_missing_tablespaces, instance.layout, major), None)
         hint = format_missing_hint(instance.node, major)
         messages = [f'tablespace directory "{path}" is missing or empty' for path in missing]
-        return [HealthFinding("tablespace_missing", Severity.ALARM, message, hint=hint) for message in messages]
+        return [Finding("tablespace_missing", Severity.ALARM, message, hint=hint) for message in messages]
 
     async def check_hba(self) -> bool:
         """Restore the rules that the agents and standbys need; return whether the operator has edited pg_hba.conf.

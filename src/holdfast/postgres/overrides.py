@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.postgres.config import quote_setting
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS, read_required_parameters
@@ -73,14 +73,14 @@ def _follow_redirections(settings: Mapping[str, str]) -> dict[str, str]:
     return paths
 
 
-async def find_masked_parameters(instance: Instance) -> list[HealthFinding]:
+async def find_masked_parameters(instance: Instance) -> list[Finding]:
     """Return a warning for each recovery parameter that differs from its configured value. Raises PostgresError."""
     if not instance.running or not RECOVERY_PARAMETERS.keys() & instance.command_line.keys():
         return []
     detail = "The server was started as a standby, which needs at least the primary's value."
     hint = "Configure the same value on all nodes. To lower it, restart the primary first and the standbys afterwards."
     return [
-        HealthFinding("parameter_raised", Severity.WARNING, f"{name} is {value} instead of {configured}", detail, hint)
+        Finding("parameter_raised", Severity.WARNING, f"{name} is {value} instead of {configured}", detail, hint)
         for name, value, configured in await instance.get_session("maintenance").fetch(
             _MASKED_PARAMETERS_QUERY, (list(RECOVERY_PARAMETERS),), as_superuser=True
         )

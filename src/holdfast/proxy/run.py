@@ -27,7 +27,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
@@ -197,7 +197,7 @@ class Proxy:
             self.ports: ListenPorts = ListenPorts(
                 self._reactor, self._accept_client, self.mover, self.pending_logins, route
             )
-            self._reload_findings: list[HealthFinding] = []
+            self._reload_findings: list[Finding] = []
             self._failed_tasks: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
         else:
             self.clients = home.clients

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 
 log = structlog.get_logger(__name__)
 
@@ -25,16 +25,16 @@ STABLE_PERIODS = 6
 class OptionalServices:
     """Runner that logs a service's exceptions and reports a finding until the service has recovered."""
 
-    def __init__(self, timeouts: Timeouts, report: Callable[[Sequence[HealthFinding]], None] = lambda _: None) -> None:
+    def __init__(self, timeouts: Timeouts, report: Callable[[Sequence[Finding]], None] = lambda _: None) -> None:
         """``report`` receives `findings` whenever they change."""
         self._timeouts = timeouts
         self._report = report
         self.propagates = False
         """Raise exceptions instead of containing them, so that the simulator reports them as failures."""
-        self._failed: dict[str, tuple[HealthFinding, asyncio.TimerHandle]] = {}
+        self._failed: dict[str, tuple[Finding, asyncio.TimerHandle]] = {}
 
     @property
-    def findings(self) -> list[HealthFinding]:
+    def findings(self) -> list[Finding]:
         """One finding for each service that failed recently."""
         return [finding for finding, _ in self._failed.values()]
 
@@ -77,7 +77,7 @@ class OptionalServices:
         kind = type(error).__name__
         stack = "".join(traceback.format_tb(error.__traceback__))
         log.error("service.failed", service=name, error=kind, traceback=stack)
-        finding = HealthFinding(
+        finding = Finding(
             "service_failed",
             Severity.WARNING,
             f'background service "{name}" failed',

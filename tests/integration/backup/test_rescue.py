@@ -22,7 +22,7 @@ from holdfast.backup.rescue.types import EventKind, LoadRequest, RescuedTable, R
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.errors import BackupError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database
@@ -68,7 +68,7 @@ class Rescuer:
     """The steps of the rescue job without the agents, and the archiver as the delayed standby sees it."""
 
     source: Source
-    findings: list[HealthFinding] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
 
     @property
     def state(self) -> ArchiveState:

@@ -17,7 +17,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.api_version import VERSION_HEADERS
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import DcsUnavailableError, PostgresError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.postgres.server import Server
 from holdfast.system.security.tokens import Tokens
 from holdfast.system.tasks import cancel_and_wait
@@ -53,7 +53,7 @@ class ArchivingNode:
         self.dcs = self.event_log = self
         self.observation: object = None
         self.events: list[str] = []
-        self.findings: dict[str, HealthFinding] = {}
+        self.findings: dict[str, Finding] = {}
         agent: Any = self
         nodes: Any = cluster.nodes
         self.archiver = Archiver(agent, server.instance, Tokens("token"), nodes, self._set_findings)
@@ -76,7 +76,7 @@ class ArchivingNode:
     async def put(self, key: str, value: bytes) -> int:
         raise DcsUnavailableError("there is no DCS")
 
-    def _set_findings(self, findings: list[HealthFinding]) -> None:
+    def _set_findings(self, findings: list[Finding]) -> None:
         self.findings = {finding.code: finding for finding in findings}
 
     async def _run(self) -> None:

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast.agent.durability_monitor import DurabilityMonitor
-from holdfast.core.model.findings import UNLOGGED_TABLES, HealthFinding, Severity
+from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
 
 
 @pytest.mark.parametrize(
@@ -18,10 +18,10 @@ from holdfast.core.model.findings import UNLOGGED_TABLES, HealthFinding, Severit
 async def test_only_unlogged_tables_found_soon_after_promotion_count_for_previous_epoch(
     code: str, empty_checks: int, epochs: list[int]
 ) -> None:
-    findings = [HealthFinding(code, Severity.WARNING, "weakened")]
-    results: list[list[HealthFinding]] = [*([] for _ in range(empty_checks)), findings, findings]
+    findings = [Finding(code, Severity.WARNING, "weakened")]
+    results: list[list[Finding]] = [*([] for _ in range(empty_checks)), findings, findings]
 
-    async def inspect(*, scan_functions: bool) -> list[HealthFinding]:
+    async def inspect(*, scan_functions: bool) -> list[Finding]:
         return results.pop(0)
 
     event_log, agent = Mock(), Mock(control=Mock(epoch=2))

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from holdfast.agent.findings import HealthFindings
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.dcs.event_log import EventLog
 from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import TIMEOUTS
 
-FULL = HealthFinding("disk_full", Severity.ALARM, "the disk is full", "1 byte is free.", "Free space.")
+FULL = Finding("disk_full", Severity.ALARM, "the disk is full", "1 byte is free.", "Free space.")
 
 
 async def test_finding_with_changing_detail_is_recorded_once_and_cleared_once() -> None:

@@ -11,7 +11,7 @@ from holdfast.cluster.ops.cluster_config import ConfigChangeResult
 from holdfast.cluster.ops.restart import StartFailureWatch
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.hba import find_hba_warnings, normalize_rule
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 
@@ -54,7 +54,7 @@ def test_stored_change_is_pending_on_a_stopped_server_and_fails_on_a_running_one
 
 
 def test_only_a_new_failure_to_start_ends_a_restart() -> None:
-    old, new = (HealthFinding(REPAIR_FAILING, Severity.ALARM, "", f"Attempts: {count}.") for count in (5, 6))
+    old, new = (Finding(REPAIR_FAILING, Severity.ALARM, "", f"Attempts: {count}.") for count in (5, 6))
     watch = StartFailureWatch("n2")
     watch.observe([old])
     watch.observe([old])

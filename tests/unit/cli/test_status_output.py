@@ -16,7 +16,7 @@ from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status, _show
 from holdfast.cluster.ops.status import ClusterStatus, NodeStatus
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import CacheReport
 from holdfast.ha.zone_forecast import ZoneLossForecast
 
@@ -132,7 +132,7 @@ def test_problems_and_alarms_are_shown_once() -> None:
 
 
 def test_finding_that_is_also_a_problem_is_shown_once_for_each_node() -> None:
-    finding = HealthFinding("repair_failing", Severity.ALARM, "PostgreSQL fails to start", "No memory.", "Fix it.")
+    finding = Finding("repair_failing", Severity.ALARM, "PostgreSQL fails to start", "No memory.", "Fix it.")
     problem = f"n2: ALARM: {finding}; see /data/log"
     nodes = tuple(replace(node, findings=(finding,)) for node in STATUS.nodes)
     lines = render(replace(STATUS, problems=(problem,), nodes=nodes))

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy, PromotionMode
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, LeaderConfiguration, Quorum
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_health import DiskSpace, NodeHealth
 from holdfast.core.model.node_report import HealthState, NodeReport
 from holdfast.core.model.server_view import ServerStatus
@@ -37,8 +37,8 @@ def test_healthy_cluster_promotes_most_advanced_standby_without_loss() -> None:
 
 def test_findings_of_primary_that_weaken_durability_are_listed() -> None:
     findings = (
-        HealthFinding("durability_opt_out", Severity.WARNING, "a subscription does not wait"),
-        HealthFinding("hba_edited", Severity.WARNING, "pg_hba.conf has been edited"),
+        Finding("durability_opt_out", Severity.WARNING, "a subscription does not wait"),
+        Finding("hba_edited", Severity.WARNING, "pg_hba.conf has been edited"),
     )
     forecast = forecast_for({**HEALTHY, "n1": replace(LEADING, findings=findings)})
     assert forecast.durability_risks == ("a subscription does not wait.",)

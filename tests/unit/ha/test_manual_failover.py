@@ -9,7 +9,7 @@ import pytest
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, Quorum, Region
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport, ReplicaReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import StopPostgres
@@ -90,7 +90,7 @@ def test_gap_in_subscriptions_is_a_stated_risk_if_commits_may_be_lost() -> None:
 
 
 def test_node_that_cannot_start_is_neither_awaited_nor_chosen() -> None:
-    alarm = HealthFinding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint.")
+    alarm = Finding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint.")
     damaged = replace(AHEAD, status=ServerStatus.STOPPED, findings=(alarm,))
     promoting = make_state(2, EpochPhase.PROMOTING, N3)
     with pytest.raises(HoldfastError, match=r"n3 is to be promoted.*--force --to NODE"):

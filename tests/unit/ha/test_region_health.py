@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from holdfast.cluster.ops.status import is_healthy
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, Region
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_utc
 from holdfast.core.model.region import NOT_PAIRED, RegionReport, RemoteRegion, RemoteView
 from holdfast.core.model.region_health import RegionHealth, RegionRole
@@ -218,7 +218,7 @@ def test_forecast_of_a_standby_region_describes_its_promotion() -> None:
 def test_diagnosis_of_a_standby_region_names_its_findings_instead_of_a_missing_primary() -> None:
     facts = ClusterFacts(None, {"n1": NodeFacts(NodeEvidence())}, region=replace(STREAMING, role=RegionRole.STANDBY))
     assert find_problems(facts) == ()
-    findings = [("n1", HealthFinding("region_diverged", Severity.ALARM, "diverged"))]
+    findings = [("n1", Finding("region_diverged", Severity.ALARM, "diverged"))]
     assert [problem.cause for problem in find_problems(replace(facts, findings=findings))] == ["region_diverged"]
 
 

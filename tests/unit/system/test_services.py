@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.system.services import OptionalServices
 
 TIMEOUTS = Timeouts(min_retry_delay_ms=4, max_retry_delay_ms=16)
@@ -22,7 +22,7 @@ TIMEOUTS = Timeouts(min_retry_delay_ms=4, max_retry_delay_ms=16)
     ids=lambda error: type(error).__name__,
 )
 async def test_failing_service_is_reported_and_restarted_with_back_off(error: BaseException) -> None:
-    reports: asyncio.Queue[Sequence[HealthFinding]] = asyncio.Queue()
+    reports: asyncio.Queue[Sequence[Finding]] = asyncio.Queue()
     starts_s: list[float] = []
 
     async def service() -> None:

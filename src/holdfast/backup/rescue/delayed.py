@@ -35,7 +35,7 @@ from holdfast.core.config.timeouts import (
 )
 from holdfast.core.model.archive import ArchiveState, DelayedStandbyReport
 from holdfast.core.model.errors import BackupError, HoldfastError, PostgresError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import WalPosition, is_on_history
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.wal.control_file import ControlFile, read_control
@@ -77,7 +77,7 @@ class DelayedStandby:
 
     def __init__(
         self, delay_s: int, workspace: Workspace, socket_dir: Path, source: ArchiveSource,
-        report_findings: Callable[[list[HealthFinding]], None],
+        report_findings: Callable[[list[Finding]], None],
     ) -> None:  # fmt: skip
         self._delay_s = delay_s
         self._workspace = workspace
@@ -252,7 +252,7 @@ class DelayedStandby:
         hint = "The agent retries. Until it succeeds, `holdfast restore rescue` restores a backup."
         detail = f"{reason.rstrip('.')}."
         self._report_findings(
-            [HealthFinding("delayed_standby_stalled", Severity.WARNING, "the delayed standby is stalled", detail, hint)]
+            [Finding("delayed_standby_stalled", Severity.WARNING, "the delayed standby is stalled", detail, hint)]
         )
 
     def _set_state(self, state: str) -> None:

@@ -38,7 +38,7 @@ from holdfast.backup.rescue.types import (
 from holdfast.backup.types import JobAccess, JobProgress
 from holdfast.core.config.timeouts import REPLAY_STALL_TIMEOUT_S
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quoting import format_name
@@ -57,7 +57,7 @@ class RescueService:
 
     def __init__(
         self, agent: AgentContext, instance: Instance, archiver: Archiver, jobs: JobRunner, tokens: Tokens,
-        report_findings: Callable[[list[HealthFinding]], None],
+        report_findings: Callable[[list[Finding]], None],
     ) -> None:  # fmt: skip
         self._agent = agent
         self._instance = instance

@@ -22,7 +22,7 @@ from holdfast.cluster.cdc.types import (
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError, PostgresError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.observation import Observation
@@ -171,7 +171,7 @@ class PrimarySlots:
         gaps = () if self._registry is None else self._registry.gaps
         return SlotsReport(o.node, is_logical(self._instance), is_async, tuple(statuses), gaps)
 
-    def list_findings(self) -> Iterator[HealthFinding]:
+    def list_findings(self) -> Iterator[Finding]:
         report = self._build_report()
         now_ms = monotonic_ms()
         since_ms = self._not_ready_since_ms = {

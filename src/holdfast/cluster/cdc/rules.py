@@ -8,7 +8,7 @@ from typing import Final
 
 from holdfast.cluster.cdc.types import Slot, SlotGap, SlotMarker, SlotRegistry, SlotStatus, SyncResponse
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.ha.observation import Observation
 from holdfast.ha.restart_order import find_restart_blocker, is_needed_by_quorum
@@ -201,8 +201,8 @@ def build_status(activity: ConsumerActivity, flush_lsn: Lsn, problems: dict[str,
     )
 
 
-def describe_gap(gap: SlotGap) -> HealthFinding:
-    return HealthFinding(
+def describe_gap(gap: SlotGap) -> Finding:
+    return Finding(
         "slot_lost",
         Severity.ALARM,
         f'logical slot "{gap.name}" was lost in epoch {gap.epoch}',
@@ -211,10 +211,10 @@ def describe_gap(gap: SlotGap) -> HealthFinding:
     )
 
 
-def list_findings(status: SlotStatus, *, is_overdue: bool) -> Iterator[HealthFinding]:
+def list_findings(status: SlotStatus, *, is_overdue: bool) -> Iterator[Finding]:
     """Yield the findings about a slot. ``is_overdue`` is true if some copy has not been ready for a long time."""
     if status.stall_reason is not None:
-        yield HealthFinding(
+        yield Finding(
             "consumer_stalled",
             Severity.WARNING,
             f'the consumer of logical slot "{status.name}" has stalled',
@@ -222,7 +222,7 @@ def list_findings(status: SlotStatus, *, is_overdue: bool) -> Iterator[HealthFin
             "Restart the consumer, or drop the slot if it is no longer needed.",
         )
     if is_overdue:
-        yield HealthFinding(
+        yield Finding(
             "slot_not_ready",
             Severity.WARNING,
             f'a failover could lose logical slot "{status.name}"',

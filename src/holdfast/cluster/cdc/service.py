@@ -20,7 +20,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.region import REGION_SLOT_NODE, RemoteRegion
 from holdfast.dcs.interface import ABSENT_REVISION
@@ -51,7 +51,7 @@ class SlotService:
         instance: Instance,
         client: PrimaryClient,
         observe: Callable[[], Observation | None],
-        report: Callable[[Iterable[HealthFinding]], None],
+        report: Callable[[Iterable[Finding]], None],
         restart_standby: Callable[[], Awaitable[tuple[bool, str]]],
     ) -> None:
         self._agent = agent

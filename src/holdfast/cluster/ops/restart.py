@@ -26,7 +26,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_config import NodeConfigStatus
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.inventory import format_names
 from holdfast.ha.health_checks import is_receiving
 from holdfast.ha.repair_backoff import REPAIR_FAILING
@@ -54,7 +54,7 @@ class StartFailureWatch:
         self._node = node
         self._initial: set[str] | None = None
 
-    def observe(self, findings: Iterable[HealthFinding]) -> None:
+    def observe(self, findings: Iterable[Finding]) -> None:
         """Raise `HoldfastError` on an alarm that is newer than the first call. An older one may be obsolete."""
         alarms = {finding.detail for finding in findings if finding.code == REPAIR_FAILING}
         if self._initial is None:

@@ -23,7 +23,7 @@ from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
 from holdfast.core.model.region_health import RegionHealth, RegionRole
@@ -73,7 +73,7 @@ class NodeStatus:
     delayed_standby: DelayedStandbyReport | None = None
     cache: CacheReport | None = None
     """The state of buffer cache prewarming; None if it is disabled."""
-    findings: tuple[HealthFinding, ...] = ()
+    findings: tuple[Finding, ...] = ()
     pending_restart: tuple[str, ...] = ()
     """Parameters and binaries that take effect at the next start of the server."""
 
@@ -141,7 +141,7 @@ class ClusterStatus:
     """Metrics URLs by process name."""
     consoles: tuple[str, ...] = ()
     """URLs of the web console."""
-    findings: dict[str, tuple[HealthFinding, ...]] = field(default_factory=dict)
+    findings: dict[str, tuple[Finding, ...]] = field(default_factory=dict)
     """Findings about proxies, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
     zones: tuple[ZoneLossForecast, ...] = ()
     """The effect of losing each zone; empty without zones or without a primary."""
@@ -311,7 +311,7 @@ def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
     return report.node in cluster_state.witnesses or (report.streaming and report.isolation_reason is None)
 
 
-def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str, tuple[HealthFinding, ...]]:
+def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str, tuple[Finding, ...]]:
     """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each unresponsive agent."""
     return {
         name: (HealthCondition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
@@ -353,7 +353,7 @@ def describe_all_restrictions(
     )
 
 
-def check_proxies(responses: Sequence[ProxyResponse], *, serving: bool) -> dict[str, tuple[HealthFinding, ...]]:
+def check_proxies(responses: Sequence[ProxyResponse], *, serving: bool) -> dict[str, tuple[Finding, ...]]:
     """Return the findings about the proxies and their sessions, by ``proxy NAME``."""
     if not responses:
         return {"proxy": (HealthCondition.PROXY_UNAVAILABLE.describe("No proxy has published its address."),)}
@@ -361,11 +361,11 @@ def check_proxies(responses: Sequence[ProxyResponse], *, serving: bool) -> dict[
     return {name: found for name, found in findings.items() if found}
 
 
-def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[HealthFinding, ...]:
+def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[Finding, ...]:
     proxy = response.status
     if not response.was_queried:
         hint = f"It {response.problem}."
-        return (HealthFinding("proxy_not_checked", Severity.WARNING, "the proxy cannot be checked from here", hint),)
+        return (Finding("proxy_not_checked", Severity.WARNING, "the proxy cannot be checked from here", hint),)
     if proxy is None:
         return (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
     alarm = None
@@ -374,7 +374,7 @@ def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[HealthFindi
     elif serving and not proxy["serving"] and proxy["switchover_target"] is None:
         alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
     warnings = tuple(
-        HealthFinding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
+        Finding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
         for message in proxy.get("durability_opt_outs", ())
     )
     return (alarm, *warnings) if alarm else warnings

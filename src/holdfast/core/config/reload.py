@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from holdfast.core.config.settings import NodeSettings, ProxySettings, WitnessSettings
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 
 SettingsT = TypeVar("SettingsT", bound=NodeSettings | WitnessSettings | ProxySettings)
 
@@ -35,14 +35,14 @@ def merge_reloadable(
     return current.model_copy(update=sections), needs_restart  # type: ignore[return-value]  # the same class
 
 
-def describe_failed_reload(error: Exception) -> list[HealthFinding]:
+def describe_failed_reload(error: Exception) -> list[Finding]:
     message = "could not reload the configuration file"
     detail = f"The previous settings stay in effect: {error}."
-    return [HealthFinding("reload_failed", Severity.WARNING, message, detail, "Correct the file, and reload again.")]
+    return [Finding("reload_failed", Severity.WARNING, message, detail, "Correct the file, and reload again.")]
 
 
-def describe_deferred_settings(names: Sequence[str], hint: str) -> list[HealthFinding]:
+def describe_deferred_settings(names: Sequence[str], hint: str) -> list[Finding]:
     """Return the finding for changed settings that need a restart of the process; none if there are no such names."""
     message = "changed settings are not in effect"
     detail = f"A reload does not apply {', '.join(names)}."
-    return [HealthFinding("settings_need_restart", Severity.WARNING, message, detail, hint)] if names else []
+    return [Finding("settings_need_restart", Severity.WARNING, message, detail, hint)] if names else []

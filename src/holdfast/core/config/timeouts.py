@@ -65,6 +65,16 @@ CONSOLE_VIEWING_GAP_S = 10.0
 CONSOLE_SECTION_TIMEOUT_S = 30.0
 CONSOLE_IDLE_S = 90.0
 """Time without a result after which the console's collector is ended. A background tab polls once a minute."""
+FINDINGS_INTERVAL_S = 60.0
+"""Interval at which the primary's agent collects the findings for the metrics and the event log."""
+SCHEDULED_CHECKS_DELAY_S = 300.0
+"""Time before a new primary's first setup and tuning checks, and before the next ones after a failure."""
+SCHEDULED_CHECKS_INTERVAL_S = 3600.0
+SCHEDULED_CHECKS_TIMEOUT_S = 1800.0
+SCHEDULED_CHECKS_WAIT_S = 20.0
+"""Time for which `holdfast check` waits for new results of those checks before it shows the earlier ones."""
+ADVICE_UNPACED_S = 10.0
+"""Time for which the scheduled tuning checks examine databases without a pause."""
 BUDGET_SAVE_INTERVAL_S = 60
 """Interval at which a proxy saves its request counts in the DCS, and thus the most that its crash loses."""
 BUDGET_IDLE_SAVE_INTERVAL_S = 600

@@ -1,9 +1,14 @@
-"""Health findings: conditions that an agent reports to the operator for as long as they last."""
+"""Findings: the one form in which every check reports a result, their order, and their text."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, dataclass
 from enum import StrEnum
+from typing import Any
+
+from holdfast.core.model.finding_codes import Area, get_group, get_rank
+from holdfast.core.model.quoting import format_name
 
 UNLOGGED_TABLES = "unlogged_tables"
 """Code of the only durability finding that also means data loss in a switchover."""
@@ -14,32 +19,101 @@ LOW_MEMORY_PERCENT = 5.0
 
 
 class Severity(StrEnum):
-    """Effect of a finding on the health of the cluster."""
+    """Effect of a finding. A node report contains only alarms and warnings, because older agents read no others."""
 
-    WARNING = "warning"
-    """Shown by ``holdfast status``; the cluster remains healthy."""
     ALARM = "alarm"
-    """A guarantee or the next failover is at risk; the cluster is not healthy."""
+    """A guarantee or the next failover is at risk. The cluster is not healthy, and operations may be refused."""
+    ERROR = "error"
+    """Clients are affected, or soon will be. The cluster is not healthy, but no operation is refused."""
+    WARNING = "warning"
+    """The cluster remains healthy."""
+    UNKNOWN = "unknown"
+    """The check could not be made."""
+    NOTICE = "notice"
+    """Information that needs the operator's judgment."""
+    PASSED = "passed"
+    """The check found nothing wrong."""
 
 
 @dataclass(frozen=True, slots=True)
-class HealthFinding:
-    """One condition on one node, worded according to PostgreSQL's Error Message Style Guide.
+class Finding:
+    """One result of a check, worded according to PostgreSQL's Error Message Style Guide.
 
-    ``code`` is a stable snake_case identifier, such as ``archiver_failing``. ``message`` says what is wrong and,
-    together with ``code``, identifies the finding, so figures that change belong in ``detail``. ``hint`` names the fix.
+    ``code`` is a stable identifier, such as ``archiver_failing``, which determines the runbook. ``message`` says what
+    is wrong, ``detail`` gives further evidence, one item per line, and ``hint`` the remedy.
     """
 
     code: str
     severity: Severity
     message: str
+    """In a node report, it identifies the finding together with ``code``, so changing figures belong in ``detail``."""
     detail: str = ""
     hint: str = ""
+    subject: str = ""
+    """The node, proxy or object concerned. Empty for the whole cluster, and in a process's report on itself."""
+    action: str = ""
+    """The automatic action in effect."""
+    database: str | None = None
+    sql: tuple[str, ...] = ()
+    """Statements of the remedy. They run in ``database`` (any, if None) on ``sql_node`` (the primary, if None)."""
+    sql_node: str | None = None
+    commands: tuple[str, ...] = ()
+
+    @property
+    def area(self) -> Area:
+        return get_group(self.code).area
+
+    @property
+    def runbook(self) -> str:
+        """The path of a page of the manual."""
+        return f"docs/{get_group(self.code).page}"
+
+    @property
+    def remedy(self) -> str:
+        """The hint, or else the general remedy for the code."""
+        return "" if self.severity is Severity.PASSED else self.hint or get_group(self.code).remedy
+
+    @property
+    def is_serious(self) -> bool:
+        return self.severity in (Severity.ALARM, Severity.ERROR)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the form that ``--json`` and the console use."""
+        return asdict(self) | {"hint": self.remedy, "area": self.area, "runbook": self.runbook}
 
     def __str__(self) -> str:
         detail = f" DETAIL: {self.detail}" if self.detail else ""
         hint = f" HINT: {self.hint}" if self.hint else ""
         return f"{self.message}.{detail}{hint}"
+
+
+def sort_findings(findings: Iterable[Finding]) -> tuple[Finding, ...]:
+    """Put the most probable cause first: serious causes, current warnings, their symptoms, and then the rest."""
+
+    def rank(finding: Finding) -> tuple[bool, bool, int, int]:
+        is_urgent = finding.is_serious or (finding.severity is Severity.WARNING and finding.area is Area.NOW)
+        severity = 0 if finding.is_serious else list(Severity).index(finding.severity)
+        return not is_urgent, is_urgent and get_group(finding.code).is_symptom, severity, get_rank(finding.code)
+
+    return tuple(sorted(findings, key=rank))
+
+
+def render_finding(finding: Finding) -> Iterator[str]:
+    """Yield the lines of a finding. The caller must escape them for its medium."""
+    subject = f" {finding.subject}" if finding.subject else ""
+    database = "" if finding.database is None else f" in database {format_name(finding.database)}"
+    yield f"{finding.severity.name}{subject}{database}: {finding.message} [{finding.code}]"
+    if finding.severity is Severity.PASSED:
+        return
+    yield from (f"  DETAIL: {line}" for line in finding.detail.splitlines())
+    if finding.action:
+        yield f"  AUTOMATIC ACTION: {finding.action}"
+    yield f"  HINT: {finding.remedy}"
+    if finding.sql_node is not None:
+        yield f"    -- on {finding.sql_node}"
+    yield from (f"    {statement};" for statement in finding.sql)
+    yield from (f"    `{command}`" for command in finding.commands)
+    yield f"  RUNBOOK: {finding.runbook}"
 
 
 @dataclass(frozen=True, slots=True)

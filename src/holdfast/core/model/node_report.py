@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from holdfast.core.model.archive import ArchiveFallbackReport, ArchiveState, DelayedStandbyReport
 from holdfast.core.model.cluster_state import Member, Membership
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.node_health import NodeHealth
@@ -166,7 +166,7 @@ class NodeReport(JsonRecord):
     """Restrictions that apply while the node is isolated, and their cause."""
     cache: CacheReport | None = None
     """None if prewarming is off."""
-    findings: tuple[HealthFinding, ...] = ()
+    findings: tuple[Finding, ...] = ()
     pending_restart: tuple[str, ...] = ()
     """Parameters and binaries that take effect at the next start of the server."""
     disk_low_bytes: int = DEFAULT_DISK_LOW_BYTES

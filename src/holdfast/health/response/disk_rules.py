@@ -10,9 +10,10 @@ from statistics import median
 from typing import Final
 
 from holdfast.core.config.thresholds import Thresholds
-from holdfast.core.model.first_response import IncidentKind, WriteRestriction
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.first_response import WriteRestriction
 from holdfast.core.model.formatting import format_bytes
-from holdfast.health.response.types import Problem, SlotUsage, SpaceUsage, VolumeState
+from holdfast.health.response.types import SlotUsage, SpaceUsage, VolumeState
 
 WARNING_S: Final = 6 * 3600
 """Forecast below which a volume is reported."""
@@ -175,7 +176,7 @@ def count_removable_bytes(space: SpaceUsage) -> int:
     return max(0, space.past_wal_bytes - max(retained))
 
 
-def diagnose_volume(node: str, volume: VolumeState, space: SpaceUsage | None, *, has_wal: bool) -> Problem:
+def diagnose_volume(node: str, volume: VolumeState, space: SpaceUsage | None, *, has_wal: bool) -> Finding:
     """Name the cause of a shortage. ``space`` is None if the server has not responded."""
     if space is not None and not has_wal:
         space = SpaceUsage(temp_bytes=space.temp_bytes)
@@ -185,14 +186,15 @@ def diagnose_volume(node: str, volume: VolumeState, space: SpaceUsage | None, *,
         amount = volume.full_in_s
         state += f" and will be full in about {f'{amount:.0f} s' if amount < 120 else f'{amount / 60:.0f} min'}"
     cause, text, hint = _find_cause(volume, space)
-    return Problem(IncidentKind.DISK_EXHAUSTION, node, cause, f"{state}: {text}", hint)
+    severity = Severity.ERROR if volume.reserves < REJECTING else Severity.WARNING
+    return Finding(cause, severity, f"{state}: {text}", hint=hint, subject=node)
 
 
 def _find_cause(volume: VolumeState, space: SpaceUsage | None) -> tuple[str, str, str]:
     if volume.lacks_inodes:
         return "inodes", "it has too many files", "Find them with `du --inodes`; each table and index needs several."
     if space is None:
-        return "unknown", "the cause is not known yet", "Enlarge the volume. Do not remove files from pg_wal."
+        return "disk_filling", "the cause is not known yet", "Enlarge the volume. Do not remove files from pg_wal."
     # A user of space is responsible if the free space would grow noticeably without it.
     significant_bytes = max(volume.free_bytes // 20, volume.total_bytes // 100)
     slot = max(_list_lasting_slots(space), key=lambda s: s.retained_bytes, default=SlotUsage("", False, 0))

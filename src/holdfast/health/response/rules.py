@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.formatting import format_bytes, format_duration, pluralize
 from holdfast.core.model.lock_graph import find_root_blockers
@@ -78,7 +78,7 @@ class ClusterFacts:
     restrictions: Sequence[str] = ()
     """The restrictions of the proxies, as `holdfast status` prints them."""
     region: RegionHealth | None = None
-    findings: Sequence[tuple[str, HealthFinding]] = ()
+    findings: Sequence[tuple[str, Finding]] = ()
     """The findings of all nodes, each with the node's name."""
     is_primary_unknown: bool = False
     """True if ``primary`` is None for lack of responses."""

@@ -19,7 +19,7 @@ from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.first_response import IncidentKind, WriteRestriction
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.node_report import NodeReport
@@ -30,7 +30,7 @@ from holdfast.ha.observation import Observation
 from holdfast.health.response import disk_rules, queries
 from holdfast.health.response.lag_rules import TOO_SLOW, LagController, StandbyPosition
 from holdfast.health.response.metrics import RESPONSE_METRICS
-from holdfast.health.response.types import EVIDENCE_PATH, MemoryState, NodeEvidence, Problem, SpaceUsage
+from holdfast.health.response.types import EVIDENCE_PATH, MemoryState, NodeEvidence, SpaceUsage
 from holdfast.health.tuning.workload.queries import list_client_sessions, stop_statement
 from holdfast.health.tuning.workload.resource_usage import measure_temp_files
 from holdfast.health.tuning.workload.session_labels import describe_session
@@ -58,7 +58,7 @@ class FirstResponder:
         instance: Instance,
         observe: Callable[[], Observation | None],
         build_report: Callable[[], NodeReport],
-        report_findings: Callable[[Iterable[HealthFinding]], None],
+        report_findings: Callable[[Iterable[Finding]], None],
     ) -> None:
         self._agent = agent
         self._instance = instance
@@ -162,7 +162,7 @@ class FirstResponder:
             reason = f"{format_bytes(self._memory.available_bytes)} of memory are available"
             yield "memory.pause-background", (reason, None)
 
-    def _list_shortages(self) -> Iterator[tuple[disk_rules.VolumeMonitor, Problem]]:
+    def _list_shortages(self) -> Iterator[tuple[disk_rules.VolumeMonitor, Finding]]:
         for volume in sorted(self._volumes.values(), key=lambda volume: -volume.reserves):  # the worst comes last
             if volume.state is not None and volume.needs_attention:
                 has_wal = volume.state.name == "wal" or "wal" not in self._volumes
@@ -171,14 +171,14 @@ class FirstResponder:
                     disk_rules.diagnose_volume(self._instance.node, volume.state, self._space, has_wal=has_wal),
                 )
 
-    def _list_findings(self) -> Iterator[HealthFinding]:
+    def _list_findings(self) -> Iterator[Finding]:
         for volume, problem in self._list_shortages():
             detail = f"{problem.message[0].upper()}{problem.message[1:]}."
             if volume.is_rejecting and "disk.reject-writes" in self._actions:
                 message = "writes are rejected because a volume is nearly full"
-                yield HealthFinding("writes_restricted", Severity.ALARM, message, detail, problem.hint)
+                yield Finding("writes_restricted", Severity.ALARM, message, detail, problem.hint)
             else:
-                yield HealthFinding("disk_filling", Severity.WARNING, "a volume is filling", detail, problem.hint)
+                yield Finding("disk_filling", Severity.WARNING, "a volume is filling", detail, problem.hint)
 
     def _record_changes(self, actions: dict[str, str]) -> None:
         before = self._actions

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
-from typing import Any, Final
+from dataclasses import dataclass, field
+from typing import Final
 
 from holdfast.core.model.findings import LOW_MEMORY_PERCENT, RecoveryState
-from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.json_record import JsonRecord
 
 EVIDENCE_PATH: Final = "/evidence"
@@ -123,26 +122,3 @@ class NodeEvidence(JsonRecord):
     """On a primary, the rate in the last minute and in the quarter of an hour before it."""
     actions: tuple[str, ...] = ()
     """The rules of the automatic actions that are in effect."""
-
-
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """One cause of an incident. ``cause`` is a stable identifier, and ``action`` the automatic action in effect."""
-
-    incident: IncidentKind
-    node: str | None
-    cause: str
-    message: str
-    hint: str
-    action: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Diagnosis:
-    """The problems, most urgent first, and the components that could not be examined."""
-
-    problems: tuple[Problem, ...]
-    unchecked: tuple[str, ...]
-
-    def to_dict(self) -> dict[str, Any]:
-        return asdict(self)

@@ -17,7 +17,7 @@ from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.findings import UNLOGGED_TABLES, WEAKENING_CODES, HealthFinding, Severity
+from holdfast.core.model.findings import UNLOGGED_TABLES, WEAKENING_CODES, Finding, Severity
 from holdfast.ha.durability import is_async
 from holdfast.health.slo.operations import read_slo_report
 from holdfast.health.slo.rules import evaluate_game_day
@@ -76,7 +76,7 @@ def _list_risks(status: ClusterStatus, state: ClusterState, policy: Policy) -> I
         yield "the failover would wait for `holdfast failover approve`"
 
 
-def _list_findings(status: ClusterStatus) -> list[tuple[str, HealthFinding]]:
+def _list_findings(status: ClusterStatus) -> list[tuple[str, Finding]]:
     by_name = {node.name: node.findings for node in status.nodes} | status.findings
     return [(name, finding) for name, findings in by_name.items() for finding in findings]
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.net.streams import SocketListener
@@ -84,7 +84,7 @@ class ProxyView:
     """
     read_settings: Callable[[], ProxySettings]
     """Callback that reads the configuration file. Raises `ConfigurationError`."""
-    reload_findings: list[HealthFinding] = field(default_factory=list)
+    reload_findings: list[Finding] = field(default_factory=list)
     """The error of the last reload, or the settings that it could not apply."""
 
     def servers(self) -> Iterator[ServerUsage]:

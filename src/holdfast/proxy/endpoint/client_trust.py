@@ -15,7 +15,7 @@ from asn1crypto import pem
 
 from holdfast.core.config.settings import ProxySettings
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.role_lookup import TRUST_PATH, ClientTrust
 from holdfast.core.pgwire.certificates import parse_expiry_s
 from holdfast.proxy.endpoint.role_lookup import AgentRequest, RoleLookupClient, RoleLookupError
@@ -86,7 +86,7 @@ class ClientTrustCache:
             self._refresh_task.cancel()
 
 
-def check_login_certificate(path: Path | None) -> list[HealthFinding]:
+def check_login_certificate(path: Path | None) -> list[Finding]:
     """Return a finding if the chain in ``proxy.server_tls_cert_file`` expires soon."""
     if path is None:
         return []

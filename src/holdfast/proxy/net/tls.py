@@ -14,7 +14,7 @@ from pathlib import Path
 from holdfast.core.config.settings import ListenerSettings
 from holdfast.core.config.settings import ServerTlsMode as Mode
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.pgwire.certificates import compute_end_point_hash, parse_expiry_s
 from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.net.reactor import IN, OUT, Reactor
@@ -46,7 +46,7 @@ def watch_frontend_context(proxy: ListenerSettings) -> ssl.SSLContext | None:
     return None if first is None else ReloadingContext(lambda: contexts.get() or first)
 
 
-def check_frontend_certificates(context: ssl.SSLContext | None, host_file: Path | None) -> list[HealthFinding]:
+def check_frontend_certificates(context: ssl.SSLContext | None, host_file: Path | None) -> list[Finding]:
     """Return findings for the certificates that clients see and that expire soon, except the one of ``[tls]``."""
     current = context.get_current() if isinstance(context, ReloadingContext) else None
     return [

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import structlog
 
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
@@ -25,14 +25,14 @@ class AgentToken:
         return self._tokens.headers
 
     @property
-    def findings(self) -> list[HealthFinding]:
+    def findings(self) -> list[Finding]:
         """One finding if the token is missing or was rejected, otherwise none."""
         if self.headers and not self._is_rejected:
             return []
         message = "commit verification and commit_tracking cannot query the agents"
         detail = "An agent rejected the proxy's token." if self.headers else "proxy.agent_token_file is not set."
         hint = "Set proxy.agent_token_file to a copy of the agents' api.read_token_file, and reload the proxy."
-        return [HealthFinding("agent_token_invalid", Severity.WARNING, message, detail, hint)]
+        return [Finding("agent_token_invalid", Severity.WARNING, message, detail, hint)]
 
     def record_response(self, status: int) -> None:
         """Record the HTTP status returned by a route that requires the token."""

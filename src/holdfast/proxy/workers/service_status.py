@@ -13,7 +13,7 @@ from typing import Any
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import TlsSettings
 from holdfast.core.config.timeouts import WorkerTimeouts
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.proxy.group import SharedGauges, WorkerGauge
 from holdfast.proxy.status import render_proxy_metrics
 from holdfast.proxy.workers.status_merge import extract_counters, merge_status
@@ -121,11 +121,11 @@ class ServiceStatus:
         return render_proxy_metrics(self.status(), Policy.from_json(self._policy), self._tls)
 
 
-def _build_finding(slot: WorkerSlot) -> HealthFinding:
+def _build_finding(slot: WorkerSlot) -> Finding:
     if slot.has_started:
         message = f"worker {slot.number} does not respond"
         detail = "Its clients are waiting, and the other workers accept new ones."
         hint = f"Check the host's load. `kill -KILL {slot.pid}` replaces the worker and disconnects its clients."
-        return HealthFinding("worker_unresponsive", Severity.WARNING, message, detail, hint)
+        return Finding("worker_unresponsive", Severity.WARNING, message, detail, hint)
     message = f"worker {slot.number} is not running"
-    return HealthFinding("worker_down", Severity.WARNING, message, f"It {slot.problem}.", "See the proxy's log.")
+    return Finding("worker_down", Severity.WARNING, message, f"It {slot.problem}.", "See the proxy's log.")

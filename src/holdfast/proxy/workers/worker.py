@@ -15,7 +15,7 @@ import structlog
 from holdfast.core.config.settings import ProxySettings
 from holdfast.core.config.timeouts import WorkerTimeouts
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admin.commands import ConsoleCommand, ConsoleError
 from holdfast.proxy.admin.show_columns import ConsoleRow
@@ -37,7 +37,7 @@ class ControlState:
     """The results of reloads and console commands, with which a replacement worker starts."""
 
     settings: ProxySettings
-    reload_findings: tuple[HealthFinding, ...] = ()
+    reload_findings: tuple[Finding, ...] = ()
     is_paused: bool = False
     paused_databases: tuple[str, ...] = ()
     disabled_databases: tuple[str, ...] = ()

@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 
 from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.system.security.file_cache import FileCache
 
 EXPIRY_WARNING_DAYS: Final = 30
@@ -98,7 +98,7 @@ def read_expiry(settings: TlsSettings | None) -> Mapping[str, float]:
     return {} if settings is None else watch_credentials(settings).get().expires_at_s
 
 
-def check_certificates(settings: TlsSettings | None) -> list[HealthFinding]:
+def check_certificates(settings: TlsSettings | None) -> list[Finding]:
     """Return findings for certificates that expire soon, and for new files that cannot be used."""
     if settings is None:
         return []
@@ -108,11 +108,11 @@ def check_certificates(settings: TlsSettings | None) -> list[HealthFinding]:
     if (error := watch_credentials(settings).error) is not None:
         message = "changed TLS files cannot be used, so the previous ones remain in effect"
         hint = "Correct the files. Until then, this process cannot be restarted."
-        findings.append(HealthFinding("certificate_invalid", Severity.WARNING, message, f"{error}.", hint))
+        findings.append(Finding("certificate_invalid", Severity.WARNING, message, f"{error}.", hint))
     return findings
 
 
-def check_expiry(name: str, expires_at_s: float, hint: str) -> list[HealthFinding]:
+def check_expiry(name: str, expires_at_s: float, hint: str) -> list[Finding]:
     """Return a finding if the certificate ``name`` expires soon. ``expires_at_s`` is a Unix time."""
     days = (expires_at_s - time.time()) / _DAY_S
     if days >= EXPIRY_WARNING_DAYS:
@@ -122,7 +122,7 @@ def check_expiry(name: str, expires_at_s: float, hint: str) -> list[HealthFindin
     )
     message = f"{name} has expired" if days < 0 else f"{name} expires within {limit_days} days"
     end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
-    return [HealthFinding("certificate_expiring", severity, message, f"New connections fail after {end}.", hint)]
+    return [Finding("certificate_expiring", severity, message, f"New connections fail after {end}.", hint)]
 
 
 def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credentials:

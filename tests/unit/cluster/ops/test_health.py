@@ -10,7 +10,7 @@ import pytest
 from holdfast.cluster.ops.status import is_healthy
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import LeaderConfiguration, Quorum
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import HealthState, ReplicaReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_forecast import ClusterSnapshot
@@ -46,7 +46,7 @@ def test_fault_on_any_voter_makes_cluster_unhealthy(name: str, fault: str) -> No
 
 def test_warning_and_overload_leave_cluster_healthy() -> None:
     busy = report(
-        N2, findings=(HealthFinding("x", Severity.WARNING, "x"),), health_status=make_health(HealthState.OVERLOADED)
+        N2, findings=(Finding("x", Severity.WARNING, "x"),), health_status=make_health(HealthState.OVERLOADED)
     )
     assert is_healthy(replace(HEALTHY, reports={**REPORTS, "n2": busy}))
 

@@ -14,7 +14,7 @@ from holdfast.core.model.cluster_state import ClusterState, Member, NodeChange, 
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.event import Event
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N2, make_state, report
 
@@ -46,7 +46,7 @@ async def test_current_former_and_pending_members_can_be_removed(node: str) -> N
 
 
 async def test_reinit_fails_only_for_an_alarm_of_its_own() -> None:
-    findings = (HealthFinding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint."),)
+    findings = (Finding("repair_failing", Severity.ALARM, "cannot repair", "Detail.", "Hint."),)
     reports = [report(N2, streaming=False, findings=findings, goal_state=goal) for goal in ("follow", "reinit")]
     cluster = MagicMock(discover=AsyncMock())
     cluster.agent_client("n2").fetch_report = AsyncMock(side_effect=reports)

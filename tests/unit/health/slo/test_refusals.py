@@ -13,14 +13,14 @@ from holdfast.core.config.game_days import GameDayFault
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.findings import HealthFinding, Severity
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.health.slo import inspection
 from holdfast.lab.memory_dcs import MemoryDcs
 
 KEYS = DcsKeys("shop")
 BACKUP = JobStatus("1", "backup", None, JobAccess.WRITE, "n2", 0).to_json()
 RESTART = ROLLING_RESTART.to_json()
-OPT_OUT = (HealthFinding("durability_opt_out", Severity.WARNING, "role batch does not wait"),)
+OPT_OUT = (Finding("durability_opt_out", Severity.WARNING, "role batch does not wait"),)
 CASES: dict[str, tuple[dict[str, Any], str, str]] = {
     "ready": ({}, "", ""),
     "unhealthy": ({"healthy": False}, "not healthy", "not healthy"),

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from typing import Final
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.worker import Worker, start_worker
+from holdfast.core.config.timeouts import ADVICE_UNPACED_S
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
+from holdfast.core.model.findings import Finding, sort_findings
 from holdfast.core.model.quoting import format_name
 from holdfast.health.tuning.advisor import capacity_rules, index_rules, vacuum_rules
 from holdfast.health.tuning.advisor.fact_reader import FactReader
-from holdfast.health.tuning.advisor.facts import Advice, Check, ClusterFacts, DatabaseFacts, Unchecked
+from holdfast.health.tuning.advisor.facts import Check, ClusterFacts, DatabaseFacts
 from holdfast.health.tuning.advisor.operations import SuggestionStatus, check_status, find_primary, list_suggestions
 from holdfast.postgres.session import DATABASE
 
-_RULES: Final[tuple[Callable[[ClusterFacts], Iterable[Advice | Unchecked]], ...]] = (
+_RULES: Final[tuple[Callable[[ClusterFacts], Iterable[Finding]], ...]] = (
     vacuum_rules.check_wraparound,
     vacuum_rules.check_sequences,
     vacuum_rules.check_xmin_horizon,
@@ -42,48 +44,33 @@ _TABLE_CHECKS: Final = (
 OpenReader = Callable[[str], Awaitable[FactReader]]
 
 
-@dataclass(frozen=True, slots=True)
-class AdviceReport:
-    """The advice, in the order of `Check`, and the checks that could not be made."""
-
-    advice: tuple[Advice, ...]
-    unchecked: tuple[Unchecked, ...]
+def evaluate(facts: ClusterFacts) -> tuple[Finding, ...]:
+    return sort_findings([*facts.unchecked, *(finding for rule in _RULES for finding in rule(facts))])
 
 
-def evaluate(facts: ClusterFacts, skipped: Collection[Check] = ()) -> AdviceReport:
-    results = [*facts.unchecked, *(result for rule in _RULES for result in rule(facts))]
-    wanted = [check for check in Check if check not in skipped]
-    advice = [r for check in wanted for r in results if isinstance(r, Advice) and r.check is check]
-    unchecked = [
-        replace(r, checks=checks)
-        for r in results
-        if isinstance(r, Unchecked) and (checks := tuple(check for check in r.checks if check not in skipped))
-    ]
-    return AdviceReport(tuple(advice), tuple(unchecked))
-
-
-async def advise(cluster: ClusterClient, skipped: Collection[Check] = ()) -> AdviceReport:
+async def advise(cluster: ClusterClient, *, is_paced: bool = False) -> tuple[Finding, ...]:
     """Examine all databases on all nodes. Raises `HoldfastError` if the primary cannot be examined."""
     facts = ClusterFacts(await find_primary(cluster), cluster.nodes)
 
     async def examine(node: str) -> None:
         try:
             async with start_worker(cluster, node, read_only=True) as worker:
-                await collect_facts(facts, node, lambda database: worker.open(FactReader, database))
+                await collect_facts(facts, node, lambda database: worker.open(FactReader, database), is_paced=is_paced)
                 if node == facts.primary:
                     await _collect_suggestions(facts, cluster, worker)
         except HoldfastError as error:
             if node == facts.primary or isinstance(error, ConfigurationError):
                 raise
-            facts.unchecked.append(Unchecked((Check.UNUSED_INDEX, Check.SHARED_BUFFERS), node, str(error)))
+            for check in (Check.UNUSED_INDEX, Check.SHARED_BUFFERS):
+                facts.unchecked.append(check.describe_failure(node, str(error)))
 
     for result in await asyncio.gather(*map(examine, {facts.primary, *facts.nodes}), return_exceptions=True):
         if result is not None:
             raise result
-    return evaluate(facts, skipped)
+    return evaluate(facts)
 
 
-async def collect_facts(facts: ClusterFacts, node: str, open_reader: OpenReader) -> None:
+async def collect_facts(facts: ClusterFacts, node: str, open_reader: OpenReader, *, is_paced: bool = False) -> None:
     """Add one node's facts. Raises `HoldfastError` if its server does not answer, or is no longer the primary."""
     reader = await open_reader(DATABASE)
     server = facts.servers[node] = await reader.read_server()
@@ -92,7 +79,13 @@ async def collect_facts(facts: ClusterFacts, node: str, open_reader: OpenReader)
             raise HoldfastError(f"{node} is not the primary at present. Try again when `holdfast status` is healthy")
         with _record_failure(facts, node, Check.HOT_ROWS, Check.WRITE_HEADROOM, Check.SHARDING):
             facts.samples = await reader.sample_writers()
+    started_s = time.monotonic()
+    paused_s = 0.0
     for name in (database.name for database in server.databases if database.allows_connections):
+        if is_paced and (pause_s := compute_pause_s(time.monotonic() - started_s - paused_s, paused_s)):
+            await open_reader(DATABASE)  # an open session would block DROP DATABASE and the use of a template
+            await asyncio.sleep(pause_s)
+            paused_s += pause_s
         reader = await open_reader(name)
         subject = f"database {format_name(name)} on {node}"
         database = facts.databases.setdefault(name, DatabaseFacts(name))
@@ -112,13 +105,19 @@ async def collect_facts(facts: ClusterFacts, node: str, open_reader: OpenReader)
             database.statements = await reader.analyze_statements()
 
 
+def compute_pause_s(worked_s: float, paused_s: float) -> float:
+    """Return the pause that keeps the work after the first `ADVICE_UNPACED_S` to a fifth of the time."""
+    return max(0.0, 4 * (worked_s - ADVICE_UNPACED_S) - paused_s)
+
+
 @contextmanager
 def _record_failure(facts: ClusterFacts, subject: str, *checks: Check) -> Iterator[None]:
     try:
         yield
     except PostgresError as error:
-        if (unchecked := Unchecked(checks, subject, str(error))) not in facts.unchecked:
-            facts.unchecked.append(unchecked)
+        for check in checks:
+            if (unchecked := check.describe_failure(subject, str(error))) not in facts.unchecked:
+                facts.unchecked.append(unchecked)
 
 
 async def _collect_suggestions(facts: ClusterFacts, cluster: ClusterClient, worker: Worker) -> None:

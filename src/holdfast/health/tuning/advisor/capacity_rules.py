@@ -7,9 +7,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
 
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.quoting import format_name, quote_regclass
-from holdfast.health.tuning.advisor.facts import Advice, Check, ClusterFacts
+from holdfast.health.tuning.advisor.facts import Check, ClusterFacts
 
 HIT_RATIO_MIN: Final = 0.95
 BLOCKS_READ_MIN: Final = 1_000_000
@@ -32,7 +33,7 @@ def _sum_data_bytes(facts: ClusterFacts) -> int:
     return sum(r.size_bytes for database in facts.databases.values() for r in (*database.tables, *database.indexes))
 
 
-def check_shared_buffers(facts: ClusterFacts) -> Iterator[Advice]:
+def check_shared_buffers(facts: ClusterFacts) -> Iterator[Finding]:
     data_bytes = _sum_data_bytes(facts)
     memory_bytes = min(server.memory_bytes for server in facts.servers.values())
     target_mib = math.ceil(min(memory_bytes / 4, data_bytes * 1.25) / _MIB)
@@ -49,14 +50,16 @@ def check_shared_buffers(facts: ClusterFacts) -> Iterator[Advice]:
         if target_mib * _MIB >= 1.5 * server.shared_buffers_bytes:
             hint = "The new value is at most a quarter of that memory. The rolling restart includes a switchover."
             commands = f"holdfast config set shared_buffers={target_mib}MB", "holdfast restart --rolling"
-            yield Advice(Check.SHARED_BUFFERS, None, node, evidence, hint, commands=commands)
+            yield Check.SHARED_BUFFERS.describe(None, node, evidence, hint, commands=commands)
         elif data_bytes > memory_bytes:
             hint = "A larger value is unlikely to help. Make the statements read less, or add memory."
             command = "holdfast traffic queries --sort io"
-            yield Advice(Check.SHARED_BUFFERS, None, node, evidence, hint, commands=(command,), severity="notice")
+            yield Check.SHARED_BUFFERS.describe(
+                None, node, evidence, hint, commands=(command,), severity=Severity.NOTICE
+            )
 
 
-def check_hot_rows(facts: ClusterFacts) -> Iterator[Advice]:
+def check_hot_rows(facts: ClusterFacts) -> Iterator[Finding]:
     """Report tables with a queue for row locks that keeps moving, unlike one behind a single long transaction."""
     waiters = [writer for sample in facts.samples for writer in sample if writer.state == "row lock"]
     awaited = Counter((writer.database, writer.awaited_table) for writer in waiters)
@@ -71,8 +74,8 @@ def check_hot_rows(facts: ClusterFacts) -> Iterator[Advice]:
             statements = waits.get((database.name, table.oid), [])
             mean = len(statements) / max(1, len(facts.samples))
             if mean >= ROW_WAITERS_MIN and len(set(statements)) >= 2 * mean:
-                yield Advice(
-                    Check.HOT_ROWS, database.name, table.label,
+                yield Check.HOT_ROWS.describe(
+                    database.name, table.label,
                     f"on average {mean:.1f} sessions waited for its rows in {len(facts.samples)} samples; it has "
                     f"about {table.rows:,.0f} rows and {table.updates:,} recorded updates",
                     "Update such a row last in its transaction, spread a counter over several rows, or insert the "
@@ -81,14 +84,14 @@ def check_hot_rows(facts: ClusterFacts) -> Iterator[Advice]:
                 )  # fmt: skip
 
 
-def check_checkpoints(facts: ClusterFacts) -> Iterator[Advice]:
+def check_checkpoints(facts: ClusterFacts) -> Iterator[Finding]:
     """Report checkpoints that the WAL volume forces. Those that backups and failovers request follow little WAL."""
     server = facts.server
     requested = server.requested_checkpoints
     timed = server.timed_checkpoints
     if requested >= max(CHECKPOINTS_MIN, timed) and server.wal_bytes / (requested + timed) >= server.max_wal_bytes / 4:
-        yield Advice(
-            Check.CHECKPOINTS, None, facts.primary,
+        yield Check.CHECKPOINTS.describe(
+            None, facts.primary,
             f"{requested:,} of {requested + timed:,} checkpoints came early, during {format_bytes(server.wal_bytes)} "
             f"of WAL with a max_wal_size of {format_bytes(server.max_wal_bytes)}; each causes full-page writes",
             "Every node needs that much space for WAL, and crash recovery takes longer.",
@@ -96,7 +99,7 @@ def check_checkpoints(facts: ClusterFacts) -> Iterator[Advice]:
         )  # fmt: skip
 
 
-def check_write_headroom(facts: ClusterFacts) -> Iterator[Advice]:
+def check_write_headroom(facts: ClusterFacts) -> Iterator[Finding]:
     states = Counter(writer.state for sample in facts.samples for writer in sample)
     samples = max(1, len(facts.samples))
     waiting = states["wal"] / samples
@@ -110,8 +113,8 @@ def check_write_headroom(facts: ClusterFacts) -> Iterator[Advice]:
             f"on average {waiting:.1f} of {states.total() / samples:.1f} writing sessions waited for the WAL to be "
             f"flushed or replicated in {samples} samples{busiest}"
         )
-        yield Advice(
-            Check.WRITE_HEADROOM, None, facts.primary, evidence, _FEWER_WRITES, commands=commands, severity="notice"
+        yield Check.WRITE_HEADROOM.describe(
+            None, facts.primary, evidence, _FEWER_WRITES, commands=commands, severity=Severity.NOTICE
         )
     reasons = []
     if running >= max(WRITERS_MIN, cpus):
@@ -124,16 +127,16 @@ def check_write_headroom(facts: ClusterFacts) -> Iterator[Advice]:
             "not enough, divide the data among several clusters. Holdfast does not shard."
         )
         evidence = "; ".join(reasons) + busiest
-        yield Advice(Check.SHARDING, None, facts.primary, evidence, hint, commands=commands, severity="notice")
+        yield Check.SHARDING.describe(None, facts.primary, evidence, hint, commands=commands, severity=Severity.NOTICE)
 
 
-def check_partitioning(facts: ClusterFacts) -> Iterator[Advice]:
+def check_partitioning(facts: ClusterFacts) -> Iterator[Finding]:
     for database in facts.databases.values():
         for table in (
             table for table in database.tables if table.size_bytes >= PARTITION_BYTES and not table.is_system
         ):
-            yield Advice(
-                Check.PARTITIONING, database.name, table.label,
+            yield Check.PARTITIONING.describe(
+                database.name, table.label,
                 f"it occupies {format_bytes(table.size_bytes)}, which one VACUUM or index build must process",
                 "Partition it by a column that most statements filter on, or by which old rows are deleted. The query "
                 "lists the columns that follow the physical order. The table can become the first partition.",
@@ -141,5 +144,5 @@ def check_partitioning(facts: ClusterFacts) -> Iterator[Advice]:
                     "SELECT attname, correlation FROM pg_stats WHERE abs(correlation) > 0.9 AND to_regclass(format("
                     f"'%I.%I', schemaname, tablename)) = {quote_regclass(table.schema, table.name)}::regclass",
                 ),
-                severity="notice",
+                severity=Severity.NOTICE,
             )  # fmt: skip

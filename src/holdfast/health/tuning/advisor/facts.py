@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Literal
 
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.quoting import format_name, quote_identifier
 from holdfast.health.tuning.advisor.types import IndexProposal
 
@@ -36,30 +37,24 @@ class Check(StrEnum):
     PARTITIONING = "partitioning"
     SHARDING = "sharding"
 
+    def describe(
+        self,
+        database: str | None,
+        subject: str,
+        evidence: str,
+        hint: str,
+        sql: tuple[str, ...] = (),
+        commands: tuple[str, ...] = (),
+        severity: Severity = Severity.WARNING,
+    ) -> Finding:
+        """Return a finding of this check."""
+        return Finding(
+            self.value, severity, evidence, hint=hint, subject=subject, database=database, sql=sql, commands=commands
+        )
 
-@dataclass(frozen=True, slots=True)
-class Advice:
-    """One finding. ``sql`` runs in ``database`` (any, if None) on ``node`` (the primary, if None)."""
-
-    check: Check
-    database: str | None
-    subject: str
-    evidence: str
-    hint: str
-    sql: tuple[str, ...] = ()
-    commands: tuple[str, ...] = ()
-    node: str | None = None
-    severity: Literal["warning", "notice"] = "warning"
-    """A notice needs the operator's judgment, and does not affect the exit status."""
-
-
-@dataclass(frozen=True, slots=True)
-class Unchecked:
-    """Checks that could not be made."""
-
-    checks: tuple[Check, ...]
-    subject: str
-    reason: str
+    def describe_failure(self, subject: str, reason: str) -> Finding:
+        """Return the finding that this check could not be made."""
+        return Finding(self.value, Severity.UNKNOWN, reason, subject=subject)
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +238,7 @@ class ClusterFacts:
     samples: list[list[WriterSample]] = field(default_factory=list)
     suggestions: list[tuple[IndexProposal, str]] = field(default_factory=list)
     """Missing indexes for statements that were canceled repeatedly, each with its ID in `holdfast check index list`."""
-    unchecked: list[Unchecked] = field(default_factory=list)
+    unchecked: list[Finding] = field(default_factory=list)
 
     @property
     def server(self) -> ServerFacts:

@@ -8,16 +8,15 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_bytes, format_period
 from holdfast.core.model.quoting import format_comment, format_name, quote_regclass
 from holdfast.health.tuning.advisor.facts import (
     LOCK_TIMEOUT_SQL,
-    Advice,
     Check,
     ClusterFacts,
     DatabaseFacts,
     Index,
-    Unchecked,
 )
 from holdfast.health.tuning.advisor.types import IndexProposal
 
@@ -31,7 +30,7 @@ SCANS_MIN: Final = 1000
 _LEFTOVER: Final = re.compile(r"\Aholdfast_|_cc(new|old)\d*\Z")
 
 
-def check_invalid_indexes(facts: ClusterFacts) -> Iterator[Advice]:
+def check_invalid_indexes(facts: ClusterFacts) -> Iterator[Finding]:
     for database in facts.databases.values():
         for index in (index for index in database.indexes if not index.is_valid and not index.is_building):
             evidence = "its build failed: queries cannot use it, but writes may still maintain it"
@@ -44,10 +43,10 @@ def check_invalid_indexes(facts: ClusterFacts) -> Iterator[Advice]:
             elif _LEFTOVER.search(index.name):
                 hint = "It remains from an interrupted REINDEX or migration."
                 sql = f"DROP INDEX CONCURRENTLY {index.quoted}"
-            yield Advice(Check.INVALID_INDEX, database.name, index.label, evidence, hint, (sql,))
+            yield Check.INVALID_INDEX.describe(database.name, index.label, evidence, hint, (sql,))
 
 
-def check_redundant_indexes(facts: ClusterFacts) -> Iterator[Advice]:
+def check_redundant_indexes(facts: ClusterFacts) -> Iterator[Finding]:
     """Report duplicate and unused indexes. An index that replaces a duplicate is never reported as unused."""
     for database in facts.databases.values():
         scans = Counter[int]()
@@ -119,13 +118,13 @@ def _covers(other: Index, index: Index) -> bool:
 
 def _advise_drop(
     check: Check, database: DatabaseFacts, index: Index, evidence: str, hint: str, *, is_certain: bool
-) -> Advice:
+) -> Finding:
     sql: tuple[str, ...] = (f"DROP INDEX CONCURRENTLY {index.quoted}",)
     if index.is_partitioned:
         hint += " A partitioned index cannot be dropped concurrently, so this briefly locks all partitions."
         sql = LOCK_TIMEOUT_SQL, f"DROP INDEX {index.quoted}"
-    return Advice(
-        check, database.name, index.label, evidence, hint, sql, severity="warning" if is_certain else "notice"
+    return check.describe(
+        database.name, index.label, evidence, hint, sql, severity=Severity.WARNING if is_certain else Severity.NOTICE
     )
 
 
@@ -134,7 +133,7 @@ def _sum_scans(database: DatabaseFacts, oid: int) -> tuple[int, int]:
     return sum(scans for scans, _ in counts), sum(rows for _, rows in counts)
 
 
-def check_missing_indexes(facts: ClusterFacts) -> Iterator[Advice | Unchecked]:
+def check_missing_indexes(facts: ClusterFacts) -> Iterator[Finding]:
     advised: dict[tuple[str, str, str], set[tuple[str, ...]]] = defaultdict(set)
     candidates = [(p, f"statement {key}, which was canceled repeatedly,", key) for p, key in facts.suggestions]
     for database in facts.databases.values():
@@ -154,18 +153,20 @@ def check_missing_indexes(facts: ClusterFacts) -> Iterator[Advice | Unchecked]:
                 continue
             has_large_scans = True
             if scans >= max(SCANS_MIN, index_scans[table.oid]):
-                yield Advice(
-                    Check.MISSING_INDEX, database.name, table.label,
+                yield Check.MISSING_INDEX.describe(
+                    database.name, table.label,
                     f"{scans:,} sequential scans on all nodes read {rows // scans:,} rows each, but no index follows "
                     "from the primary's most expensive statements",
                     "Find the statements, which may run on standbys, and examine them with EXPLAIN.",
-                    commands=("holdfast traffic queries",), severity="notice",
+                    commands=("holdfast traffic queries",), severity=Severity.NOTICE,
                 )  # fmt: skip
         if has_large_scans and database.statements.failures:
-            yield Unchecked((Check.MISSING_INDEX,), format_name(database.name), "; ".join(database.statements.failures))
+            yield Check.MISSING_INDEX.describe_failure(
+                format_name(database.name), "; ".join(database.statements.failures)
+            )
 
 
-def _advise_index(proposal: IndexProposal, statement: str, key: str) -> Advice:
+def _advise_index(proposal: IndexProposal, statement: str, key: str) -> Finding:
     basis = "according to the planner" if proposal.is_verified else "an estimate; hypopg would verify it"
     evidence = (
         f"{statement} scans {format_name(proposal.table)} sequentially, and would be {proposal.cost_ratio:.0f} times "
@@ -174,7 +175,7 @@ def _advise_index(proposal: IndexProposal, statement: str, key: str) -> Advice:
     hint = f"The build blocks neither reads nor writes. The index needs about {format_bytes(proposal.size_bytes)}."
     hint += " Save the statement in a file, and apply that with `holdfast migrate run`."
     remedy = ((), (f"holdfast check index migration {key}",)) if key else ((proposal.build_statement(),), ())
-    return Advice(Check.MISSING_INDEX, proposal.database, proposal.display_name, evidence, hint, *remedy)
+    return Check.MISSING_INDEX.describe(proposal.database, proposal.display_name, evidence, hint, *remedy)
 
 
 def build_migration(proposal: IndexProposal) -> str:

@@ -9,16 +9,15 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_bytes, format_period
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal
 from holdfast.health.tuning.advisor.facts import (
     LOCK_TIMEOUT_SQL,
-    Advice,
     Check,
     ClusterFacts,
     Relation,
     Table,
-    Unchecked,
     XminHolder,
 )
 
@@ -36,7 +35,7 @@ INDEX_BLOAT_MAX: Final = 0.6
 """Higher than for tables, because page splits alone can leave a B-tree half empty."""
 
 
-def check_wraparound(facts: ClusterFacts) -> Iterator[Advice]:
+def check_wraparound(facts: ClusterFacts) -> Iterator[Finding]:
     """Report databases at twice the age at which autovacuum starts to freeze them."""
     server = facts.server
     for check, noun, get_age, setting in (
@@ -51,20 +50,23 @@ def check_wraparound(facts: ClusterFacts) -> Iterator[Advice]:
                 f"autovacuum should have frozen it at {setting:,}{_name_oldest_holder(facts)}"
             )
             subject = format_name(database.name)
+            severity = Severity.ERROR if age >= AGE_MAX else Severity.WARNING
             hint = "End whatever holds back the xmin horizon first. VACUUM blocks neither reads nor writes."
             if not database.allows_connections:
                 hint = "The database refuses connections, so only autovacuum can freeze it. See what delays autovacuum."
-                yield Advice(check, None, subject, evidence, hint, ("SELECT * FROM pg_stat_progress_vacuum",))
+                yield check.describe(
+                    None, subject, evidence, hint, ("SELECT * FROM pg_stat_progress_vacuum",), severity=severity
+                )
                 continue
             tables = sorted(facts.databases[database.name].tables, key=get_age, reverse=True)
             old = [f"VACUUM (FREEZE) {t.quoted}" for t in tables if get_age(t) >= min(setting, AGE_MAX)]
             if tables and not old:
                 hint = "No permanent table is that old. End the sessions that have old temporary tables."
             sql = old if 0 < len(old) <= TABLES_MAX else ["VACUUM (FREEZE)"]
-            yield Advice(check, database.name, subject, evidence, hint, tuple(sql))
+            yield check.describe(database.name, subject, evidence, hint, tuple(sql), severity=severity)
 
 
-def check_sequences(facts: ClusterFacts) -> Iterator[Advice]:
+def check_sequences(facts: ClusterFacts) -> Iterator[Finding]:
     for database in facts.databases.values():
         for sequence in database.sequences:
             sign = 1 if sequence.limit > sequence.origin else -1
@@ -89,10 +91,10 @@ def check_sequences(facts: ClusterFacts) -> Iterator[Advice]:
                     "new bigint column in batches instead. Also widen the columns that reference it."
                 )
             subject = format_name(sequence.schema, sequence.name)
-            yield Advice(Check.SEQUENCE_LIMIT, database.name, subject, evidence, hint, (LOCK_TIMEOUT_SQL, *sql))
+            yield Check.SEQUENCE_LIMIT.describe(database.name, subject, evidence, hint, (LOCK_TIMEOUT_SQL, *sql))
 
 
-def check_xmin_horizon(facts: ClusterFacts) -> Iterator[Advice]:
+def check_xmin_horizon(facts: ClusterFacts) -> Iterator[Finding]:
     for holder in facts.server.holders:
         # A transaction is to blame if a table still has its debt after a VACUUM that ran during that transaction.
         blocked = [
@@ -111,10 +113,10 @@ def check_xmin_horizon(facts: ClusterFacts) -> Iterator[Advice]:
             evidence += f" by {format_name(holder.user)}" if holder.user and holder.age_s else ""
             evidence += f"; affected: {', '.join(blocked[:3])}" if blocked else ""
             subject = f"{holder.kind} {format_name(holder.name)}"
-            yield _add_release(Advice(Check.XMIN_HORIZON, holder.database, subject, evidence, ""), holder, facts)
+            yield _add_release(Check.XMIN_HORIZON.describe(holder.database, subject, evidence, ""), holder, facts)
 
 
-def _add_release(advice: Advice, holder: XminHolder, facts: ClusterFacts) -> Advice:
+def _add_release(advice: Finding, holder: XminHolder, facts: ClusterFacts) -> Finding:
     if holder.kind == "prepared transaction":
         hint = "Ask its transaction manager first: if the other participants committed, use COMMIT PREPARED instead."
         return replace(advice, hint=hint, sql=(f"ROLLBACK PREPARED {quote_literal(holder.name)}",))
@@ -137,7 +139,7 @@ def _add_release(advice: Advice, holder: XminHolder, facts: ClusterFacts) -> Adv
         hint = f"Session {holder.name} on {node} has the oldest snapshot. {hint}"
     start = "" if holder.started_at is None else f" AND xact_start = {quote_literal(holder.started_at)}"
     sql = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = {holder.name}{start}"
-    return replace(advice, hint=hint, sql=(sql,), node=node)
+    return replace(advice, hint=hint, sql=(sql,), sql_node=node)
 
 
 def _name_oldest_holder(facts: ClusterFacts) -> str:
@@ -150,25 +152,25 @@ def _has_debt(table: Table) -> bool:
     return table.dead_rows >= max(ROWS_MIN, 2 * table.vacuum_threshold)
 
 
-def check_vacuum(facts: ClusterFacts) -> Iterator[Advice]:
+def check_vacuum(facts: ClusterFacts) -> Iterator[Finding]:
     if not facts.server.is_autovacuum_on:
-        yield Advice(
-            Check.AUTOVACUUM_DISABLED, None, facts.primary, "autovacuum or track_counts is off",
+        yield Check.AUTOVACUUM_DISABLED.describe(
+            None, facts.primary, "autovacuum or track_counts is off",
             "Also remove any value that ALTER SYSTEM or postgres.parameters sets on a node.",
             commands=("holdfast config set autovacuum=on track_counts=on",),
         )  # fmt: skip
     for database in facts.databases.values():
         for table in database.tables:
             if not table.is_autovacuumed and not table.is_system:
-                yield Advice(
-                    Check.AUTOVACUUM_DISABLED, database.name, table.label,
+                yield Check.AUTOVACUUM_DISABLED.describe(
+                    database.name, table.label,
                     f"autovacuum_enabled is off, and the table has {table.dead_rows:,} dead rows",
                     "Keep the setting only if a job vacuums and analyzes the table.",
-                    (f"ALTER TABLE {table.quoted} RESET (autovacuum_enabled)",), severity="notice",
+                    (f"ALTER TABLE {table.quoted} RESET (autovacuum_enabled)",), severity=Severity.NOTICE,
                 )  # fmt: skip
             if _has_debt(table):
-                yield Advice(
-                    Check.VACUUM_DEBT, database.name, table.label,
+                yield Check.VACUUM_DEBT.describe(
+                    database.name, table.label,
                     f"it has {table.dead_rows:,} dead rows, and autovacuum starts at {table.vacuum_threshold:,.0f}; "
                     f"last vacuumed: {_format_ago(table.vacuumed_s_ago)}{_name_oldest_holder(facts)}",
                     "VACUUM blocks neither reads nor writes. If this recurs, raise autovacuum_vacuum_cost_limit.",
@@ -176,7 +178,7 @@ def check_vacuum(facts: ClusterFacts) -> Iterator[Advice]:
                 )  # fmt: skip
 
 
-def check_statistics(facts: ClusterFacts) -> Iterator[Advice]:
+def check_statistics(facts: ClusterFacts) -> Iterator[Finding]:
     for database in facts.databases.values():
         partition_rows: dict[int, float] = defaultdict(float)
         for table in database.tables:
@@ -200,8 +202,8 @@ def check_statistics(facts: ClusterFacts) -> Iterator[Advice]:
                 continue
             hint = "ANALYZE blocks neither reads nor writes."
             hint += " Schedule it, because autovacuum does not analyze partitioned tables." * table.is_partitioned
-            yield Advice(
-                Check.STALE_STATISTICS, database.name, table.label, evidence, hint, (f"ANALYZE {table.quoted}",)
+            yield Check.STALE_STATISTICS.describe(
+                database.name, table.label, evidence, hint, (f"ANALYZE {table.quoted}",)
             )
 
 
@@ -209,7 +211,7 @@ def _format_ago(seconds: float | None) -> str:
     return "not recorded" if seconds is None else f"{format_period(seconds)} ago"
 
 
-def check_bloat(facts: ClusterFacts) -> Iterator[Advice | Unchecked]:
+def check_bloat(facts: ClusterFacts) -> Iterator[Finding]:
     for database in facts.databases.values():
         # TOAST tables and some catalogs have no column statistics.
         tables = [t for t in database.tables if not t.is_system or t.width_bytes is not None]
@@ -221,7 +223,7 @@ def check_bloat(facts: ClusterFacts) -> Iterator[Advice | Unchecked]:
                 continue
             if relation.width_bytes is None and relation.rows > 0:
                 subject = f"{format_name(database.name)}.{relation.label}"
-                yield Unchecked((check,), subject, "a column has no statistics: run ANALYZE on the table")
+                yield check.describe_failure(subject, "a column has no statistics: run ANALYZE on the table")
                 continue
             needed_bytes = _estimate_size_bytes(relation, 24 if is_table else 8, facts.server.block_bytes)
             ratio_max = TABLE_BLOAT_MAX if is_table else INDEX_BLOAT_MAX
@@ -239,7 +241,7 @@ def check_bloat(facts: ClusterFacts) -> Iterator[Advice | Unchecked]:
                     "table while it runs, also on standbys: use a maintenance window, or pg_repack."
                 )
                 sql = LOCK_TIMEOUT_SQL, f"VACUUM (FULL, ANALYZE) {relation.quoted}"
-            yield Advice(check, database.name, relation.label, evidence, hint, sql)
+            yield check.describe(database.name, relation.label, evidence, hint, sql)
 
 
 def _estimate_size_bytes(relation: Relation, header_bytes: int, block_bytes: int) -> int:

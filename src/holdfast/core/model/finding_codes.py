@@ -1,0 +1,220 @@
+"""The codes of all findings, with their runbooks. Scripts and alerts use the codes, so they must not change."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+
+class Area(StrEnum):
+    """The subcommand of ``holdfast check`` that selects a finding."""
+
+    NOW = "now"
+    SETUP = "setup"
+    TUNING = "tuning"
+
+
+@dataclass(frozen=True, slots=True)
+class CodeGroup:
+    """Codes, separated by spaces, that share a page of the manual and a remedy for findings without a hint."""
+
+    codes: str
+    area: Area
+    page: str
+    remedy: str
+    is_symptom: bool = False
+    """True if another finding usually explains these, even a less severe one."""
+
+
+GROUPS: Final = (
+    CodeGroup(
+        "primary_failed no_primary",
+        Area.NOW,
+        "runbooks/primary-outage.md",
+        "Follow the instruction in the message. Do not promote a standby by hand.",
+    ),
+    CodeGroup(
+        "inodes temp_files archiver region_slot standby_slot slot wal_size data_growth disk_filling disk_full "
+        "writes_restricted",
+        Area.NOW,
+        "runbooks/disk-exhaustion.md",
+        "Free space or enlarge the volume. Do not remove files from pg_wal.",
+    ),
+    CodeGroup(
+        "operator_required process_failing storage_stalled process_stopped agent_unreachable dcs_not_writable "
+        "ha_loop_stalled proxy_unavailable configuration_invalid locale_missing tablespace_missing not_a_member "
+        "promoted_externally repair_failing rebuild_blocked restart_required standby_ahead wal_unverified",
+        Area.NOW,
+        "runbooks/findings.md",
+        "See the logs of the agent and of the server on that node.",
+    ),
+    CodeGroup(
+        "region_fenced region_promotion_pending region_diverged region_unpaired region_unreachable region_slot_lost "
+        "region_not_streaming region_lag",
+        Area.NOW,
+        "runbooks/disaster-recovery.md",
+        "Run `holdfast region status` in both regions.",
+    ),
+    CodeGroup(
+        "lock_holder",
+        Area.NOW,
+        "runbooks/high-latency.md",
+        "End the blocking transaction, and set idle_in_transaction_session_timeout and lock_timeout.",
+    ),
+    CodeGroup(
+        "crashing_query large_backend memory_low connections_exhausted",
+        Area.NOW,
+        "runbooks/memory-and-connections.md",
+        "Reduce the number of connections, or the memory that their statements use.",
+    ),
+    CodeGroup(
+        "replay_paused replay_delayed replay_conflict wal_receive_stalled replay_stalled write_burst slow_receive "
+        "slow_replay wal_receive_lag replay_backlog not_streaming",
+        Area.NOW,
+        "runbooks/rising-lag.md",
+        "Check the standby's server log, network and storage.",
+    ),
+    CodeGroup(
+        "slow_storage",
+        Area.NOW,
+        "runbooks/disk-exhaustion.md",
+        "Check the volume's IOPS limit and the kernel log.",
+    ),
+    CodeGroup(
+        "expensive_query slow_synchronous_standby long_query identical_queries full_scan",
+        Area.NOW,
+        "runbooks/high-latency.md",
+        "Find the statements with `holdfast traffic queries`, and examine them with EXPLAIN.",
+    ),
+    CodeGroup(
+        "checkpoint",
+        Area.NOW,
+        "runbooks/high-latency.md",
+        "Raise max_wal_size, so that checkpoints are rarer and slower, or the volume's IOPS limit.",
+    ),
+    CodeGroup(
+        "archiver_failing archiver_stalled wal_archive_failing wal_archive_lagging wal_archive_gap slot_lost "
+        "impostor_standby worker_down worker_unresponsive service_failed check_failed",
+        Area.NOW,
+        "runbooks/findings.md",
+        "See the log of the process that reports it.",
+    ),
+    CodeGroup(
+        "writes_blocked replication_stalled peer_unreachable zone_redundancy_lost cluster_degraded",
+        Area.NOW,
+        "runbooks/primary-outage.md",
+        "Restore the standbys or the voters that `holdfast status` shows as missing.",
+        is_symptom=True,
+    ),
+    CodeGroup(
+        "io_saturated",
+        Area.NOW,
+        "runbooks/disk-exhaustion.md",
+        "Tune the busiest query, or raise the volume's IOPS limit.",
+        is_symptom=True,
+    ),
+    CodeGroup(
+        "cpu_saturated",
+        Area.NOW,
+        "runbooks/high-latency.md",
+        "Tune the busiest query, limit its traffic class, or add CPUs.",
+        is_symptom=True,
+    ),
+    CodeGroup(
+        "pool_exhausted login_storm",
+        Area.NOW,
+        "runbooks/memory-and-connections.md",
+        "Look for a lock or a slow query first.",
+        is_symptom=True,
+    ),
+    CodeGroup(
+        "circuit_open reads_excluded admission_limited",
+        Area.NOW,
+        "runbooks/findings.md",
+        "The proxy lifts the restriction when its cause has ended.",
+        is_symptom=True,
+    ),
+    CodeGroup(
+        "not_examined proxy_not_checked",
+        Area.NOW,
+        "runbooks/findings.md",
+        "Make the component reachable, and run `holdfast check` again.",
+    ),
+    CodeGroup(
+        "game_day switchover_requested region_promoted primary_degraded policy_changed",
+        Area.NOW,
+        "admin/incidents.md",
+        "See `holdfast incident events` for that time.",
+    ),
+    CodeGroup(
+        "durability_setting durability_opt_out unlogged_tables commit_warning_hidden region_asynchronous",
+        Area.SETUP,
+        "runbooks/findings.md",
+        "Remove the setting, unless the data may be lost in a failover.",
+    ),
+    CodeGroup(
+        "config_rejected config_not_copied reload_failed settings_need_restart restart_needed setting_overridden "
+        "parameter_raised hba_edited unreadable_file upkeep_failed zone_not_applied collation_version_mismatch "
+        "agent_token_invalid certificate_invalid certificate_expiring proxy_warning",
+        Area.SETUP,
+        "runbooks/findings.md",
+        "Correct the configuration, then reload or restart the process.",
+    ),
+    CodeGroup(
+        "pending_restart",
+        Area.SETUP,
+        "runbooks/findings.md",
+        "See pending_restart in pg_settings, and the origin of the change.",
+    ),
+    CodeGroup(
+        "repository_unusable wal_retention_failed configuration_not_stored backup_job_failed "
+        "backup_verification_failed backup_overdue backup_restore_too_slow",
+        Area.SETUP,
+        "admin/backup.md",
+        "See `holdfast backup list` and the agent's log.",
+    ),
+    CodeGroup(
+        "delayed_standby_stalled",
+        Area.SETUP,
+        "admin/rescue.md",
+        "See the log of the delayed standby.",
+    ),
+    CodeGroup(
+        "consumer_stalled slot_not_ready",
+        Area.SETUP,
+        "admin/cdc.md",
+        "See `holdfast status slots`, and make the consumer catch up.",
+    ),
+    CodeGroup(
+        "holdfast_versions postgresql_versions etcd_versions etcd_version postgresql_programs backup_engine "
+        "discovery agent proxy region connection tls certificate_files certificate_expiry clock_skew open_files "
+        "memory_overcommit disk_space disk_inodes disk_encryption backup_repository etcd_health etcd_alarms "
+        "etcd_size etcd_permissions etcd_authentication etcd_members not_checked",
+        Area.SETUP,
+        "admin/doctor.md",
+        "Correct the host, and run `holdfast check setup` again.",
+    ),
+    CodeGroup(
+        "xid_wraparound multixact_wraparound sequence_limit xmin_horizon autovacuum_disabled vacuum_debt "
+        "stale_statistics table_bloat index_bloat invalid_index duplicate_index unused_index missing_index "
+        "shared_buffers hot_rows checkpoints write_headroom partitioning sharding scheduled_checks",
+        Area.TUNING,
+        "admin/advice.md",
+        "Remove the cause, and run `holdfast check tuning` again.",
+    ),
+)
+"""Causes precede their effects."""
+
+CODES: Final = {code: group for group in GROUPS for code in group.codes.split()}
+_RANKS: Final = {code: rank for rank, code in enumerate(CODES)}
+_OTHER_VERSION: Final = CodeGroup("", Area.NOW, "runbooks/findings.md", "See the log of the process that reports it.")
+
+
+def get_group(code: str) -> CodeGroup:
+    """Return the group of any code, because a process of another version may report one that is not listed."""
+    return CODES.get(code, _OTHER_VERSION)
+
+
+def get_rank(code: str) -> int:
+    return _RANKS.get(code, len(_RANKS))
