@@ -33,6 +33,7 @@ from holdfast.core.config.policy import NodeTags, Policy
 from holdfast.core.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
 from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
 from holdfast.core.model.api_version import API_PREFIX
+from holdfast.health.checks.metrics import FINDING_METRICS
 from holdfast.health.response.metrics import RESPONSE_METRICS
 from holdfast.health.statistics.metrics import STATISTICS_METRICS
 from holdfast.proxy.peers import create_peer_route
@@ -251,6 +252,7 @@ def render_metrics_page() -> str:
         ("Agents and witnesses", NODE_METRICS),
         ("Server and host statistics of agents", STATISTICS_METRICS),
         ("First response of agents", RESPONSE_METRICS),
+        ("Findings", FINDING_METRICS),
         ("The primary's agent", BACKUP_METRICS),
         ("All processes", (*POLICY_METRICS, *TLS_METRICS)),
     )

@@ -28,6 +28,7 @@ from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.core.model.role_lookup import ClientTrust, LoginCheck, LoginCheckResult, RoleLookup
 from holdfast.core.model.server_activity import ServerActivity
 from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.checks.types import ScheduledResults
 from holdfast.health.doctor.types import HostFacts
 from holdfast.health.response.types import NodeEvidence
 from holdfast.health.tuning.statements.types import ClusterStatements
@@ -71,6 +72,11 @@ OPERATIONS: Final = {
         "Sample the backends that need a CPU or a disk, and return what the proxies throttle.", response=ServerActivity
     ),
     "GET /evidence": Operation("Sample the server for a second, for `holdfast check now`.", response=NodeEvidence),
+    "GET /checks": Operation(
+        "Return the last results of the setup and tuning checks, which the primary's agent runs.",
+        {"refresh": "`true` repeats the checks, and waits up to 20 seconds for them."},
+        response=ScheduledResults,
+    ),
     "GET /role": Operation(
         "Return a role's SCRAM secret and the HBA rules. Internal to the proxies, which use `api.auth_token_file`.",
         {"name": "Name of the role."},

@@ -60,6 +60,7 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
+from holdfast.health.checks import service as checks
 from holdfast.health.doctor import service as doctor
 from holdfast.health.response import service as response
 from holdfast.health.slo.service import GameDayService
@@ -128,6 +129,7 @@ async def run_node(
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
         (statement_monitor := statements.StatementMonitor(instance)),
         DeadlockMonitor(agent, instance),
+        (scheduler := _create_check_scheduler(agent, responder)),
         RoleRepairService(agent, server),
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
         CertificateMonitor(settings, agent.findings, instance),
@@ -146,11 +148,11 @@ async def run_node(
     )
     routes = build_service_routes(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
-        statistics=statement_monitor, responder=responder, trials=trials,
+        statistics=statement_monitor, responder=responder, trials=trials, scheduler=scheduler,
     )  # fmt: skip
     try:
         metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
-        api = _create_node_api(agent, server, token, routes, *metrics)
+        api = _create_node_api(agent, server, token, routes, *metrics, scheduler.render_metrics)
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
         return await _run_until_stopped(process, api, remove_request, *(service.run for service in services))
     finally:
@@ -235,6 +237,15 @@ def _create_responder(
     return responder
 
 
+def _create_check_scheduler(agent: Agent, responder: response.FirstResponder) -> checks.CheckScheduler:
+    def is_responsible() -> bool:
+        state = agent.control.cluster_state
+        return state is not None and state.upstream_node == agent.settings.node.name
+
+    get_topology = _follow_topology(agent.settings, agent)
+    return checks.CheckScheduler(agent, get_topology, is_responsible, responder.pauses_background_work)
+
+
 def _create_slot_service(
     agent: Agent, instance: Instance, token: Tokens, configuration: config_service.ConfigService
 ) -> cdc.SlotService:
@@ -312,6 +323,7 @@ def build_service_routes(
     slots: cdc.SlotService | None = None,
     *,
     statistics: statements.StatementMonitor | None = None,
+    scheduler: checks.CheckScheduler | None = None,
     responder: response.FirstResponder | None = None,
     trials: canary.TrialService | None = None,
 ) -> list[ServiceRoute]:
@@ -339,6 +351,7 @@ def build_service_routes(
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
+        checks.build_route(scheduler),
         region_check.build_route(settings),
         *activity.build_routes(instance, lambda: None if responder is None else responder.get_write_restriction()),
         response.build_route(responder),

@@ -32,6 +32,7 @@ from holdfast.core.model.errors import (
     StoredStateError,
 )
 from holdfast.core.model.event import Event
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
@@ -403,9 +404,13 @@ class ClusterClient:
         """Return False if no process of the cluster is running."""
         return True
 
-    async def diagnose(self, reports: Mapping[str, NodeReport | None]) -> tuple[str, ...]:
+    async def diagnose(self, reports: Mapping[str, NodeReport | None]) -> tuple[Finding, ...]:
         """Describe crashing processes and nodes that fail to join."""
-        return tuple(f"{name}: ALARM: {report.alarm}" for name, report in reports.items() if report and report.alarm)
+        return tuple(
+            Finding("operator_required", Severity.ALARM, report.alarm, subject=name)
+            for name, report in reports.items()
+            if report and report.alarm
+        )
 
     def format_log_hint(self) -> str:
         return "see the agent and proxy logs"

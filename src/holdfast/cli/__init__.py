@@ -55,12 +55,13 @@ SUMMARIES = {
 _COMMANDS = {
     "adopt": ".adoption:adopt",
     "backup": ".backup:backup",
+    "check": ".check:check",
     "check consistency": ".check_consistency:consistency",
     "check failover": ".check_failover:failover",
     "check index": ".index:index",
-    "check now": ".diagnose:diagnose",
-    "check setup": ".doctor:doctor",
-    "check tuning": ".advise:advise",
+    "check now": ".check:now",
+    "check setup": ".check:setup",
+    "check tuning": ".check:tuning",
     "cluster certificates": ".certificates:certificates",
     "cluster dcs": ".dcs:dcs",
     "cluster game-day": ".slo:game_day",
@@ -177,7 +178,8 @@ class _TaskGroup(click.Group):
             self.commands = own.commands
             self.help = own.help
         elif own is not None:
-            own.epilog = "See also: " + ", ".join(f"holdfast {name} {child}" for child in self._children)
+            # The help lists the subcommands, which are imported only then.
+            own.format_epilog = self.format_commands  # type: ignore[method-assign]
             self.default_command = own
 
     def list_commands(self, ctx: click.Context) -> list[str]:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from pathlib import Path
+from textwrap import indent
 from typing import TYPE_CHECKING
 
 import click
@@ -14,7 +15,15 @@ import click
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.lost import print_clients
-from holdfast.cli.output import cluster_options, echo, expand_commands, format_timestamp, json_option, print_json
+from holdfast.cli.output import (
+    cluster_options,
+    echo,
+    expand_commands,
+    format_finding,
+    format_timestamp,
+    json_option,
+    print_json,
+)
 from holdfast.cli.playbook import render_steps
 from holdfast.cli.rules import print_timeline
 from holdfast.core.model.formatting import format_duration
@@ -315,6 +324,7 @@ def _serialize_incident(selected: Incident, objectives: ServiceObjectives) -> di
     return {
         **_summarize_incident(selected),
         **asdict(selected),
+        "causes": [cause.to_dict() for cause in selected.causes],
         "against_objectives": describe_against_objectives(objectives, selected),
         "slo_impact": slo_impact,
     }
@@ -334,11 +344,7 @@ def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
     _print_classes(selected, objectives)
     echo("\nProbable causes")
     for cause in selected.causes:
-        echo(f"  {cause.description}")
-        for text in cause.evidence:
-            echo(f"      {text}")
-        if cause.hint:
-            echo(f"      check {cause.hint}")
+        echo(indent(format_finding(cause), "  "))
     if not selected.causes:
         echo("  The event log shows no probable cause.")
     echo("\nRecent configuration changes")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
+from holdfast.core.model.findings import Finding, render_finding
 from holdfast.core.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
@@ -82,6 +83,10 @@ def echo(text: str = "", *, err: bool = False) -> None:
 def expand_commands(text: str) -> str:
     """Make the backquoted commands in a message ready to paste, with the current command name and cluster."""
     return _COMMAND.sub(lambda match: f"`{get_command_name()} {match[1]}{_format_cluster_option(match[1])}`", text)
+
+
+def format_finding(finding: Finding) -> str:
+    return "\n".join(render_finding(finding, expand_commands))
 
 
 _COMMAND = re.compile(r"`holdfast ([^`]+)`")

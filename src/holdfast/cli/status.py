@@ -14,13 +14,15 @@ import click
 from holdfast.api.procedure.rules import describe_status
 from holdfast.api.procedure.types import ProcedureState
 from holdfast.cli.backup import format_backup_status
+from holdfast.cli.check import format_counts, format_coverage
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import cluster_options, expand_commands, json_option, print_json
+from holdfast.cli.output import cluster_options, expand_commands, format_finding, json_option, print_json
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.quoting import escape_for_terminal
 from holdfast.core.model.region_health import RegionRole
 from holdfast.ha.zone_forecast import ZoneLossForecast
+from holdfast.health.checks.types import HealthReport
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -35,43 +37,43 @@ if TYPE_CHECKING:
 @json_option
 @click.pass_context
 def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
-    """Show the nodes, the quorum and the current fault tolerance. Exit with status 1 if the cluster is unhealthy."""
-    from holdfast.cluster.ops.status import read_status
+    """Show the nodes, the findings and the fault tolerance. Exit with status 1 if the cluster is unhealthy."""
+    from holdfast.health.checks.operations import collect_findings
 
     if watch:
         run_with_cluster(lambda cluster: _watch(cluster, as_json))
-    snapshot = run_with_cluster(read_status)
-    _show(snapshot, as_json)
-    ctx.exit(0 if snapshot.healthy else EXIT_FAILED)
+    snapshot, report = run_with_cluster(collect_findings)
+    _show(snapshot, report, as_json)
+    ctx.exit(0 if report.healthy else EXIT_FAILED)
 
 
 async def _watch(cluster: ClusterClient, as_json: bool) -> None:
     from rich.console import Console
     from rich.live import Live
 
-    from holdfast.cluster.ops.status import read_status
+    from holdfast.health.checks.operations import collect_findings
 
     interval_s = cluster.timeouts.local_watch_interval_ms / 1000
     console = Console()
     if as_json or not console.is_terminal:
         while True:
-            _show(await read_status(cluster), as_json)
+            _show(*await collect_findings(cluster), as_json)
             await asyncio.sleep(interval_s)
             await cluster.discover()
     with Live(console=console, auto_refresh=False) as live:
         while True:
-            live.update(_render_status(await read_status(cluster)), refresh=True)
+            live.update(_render_status(*await collect_findings(cluster)), refresh=True)
             await asyncio.sleep(interval_s)
             await cluster.discover()
 
 
-def _show(snapshot: ClusterStatus, as_json: bool) -> None:
+def _show(snapshot: ClusterStatus, report: HealthReport, as_json: bool) -> None:
     if as_json:
-        print_json(snapshot.to_dict())
+        print_json(snapshot.to_dict() | report.to_dict())
         return
     from rich.console import Console
 
-    Console(highlight=False).print(_render_status(snapshot), soft_wrap=True)
+    Console(highlight=False).print(_render_status(snapshot, report), soft_wrap=True)
 
 
 def _render_nodes(snapshot: ClusterStatus) -> Iterator[RenderableType]:
@@ -102,15 +104,18 @@ def _render_nodes(snapshot: ClusterStatus) -> Iterator[RenderableType]:
     yield from map(Text("  ").join, rows)
 
 
-def _render_status(snapshot: ClusterStatus) -> RenderableType:
+def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
+    counts = f" ({format_counts(report.findings)})" if report.findings else ""
     return Group(
         f"{snapshot.location}: {_format_state(snapshot)}",
         *_render_nodes(snapshot),
+        *(Text(escape_for_terminal(format_finding(f)), style=_STYLES.get(f.severity, "")) for f in report.findings),
         *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
-        Text("health      ok") if snapshot.healthy else Text("health      NOT OK", style="bold red"),
+        Text(f"health      ok{counts}") if report.healthy else Text(f"health      NOT OK{counts}", style="bold red"),
+        *map(Text, _format_section("", list(format_coverage(report)))),
         *([] if snapshot.region is None else [Text(f"region      {snapshot.region}")]),
         f"durability  {snapshot.durability or '-'}",
         f"tolerates   {snapshot.tolerates}",
@@ -146,6 +151,7 @@ def _format_state(snapshot: ClusterStatus) -> str:
     return f"epoch {snapshot.epoch}, {_PHASE_DESCRIPTIONS.get(snapshot.phase or '', snapshot.phase)}"
 
 
+_STYLES = {Severity.ALARM: "bold red", Severity.ERROR: "bold red", Severity.WARNING: "yellow"}
 _ANSWERS = {True: "yes", False: "no", None: "unknown"}
 _PHASE_DESCRIPTIONS = {
     "electing": "electing: standbys stop streaming, and the one with the most WAL is chosen",
@@ -168,12 +174,6 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
             yield f"PENDING RESTART {node.name}: {reasons} (run `holdfast restart --rolling --pending`)", "yellow"
         if node.isolated:
             yield f"ISOLATED {node.name}: {node.isolated}", "yellow"
-    for name, findings in (*((node.name, node.findings) for node in snapshot.nodes), *snapshot.findings.items()):
-        for finding in findings:
-            if any(problem.startswith(f"{name}: ") and str(finding) in problem for problem in snapshot.problems):
-                continue  # the problem also names the log file
-            style = "bold red" if finding.severity is Severity.ALARM else "yellow"
-            yield f"{finding.severity.name} {name}: {finding}", style
     for text in sorted(
         {text for node in snapshot.nodes if node.cache is not None for text in node.cache.missing_extensions}
     ):
@@ -182,10 +182,6 @@ def _collect_notices(snapshot: ClusterStatus) -> Iterator[tuple[str, str]]:
         yield f"last canary: {snapshot.last_canary}", ""
     for procedure in snapshot.procedures:
         yield describe_status(procedure), "" if procedure.state is ProcedureState.RUNNING else "yellow"
-    for text in snapshot.proxy_restrictions:
-        yield text, "yellow"
-    for problem in snapshot.problems:
-        yield problem, "bold red" if "ALARM" in problem else "yellow"
     if snapshot.running and not snapshot.supervised:
         yield f"the supervisor is not running: restart it with `holdfast up --dir {snapshot.location}`", "red"
     if snapshot.paused:

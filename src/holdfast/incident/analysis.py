@@ -12,11 +12,12 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_config import ConfigChange
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.event import Event
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.formatting import format_count, format_duration, pluralize
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.traffic_series import TrafficSeries, merge_traffic_series
 from holdfast.incident import slo_impact
-from holdfast.incident.causes import PossibleCause, Recommendation, build_recommendations, find_causes
+from holdfast.incident.causes import Recommendation, build_recommendations, find_causes
 from holdfast.incident.changes import RecentChange, list_recent_changes
 from holdfast.incident.failover_history import DEMOTION_KINDS, FailoverHistory, split_by_failover
 from holdfast.incident.forensics.lost.attribution import Attribution, attribute_transactions
@@ -74,7 +75,7 @@ class Incident:
     impact: ClientImpact | None
     """None if no proxy has reported."""
     losses: slo_impact.DataLoss
-    causes: tuple[PossibleCause, ...]
+    causes: tuple[Finding, ...]
     recommendations: tuple[Recommendation, ...]
     attribution: Attribution = field(default_factory=Attribution)
     """Clients whose transactions were interrupted."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from pydantic import JsonValue
@@ -11,10 +11,11 @@ from pydantic import JsonValue
 from holdfast.core.config.policy import Durability, Policy, ThrottlingMode
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.event import Event
+from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.formatting import format_duration
 from holdfast.core.model.node_report import HealthState
 from holdfast.incident.failover_history import FailoverHistory, format_policy_changes
-from holdfast.incident.forensics.capture.symptoms import SymptomKind, parse_symptoms
+from holdfast.incident.forensics.capture.symptoms import parse_symptoms
 
 RECENT_MS = 15 * 60 * 1000
 """Period before an incident in which symptoms and policy changes count as possible causes."""
@@ -27,15 +28,6 @@ _MAX_EVIDENCE = 6
 
 
 @dataclass(frozen=True, slots=True)
-class PossibleCause:
-    """Possible cause of an incident. ``hint`` tells the operator what to check."""
-
-    description: str
-    evidence: tuple[str, ...]
-    hint: str = ""
-
-
-@dataclass(frozen=True, slots=True)
 class Recommendation:
     """Recommended action, with a ready-to-run command if there is one."""
 
@@ -44,6 +36,7 @@ class Recommendation:
 
 
 class _CauseTemplate(NamedTuple):
+    code: str
     description: str
     hint: str
     drill: str
@@ -51,64 +44,78 @@ class _CauseTemplate(NamedTuple):
 
 _CAUSES_BY_RULE = {
     "health.process-gone": _CauseTemplate(
+        "dead",
         "PostgreSQL exited: it crashed, or was stopped by the OOM killer or an operator",
         "the end of the server log on {old}, and `journalctl -k` for killed processes",
         "primary-crash",
     ),
     "health.refused": _CauseTemplate(
+        "dead",
         "PostgreSQL and the agent were down while the host responded: a reboot, or killed processes",
         "`last -x` and `journalctl -b -1` on {old}",
         "host-loss",
     ),
     "health.other-directory": _CauseTemplate(
-        "the data directory was replaced", "recent changes to disks or directories on {old}", "lost-disk"
+        "dead", "the data directory was replaced", "recent changes to disks or directories on {old}", "lost-disk"
     ),
     "health.not-primary": _CauseTemplate(
+        "dead",
         "PostgreSQL was restarted or shut down while its agent was not working",
         "the logs of the server and of the agent on {old}",
         "database-freeze",
     ),
     "health.unreachable": _CauseTemplate(
+        "unreachable",
         "host, network or power failure: the node was unreachable on every path",
         "the console of {old}, its switch ports, and `journalctl -k -b -1` there",
         "power-loss",
     ),
     "health.disk-full": _CauseTemplate(
+        "disk_full",
         "the disk was full",
         "WAL retained for a standby or a stuck archiver, temporary files, and data growth",
         "disk-full",
     ),
     "health.storage-stall": _CauseTemplate(
+        "storage_stalled",
         "disk writes stalled",
         "`journalctl -k` on {old}, and the underlying storage (volume limits, failed paths)",
         "storage-stall",
     ),
     "health.no-commit": _CauseTemplate(
+        "hung",
         "PostgreSQL completed no commits, with no sign of a storage problem",
         "the server log on {old}, for wait events",
         "database-freeze",
     ),
     "health.no-connection": _CauseTemplate(
+        "hung",
         "PostgreSQL accepted no connections although the host responded",
         "the server log on {old}, and whether the postmaster was stopped or starved",
         "postmaster-freeze",
     ),
 }
-_GAME_DAY_CAUSE = PossibleCause("a game day injected the fault on purpose", (), "`holdfast cluster game-day history`")
+_GAME_DAY_CAUSE = Finding(
+    "game_day",
+    Severity.NOTICE,
+    "a game day injected the fault on purpose",
+    hint="See `holdfast cluster game-day history`.",
+)
 _DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STALLED.value, HealthState.DISK_FULL.value}
 """Health states that need not trigger a failover but may explain a later one."""
 
 
 def find_causes(
     history: FailoverHistory, incident_events: Sequence[Event], earlier_events: Sequence[Event]
-) -> tuple[PossibleCause, ...]:
+) -> tuple[Finding, ...]:
     """Return the possible causes, most likely first. The cause of a game day is known, so it is the only one."""
     if history.game_day:
         return (_GAME_DAY_CAUSE,)
     if history.former_region is not None:
         evidence = tuple(f"{e.source} {e.message}" for e in history.entries if e.kind == "region.promoted")
         cause = "a region switchover was requested" if history.switchover else "an operator promoted this region"
-        return (PossibleCause(cause, evidence, f"`holdfast incident events` in region {history.former_region}"),)
+        hint = f"See `holdfast incident events` in region {history.former_region}."
+        return (Finding("region_promoted", Severity.NOTICE, cause, "\n".join(evidence), hint),)
     opened = [e for e in incident_events if e.kind == "epoch.opened"]
     health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
     return (
@@ -121,14 +128,14 @@ def find_causes(
     )
 
 
-def _find_switchover_cause(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[PossibleCause]:
+def _find_switchover_cause(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Finding]:
     if history.switchover:
         begun = next(e for e in incident_events if e.kind == "switchover.started")
         evidence = f"{begun.source} was asked to switch over to {begun.detail.get('target')}"
-        yield PossibleCause("a switchover was requested", (evidence,))
+        yield Finding("switchover_requested", Severity.NOTICE, "a switchover was requested", evidence)
 
 
-def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]) -> Iterator[PossibleCause]:
+def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]) -> Iterator[Finding]:
     by_rule: dict[str, list[Event]] = {}
     for event in health_events:
         if event.rule in _CAUSES_BY_RULE and event.detail.get("about") == history.old_primary:
@@ -136,66 +143,43 @@ def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]
     for rule, events in sorted(by_rule.items(), key=lambda item: -len(item[1])):
         reason = _CAUSES_BY_RULE[rule]
         evidence = tuple(f"{e.source}: {e.detail.get('evidence')}" for e in events)
-        yield PossibleCause(reason.description, evidence, reason.hint.format(old=history.old_primary))
-
-
-_CAUSES_BY_SYMPTOM: dict[str, tuple[str, str]] = {
-    SymptomKind.LOCKS.value: (
-        "sessions were blocked by locks",
-        "the blocking session's transaction, idle_in_transaction_session_timeout and lock_timeout",
-    ),
-    SymptomKind.LONG_QUERY.value: (
-        "long-running statements",
-        "their `EXPLAIN` output on {new}, and pg_stat_statements",
-    ),
-    SymptomKind.IDENTICAL_QUERIES.value: (
-        "most active sessions ran the same statement",
-        "its `EXPLAIN` output on {new}, and which clients send it concurrently",
-    ),
-    SymptomKind.FULL_SCAN.value: (
-        "a large table was scanned sequentially: an index may be missing",
-        "`EXPLAIN` output on {new} for the statements that use the table",
-    ),
-    SymptomKind.CHECKPOINT.value: (
-        "a checkpoint kept the disk busy",
-        "log_checkpoints output, max_wal_size and checkpoint_completion_target",
-    ),
-    SymptomKind.MEMORY.value: ("memory ran out", "`free`, work_mem times sessions, swap, the limit of the cgroup"),
-    SymptomKind.PENDING_RESTART.value: (
-        "changed settings were pending a restart, and take effect when the node restarts",
-        "pending_restart in pg_settings, and the origin of the change",
-    ),
-}
-"""Description and hint for each kind of symptom."""
+        hint = f"Check {reason.hint.format(old=history.old_primary)}."
+        yield Finding(
+            reason.code, Severity.ALARM, reason.description, "\n".join(evidence), hint, history.old_primary or ""
+        )
 
 
 _SYMPTOM_DELAY_MS = 5000
 """Grace period: a diagnostic snapshot can take seconds and may be recorded after the failover has ended."""
 
 
-def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> Iterator[PossibleCause]:
-    evidence: dict[str, dict[str, None]] = {}
-    for symptom_kind, text in _collect_symptoms(history, events):
-        evidence.setdefault(symptom_kind, {})[text] = None
-    for symptom_kind, (description, hint) in _CAUSES_BY_SYMPTOM.items():
-        if symptom_kind in evidence:
-            advice = hint.format(new=history.new_primary or "a standby")
-            yield PossibleCause(description, tuple(evidence[symptom_kind])[:_MAX_EVIDENCE], advice)
+def _find_symptom_causes(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Finding]:
+    """Yield the newest finding of each code and subject, with the others as evidence."""
+    groups: dict[tuple[str, str], list[Finding]] = {}
+    for finding in _collect_symptoms(history, events):
+        groups.setdefault((finding.code, finding.subject), []).append(finding)
+    causes = []
+    for newest, *others in groups.values():
+        evidence = [newest.detail, *(f"{f.detail}: {f.message}" for f in others if f.message != newest.message)]
+        causes.append(replace(newest, detail="\n".join(evidence[:_MAX_EVIDENCE])))
+    yield from sort_findings(causes)
 
 
-def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iterator[tuple[str, str]]:
-    """Yield the kind and text of each symptom that the old primary recorded until the failover ended."""
+def _collect_symptoms(history: FailoverHistory, events: Sequence[Event]) -> Iterator[Finding]:
+    """Yield the findings that the old primary recorded until the failover ended, newest first."""
     since_ms = history.began_at_ms - RECENT_MS
     until_ms = history.began_at_ms + (history.serving_ms or RECENT_MS) + _SYMPTOM_DELAY_MS
-    for event in events:
+    for event in reversed(events):
+        # A periodic check during the failover shows its effects.
+        is_earlier_check = event.kind == "health.observed" and event.time_ms < history.began_at_ms
         if (
-            event.kind == "primary.symptoms_detected"
+            (is_earlier_check or event.kind == "primary.symptoms_detected")
             and event.source == history.old_primary
             and since_ms <= event.time_ms <= until_ms
         ):
             ago = _format_offset(history.began_at_ms - event.time_ms)
-            for symptom_kind, message in parse_symptoms(event.detail.get("symptoms")):
-                yield symptom_kind, f"{event.source}, {ago}: {message}"
+            for finding in parse_symptoms(event.detail.get("symptoms")):
+                yield replace(finding, subject=finding.subject or event.source, detail=f"seen by {event.source}, {ago}")
 
 
 def _format_offset(ms: float) -> str:
@@ -203,24 +187,50 @@ def _format_offset(ms: float) -> str:
 
 
 _PRESSURES = (
-    ("cpu_waits_percent", CPU_PRESSURE_PERCENT, "CPU pressure was high", "`ps` and pg_stat_statements"),
-    ("io_waits_percent", IO_PRESSURE_PERCENT, "I/O pressure was high", "`iostat -x`, checkpoints and vacuum"),
-    ("memory_waits_percent", MEMORY_PRESSURE_PERCENT, "memory pressure was high", "`free`, work_mem and swap"),
-    ("sessions_percent", SESSIONS_PERCENT, "nearly all connections were in use", "application pool sizes"),
+    (
+        "cpu_saturated",
+        "cpu_waits_percent",
+        CPU_PRESSURE_PERCENT,
+        "CPU pressure was high",
+        "`ps` and pg_stat_statements",
+    ),
+    (
+        "io_saturated",
+        "io_waits_percent",
+        IO_PRESSURE_PERCENT,
+        "I/O pressure was high",
+        "`iostat -x`, checkpoints and vacuum",
+    ),
+    (
+        "memory_low",
+        "memory_waits_percent",
+        MEMORY_PRESSURE_PERCENT,
+        "memory pressure was high",
+        "`free`, work_mem and swap",
+    ),
+    (
+        "connections_exhausted",
+        "sessions_percent",
+        SESSIONS_PERCENT,
+        "nearly all connections were in use",
+        "application pool sizes",
+    ),
 )
 
 
-def _find_load_causes(checks: Sequence[Event]) -> Iterator[PossibleCause]:
-    for name, limit, description, hint in _PRESSURES:
+def _find_load_causes(checks: Sequence[Event]) -> Iterator[Finding]:
+    for code, name, limit, description, hint in _PRESSURES:
         matching = [(e, reading) for e in checks for reading in _get_readings(e) if _get_metric(reading, name) >= limit]
         if matching:
             event, reading = max(matching, key=lambda pair: _get_metric(pair[1], name))
-            yield PossibleCause(description, (f"{event.source}: {reading.get('message')}",), hint)
+            yield Finding(
+                code, Severity.WARNING, description, f"{event.source}: {reading.get('message')}", f"Check {hint}."
+            )
 
 
 def _find_prior_degradation(
     history: FailoverHistory, events: Sequence[Event], health_events: Sequence[Event]
-) -> Iterator[PossibleCause]:
+) -> Iterator[Finding]:
     since_ms = history.began_at_ms - RECENT_MS
     until_ms = max((e.time_ms for e in health_events), default=history.began_at_ms)
     matching = [
@@ -238,10 +248,12 @@ def _find_prior_degradation(
             f"{e.detail.get('evidence')}"
             for e in matching[-3:]
         )
-        yield PossibleCause("the primary was degraded before it failed", evidence, "what changed at that time")
+        yield Finding(
+            "primary_degraded", Severity.WARNING, "the primary was degraded before it failed", "\n".join(evidence)
+        )
 
 
-def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Event]) -> Iterator[PossibleCause]:
+def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Event]) -> Iterator[Finding]:
     evidence: list[str] = []
     for event in earlier_events:
         if event.kind == "policy.changed" and history.began_at_ms - event.time_ms <= RECENT_MS:
@@ -251,8 +263,11 @@ def _find_policy_changes(history: FailoverHistory, earlier_events: Sequence[Even
             ago = format_duration(history.began_at_ms - event.time_ms)
             evidence.append(f"{ago} before: {text}")
     if evidence:
-        yield PossibleCause(
-            "the policy was changed shortly before", tuple(evidence[-_MAX_EVIDENCE:]), "`holdfast incident events`"
+        yield Finding(
+            "policy_changed",
+            Severity.NOTICE,
+            "the policy was changed shortly before",
+            "\n".join(evidence[-_MAX_EVIDENCE:]),
         )
 
 
@@ -318,7 +333,7 @@ def _recommend_for_clients(refused: int, unknown: int, policy: Policy | None) ->
         )
 
 
-_OVERLOAD_SYMPTOMS = {SymptomKind.LONG_QUERY.value, SymptomKind.IDENTICAL_QUERIES.value, SymptomKind.FULL_SCAN.value}
+_OVERLOAD_SYMPTOMS = {"long_query", "identical_queries", "full_scan"}
 
 
 def _recommend_for_load(
@@ -326,14 +341,14 @@ def _recommend_for_load(
 ) -> Iterator[Recommendation]:
     if history.game_day:
         return
-    symptom_kinds = {symptom_kind for symptom_kind, _ in _collect_symptoms(history, events)}
+    codes = {finding.code for finding in _collect_symptoms(history, events)}
     statuses = {e.detail.get("state") for e in events if _is_recent_health_event(history, e)}
-    if symptom_kinds & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
+    if codes & _OVERLOAD_SYMPTOMS or HealthState.OVERLOADED.value in statuses:
         yield Recommendation(
             "The primary was overloaded: make sure that all clients connect through a proxy, which can throttle them",
             _format_policy_command(policy, admission=True, throttling=ThrottlingMode.ON),
         )
-    if SymptomKind.LOCKS.value in symptom_kinds:
+    if "lock_holder" in codes:
         yield Recommendation(
             "A session held locks that blocked others: set `idle_in_transaction_session_timeout` and `lock_timeout` "
             "for its role (ALTER ROLE … SET)"

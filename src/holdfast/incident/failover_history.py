@@ -196,7 +196,7 @@ def _build_entry(event: Event, began_at_ms: float) -> HistoryEntry:
         message=format_event(event),
         rule=event.rule,
         rule_description=describe_rule(event.rule) if event.rule is not None else None,
-        evidence=(*evidence, *(message for _, message in parse_symptoms(event.detail.get("symptoms")))),
+        evidence=(*evidence, *(finding.message for finding in parse_symptoms(event.detail.get("symptoms")))),
     )
 
 
@@ -272,6 +272,7 @@ class _TemplateFields(dict[str, str]):
 
 _FAILOVER_TEMPLATES = {
     "health_status.changed": "considers {about} {state}: {evidence}",
+    "health.observed": "found serious problems in its periodic check",
     "primary.symptoms_detected": "recorded a diagnostic snapshot of PostgreSQL because {reason}",
     "switchover.started": "was asked to switch over to {target}{requested_by}",
     "policy.changed": "received a policy change{requested_by}: {changed}",

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from holdfast import __version__
 from holdfast.core.model.client_identity import ClientIdentity, InterruptedOutcome
+from holdfast.core.model.findings import render_finding
 from holdfast.core.model.formatting import format_count, format_duration
 from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
 from holdfast.incident.analysis import Incident, compute_incident_slo_impact, describe_against_objectives
@@ -303,8 +304,8 @@ def _build_tiles(incident: Incident) -> list[_Tile]:
 def _render_causes(incident: Incident) -> list[str]:
     lines = []
     for cause in incident.causes:
-        lines.append(f"- **{cause.description}**" + (f" (check {cause.hint})" if cause.hint else ""))
-        lines += [f"  - {text}" for text in cause.evidence]
+        title, *details = render_finding(cause)
+        lines += [f"- **{title}**", *(f"  - {text.strip()}" for text in details)]
     return lines or ["The event log shows no possible cause."]
 
 

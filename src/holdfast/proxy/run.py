@@ -817,7 +817,7 @@ class Proxy:
             "epoch": self.routing.epoch,
             "primary": primary.node if primary is not None else None,
             "switchover_target": cluster_state.switchover_target if cluster_state is not None else None,
-            "findings": [str(finding) for finding in findings],
+            "findings": [finding.to_dict() for finding in findings],
             "clients": len(self.clients),
             "unauthenticated": {"connections": len(self.pending_logins), "evicted": self.pending_logins.evicted},
             "login_storm_waiters": self.login_throttle.storm_waiters,

@@ -274,7 +274,7 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
     asyncio.run(quarantine_query())
     assert [entry["id"] for entry in run_json("quarantine", "list", *place)] == [query.id]
     until(
-        lambda: "QUARANTINE" in "".join(running.status()["proxy_restrictions"]),
+        lambda: "QUARANTINE" in str(running.status()["proxy_restrictions"]),
         "status shows it",
         deadline_s=DEADLINE_S,
     )
@@ -320,7 +320,7 @@ def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_p
     proved = not has_unreplicated_commits(running)
     assert (crash["nothing_lost"], crash["old_primary"]) == (proved, planned["new_primary"])
     shown_output = run_json("incident", "show", crash["number"], "--rto", "30s", *running.config)
-    assert shown_output["causes"][0]["description"].startswith("PostgreSQL exited")
+    assert shown_output["causes"][0]["message"].startswith("PostgreSQL exited")
     assert sum(each["held"] for each in shown_output["impact"]["classes"]) == shown_output["impact"]["held"] > 0
     assert sum(part["ms"] for part in shown_output["phases"]) == pytest.approx(
         shown_output["history"]["serving_ms"], abs=2
@@ -518,9 +518,10 @@ def test_read_only_token_permits_exactly_the_commands_that_only_read(running: Ru
 
 def test_doctor_reaches_every_process(running: Running) -> None:
     running.wait_until_healthy()
-    results = json.loads(holdfast("doctor", *running.config, "--json").stdout)["results"]
+    results = json.loads(holdfast("doctor", *running.config, "--json").stdout)["findings"]
     # The clocks are left out because their comparison needs prompt responses, and the rest describes the test's host.
-    assert {r["status"] for r in results if r["area"] in ("reachability", "tls")} == {"passed"}, results
+    codes = "discovery", "agent", "proxy", "connection", "tls", "certificate_files", "certificate_expiry"
+    assert {r["severity"] for r in results if r["code"] in codes} == {"passed"}, results
     assert not [result for result in results if result["code"] == "not_checked"]
     subjects = {(result["code"], result["subject"]) for result in results}
     for node in ("n1", "n2", "n3"):
@@ -571,7 +572,8 @@ def test_second_proxy_is_discovered_and_named_after_it_is_killed(running: Runnin
                 process.send_signal(ending)
         if ending is signal.SIGKILL:
             status = running.status()
-            assert (status["healthy"], status["findings"][f"proxy {second}"][0]["code"]) == (False, "proxy_unavailable")
+            assert not status["healthy"]
+            assert ("proxy_unavailable", f"proxy {second}") in [(f["code"], f["subject"]) for f in status["findings"]]
             assert second in run_json("ramp", "show", *running.config, status=1)["unreachable"]
     assert running.wait_until_healthy()["proxies"] == [first]
 
@@ -613,7 +615,7 @@ def test_crashing_node_is_reported_while_others_serve(running: Running) -> None:
         assert_refused(holdfast("up", "--dir", running.root), "the cluster is running without ", *fragments)
         running.write("without one node")
         (problem,) = running.status(local=True)["problems"]
-        assert all(word in problem for word in fragments)
+        assert all(word in "{subject}: {message} {hint}".format(**problem) for word in fragments)
         assert broken in holdfast("status", "--dir", running.root).stdout
     finally:
         settings.write_text(original)

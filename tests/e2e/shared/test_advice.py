@@ -61,9 +61,9 @@ async def test_advise_reports_a_warning_in_its_exit_status(cluster: LocalCluster
     options = "--json", "--skip", "duplicate_index"
     done = await asyncio.to_thread(runner.holdfast, "advise", "--dir", cluster.layout.root, *options)
     report = json.loads(done.stdout)
-    assert not report["unchecked"]
-    assert not [item for item in report["advice"] if item["check"] == "duplicate_index"]
-    assert done.returncode == any(item["severity"] == "warning" for item in report["advice"])
+    assert not [item for item in report["findings"] if item["severity"] == "unknown"]
+    assert not [item for item in report["findings"] if item["code"] == "duplicate_index"]
+    assert done.returncode == any(item["severity"] == "warning" for item in report["findings"])
 
 
 @pytest.mark.extended
@@ -80,5 +80,5 @@ async def test_advise_lists_the_index_for_a_repeatedly_canceled_statement(cluste
             await wait_for_events(cluster, lambda events: any(event.kind == "index.suggested" for event in events))
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
-    (advice,) = [item for item in (await advise(cluster)).advice if item.check is Check.MISSING_INDEX]
+    (advice,) = [item for item in await advise(cluster) if item.code == Check.MISSING_INDEX and item.commands]
     assert (advice.subject, advice.commands[0][:25]) == ("public.sold (i)", "holdfast check index migration ")

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from contextlib import AsyncExitStack
 
 import pytest
 
+from holdfast.core.model.findings import Finding
 from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.health.checks.operations import collect_findings
 from holdfast.health.response.operations import diagnose
-from holdfast.health.response.types import Problem
-from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader
+from tests.support.cli import runner
+from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, wait_until_healthy
 from tests.support.installations import oldest_and_newest, version_id
 
 pytestmark = [
@@ -30,12 +34,12 @@ async def test_lock_holder_and_paused_standby_are_named(cluster: LocalCluster) -
         row = await (await holder.execute("SELECT pg_backend_pid(), pg_advisory_xact_lock(1), 'secret'")).fetchone()
         assert row is not None
         waiting = asyncio.create_task(waiter.execute("SELECT pg_advisory_xact_lock(1)"))
-        problems: dict[tuple[str | None, str], Problem] = {}
+        problems: dict[tuple[str | None, str], Finding] = {}
         await operator.execute("SELECT pg_wal_replay_pause()")
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 while not {(primary, "lock_holder"), (standby, "replay_paused")} <= problems.keys():
-                    problems = {(p.node, p.cause): p for p in (await diagnose(cluster)).problems}
+                    problems = {(p.subject, p.code): p for p in (await diagnose(cluster))[1]}
         finally:
             await operator.execute("SELECT pg_wal_replay_resume()")
             await holder.execute("ROLLBACK")
@@ -43,3 +47,32 @@ async def test_lock_holder_and_paused_standby_are_named(cluster: LocalCluster) -
     message = problems[primary, "lock_holder"].message
     assert f"backend {row[0]}, idle in a transaction" in message
     assert "secret" not in message
+
+
+async def test_status_and_check_agree_and_an_error_blocks_no_operation(cluster: LocalCluster) -> None:
+    async def run(command: str) -> set[str]:
+        done = await asyncio.to_thread(runner.holdfast, command, "--dir", cluster.layout.root, "--json")
+        report = json.loads(done.stdout)
+        assert (done.returncode, report["healthy"]) == (1, False), report
+        return {finding["code"] for finding in report["findings"]}
+
+    await wait_until_healthy(cluster)
+    lock = "SELECT pg_advisory_xact_lock(1)"
+    async with AsyncExitStack() as stack:
+        holder, *waiters = [await stack.enter_async_context(await connect(cluster.write_dsn)) for _ in range(3)]
+        await holder.execute("CREATE TABLE twice (id int PRIMARY KEY); CREATE INDEX ON twice (id)")
+        await holder.execute("BEGIN")
+        await holder.execute(lock)
+        waiting = asyncio.gather(*(waiter.execute(lock) for waiter in waiters))
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                _, report = await collect_findings(cluster, refresh=True)
+                while report.healthy or not report.ready or "duplicate_index" not in str(report):
+                    _, report = await collect_findings(cluster)
+            assert report.findings[0].code == "lock_holder"
+            assert await run("status") >= {"lock_holder", "duplicate_index"}
+            await wait_until_healthy(cluster)
+        finally:
+            await holder.execute("ROLLBACK")
+            await waiting
+            await holder.execute("DROP TABLE twice")

@@ -38,7 +38,7 @@ async def test_status_names_the_query_that_saturates_a_server(cluster: LocalClus
         lines: list[str] = []
         while not any("generate_series" in line for line in lines):
             await asyncio.sleep(0.2)
-            lines = [line for line in (await read_status(cluster)).proxy_restrictions if line.startswith("THROTTLED")]
+            lines = [f.message for f in (await read_status(cluster)).proxy_restrictions if "THROTTLED" in f.message]
             lines = [line for line in lines if ("read-only port" in line) == (port == "read")]
         stop.set()
     assert "ms of CPU time per execution" in lines[0]

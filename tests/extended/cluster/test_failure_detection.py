@@ -22,7 +22,7 @@ from holdfast.core.model.node_report import HealthState
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.deploy.sandbox.layout import remove_cluster
 from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
-from holdfast.incident.forensics.capture.symptoms import SymptomKind, parse_symptoms
+from holdfast.incident.forensics.capture.symptoms import parse_symptoms
 from holdfast.incident.operations import read_incident_log
 from holdfast.postgres.installation import Installation
 from tests.support.e2e.fixtures import (
@@ -68,7 +68,11 @@ async def test_frozen_postmaster_is_detected_as_hung_although_sessions_work(clus
 
 
 def symptoms_of(event: Event) -> dict[str, str]:
-    return dict(parse_symptoms(event.detail.get("symptoms"))) if event.kind == "primary.symptoms_detected" else {}
+    return (
+        {f.code: f.message for f in parse_symptoms(event.detail.get("symptoms"))}
+        if event.kind == "primary.symptoms_detected"
+        else {}
+    )
 
 
 async def test_symptoms_are_reported_although_primary_accepts_no_connections(cluster: LocalCluster) -> None:
@@ -93,14 +97,13 @@ async def test_symptoms_are_reported_although_primary_accepts_no_connections(clu
         for each in (held, *others):
             await each.close()
     await wait_for_events(
-        cluster, lambda result: any(SymptomKind.LOCKS.value in symptoms_of(e) for e in result if e.epoch >= epoch)
+        cluster, lambda result: any("lock_holder" in symptoms_of(e) for e in result if e.epoch >= epoch)
     )
     incident = (await read_incident_log(cluster)).incidents[-1]
-    causes = {cause.description: cause.evidence for cause in incident.causes}
-    (evidence,) = causes["sessions were blocked by locks"]
-    assert evidence.startswith(f"{leader}, ")
-    assert "2 sessions blocked by session " in evidence
-    assert "idle in transaction" in evidence
+    (cause,) = (cause for cause in incident.causes if cause.code == "lock_holder")
+    assert cause.subject == leader
+    assert "2 sessions waited " in cause.message
+    assert "idle in a transaction" in cause.message
 
 
 async def test_stalled_replication_raises_alarm_without_failover(cluster: LocalCluster) -> None:
@@ -114,7 +117,7 @@ async def test_stalled_replication_raises_alarm_without_failover(cluster: LocalC
             await wait_for_health_state(cluster, HealthState.REPLICATION_STALLED, 3)
             assert not writing.done()
             problems = (await read_status(cluster)).problems
-            assert any(t.startswith(f"ALARM {leader}: replication stalled: ") for t in problems)
+            assert any((p.code, p.subject) == ("replication_stalled", leader) for p in problems)
             state = await read_cluster_state(cluster)
             assert (state.epoch, state.leader) == (before.epoch, before.leader)
         async with asyncio.timeout(TIMEOUT_S):
@@ -132,7 +135,7 @@ async def test_full_shared_disk_raises_alarm_without_failover(cluster: LocalClus
             r.health_status.requires_failover for r in (await cluster.fetch_reports()).values() if r and r.health_status
         )
         problems = (await read_status(cluster)).problems
-        assert any(t.startswith(f"ALARM {leader}: disk full: ") for t in problems)
+        assert any((p.code, p.subject) == ("disk_full", leader) for p in problems)
         assert (await read_cluster_state(cluster)).epoch == before.epoch
 
 

@@ -424,7 +424,7 @@ async def test_operator_can_hold_and_end_ramp(pair: Pair) -> None:
         await asyncio.sleep(1.5)  # long enough for another step
         assert admission(cluster).limiter.limit == limit
         assert any(
-            "RAMP of epoch 2" in warning and "HELD" in warning for warning in describe_restrictions(pair.proxy.status())
+            "RAMP of epoch 2" in f.message and "HELD" in f.message for f in describe_restrictions(pair.proxy.status())
         )
         await cluster.dcs.put(KEYS.ramp_request, RampRequest(2, RampAction.END).to_json())
         await until(lambda: admission(cluster).ramp is None)

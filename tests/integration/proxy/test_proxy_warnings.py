@@ -17,7 +17,7 @@ pytestmark = pytest.mark.live
 
 
 def warning_text(proxy: Proxy) -> str:
-    return "\n".join(describe_restrictions(proxy.status()))
+    return "\n".join(map(str, describe_restrictions(proxy.status())))
 
 
 @pytest.mark.extended
@@ -34,7 +34,8 @@ async def test_nearly_full_pool_is_reported_until_it_recovers(cluster: Cluster, 
         assert not warning_text(proxy)
         (full_event,) = await cluster.wait_for_events("pool.")
         assert f"POOL of {USER} in app (class normal, write port): 100 % " in warning_text(proxy)
-        assert "over 10 s, 1 session waiting; raise proxy.default_pool_size" in warning_text(proxy)
+        assert "over 10 s, 1 session waiting. HINT: " in warning_text(proxy)
+        assert "raise proxy.default_pool_size" in warning_text(proxy)
     labels = {"port": "write", "user": USER, "database": "app", "class": "normal"}
     assert (full_event.kind, full_event.detail) == (
         "pool.nearly-full",

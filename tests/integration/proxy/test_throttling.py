@@ -131,7 +131,7 @@ async def test_waiting_executions_leave_the_pool_to_other_statements(
     assert await fetch(await overload.connect(), "select 1") == 1
     assert len(await overload.list_blocked()) == 3
     assert overload.cluster.proxy is not None
-    (line,) = (line for line in describe_restrictions(overload.cluster.proxy.status()) if "THROTTLED" in line)
+    (line,) = (f.message for f in describe_restrictions(overload.cluster.proxy.status()) if "THROTTLED" in f.message)
     assert "(3 running, 10 waiting): it saturated a server" in line
     await overload.blocker.execute("commit")
 

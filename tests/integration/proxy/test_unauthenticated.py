@@ -182,7 +182,7 @@ async def test_commit_tracking_reports_a_missing_or_wrong_token(
     proxy, path = await cluster.start(), cluster.tmp_path / "token"
     assert not describe_restrictions(proxy.status())
     proxy.configure(cluster.settings(agent_token_file=None))
-    assert "proxy.agent_token_file is not set" in describe_restrictions(proxy.status())[0]
+    assert "proxy.agent_token_file is not set" in str(describe_restrictions(proxy.status())[0])
     with pytest.raises(ConfigurationError, match=r"proxy\.agent_token_file: cannot read"):
         proxy.configure(cluster.settings(agent_token_file=path))
     agent = HttpServer({}, [HttpRoute("POST", "/outcomes", outcomes, ["right"])])
@@ -214,4 +214,4 @@ async def test_failed_background_task_is_restarted_and_shown(cluster: Cluster, m
     monkeypatch.setattr(ImpactMonitor, "sample", look)
     proxy = await cluster.start()
     await asyncio.wait_for(restarted.wait(), 30)
-    assert 'background service "ImpactMonitor" failed' in describe_restrictions(proxy.status())[0]
+    assert 'background service "ImpactMonitor" failed' in str(describe_restrictions(proxy.status())[0])

@@ -157,7 +157,7 @@ async def test_stopped_worker_is_reported_but_keeps_its_clients_and_delays_no_ot
     os.kill(pid, signal.SIGSTOP)
     await asyncio.gather(*(service.connect() for _ in range(12)))
     assert (await service.get("/health")).status == 200
-    await service.wait_for_status(lambda status: "worker 1 does not respond" in "".join(status["findings"]))
+    await service.wait_for_status(lambda status: "worker 1 does not respond" in str(status["findings"]))
     os.kill(pid, signal.SIGCONT)
     assert await fetch(client, "select 1") == 1
 
@@ -168,7 +168,7 @@ async def test_worker_that_cannot_start_is_reported_and_its_connections_are_serv
     await service.start(tls_cert_file=certificate, tls_key_file=key)
     key.unlink()
     os.kill(await service.find_pid(1), signal.SIGKILL)
-    await service.wait_for_status(lambda status: "It could not start" in "".join(status["findings"]))
+    await service.wait_for_status(lambda status: "It could not start" in str(status["findings"]))
     await asyncio.gather(*(service.connect(sslmode="require") for _ in range(12)))
 
     for expected in (b"the port is in use", b"proxy.tls_"):
@@ -186,7 +186,7 @@ async def test_reloaded_client_limit_applies_to_the_sum_and_to_a_replacement(ser
     first = await service.connect(1)
     service.configure(max_client_conn=1, workers=3)
     service.process.send_signal(signal.SIGHUP)
-    await service.wait_for_status(lambda status: "proxy.workers" in "".join(status["findings"]))
+    await service.wait_for_status(lambda status: "proxy.workers" in str(status["findings"]))
     service.path.write_text("invalid")
     with pytest.raises(psycopg.errors.ConfigFileError):
         await service.console("reload")

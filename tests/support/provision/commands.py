@@ -8,8 +8,9 @@ from __future__ import annotations
 
 ROUTINE = (
     ("status", "health +ok"),
-    ("check setup", "etcd: (3 warnings, )?\\d+ passed"),  # `Workstation.run_doctor` checks which warning is acceptable
-    ("check now || test $? = 1", "no problem was found\\n|runbook: "),
+    ("check setup", "total: .*\\d+ passed"),  # `Workstation.run_doctor` checks which warning is acceptable
+    ("check now || test $? = 1", "no problem was found\\n|RUNBOOK: "),
+    ("check || test $? -le 2", "the setup and the tuning were checked|still running"),
     ("check failover", "pg-prod-0"),
     ("status slots", "has no logical slots"),
     ("cluster monitoring export monitoring", "cluster .*: pg-prod-01, pg-prod-02, pg-prod-03, .*:\\d+"),

@@ -69,15 +69,15 @@ class Workstation:
         """
         done = self.attempt(f"holdfast check setup --json {options}")
         assert done.stdout, done.stderr
-        results: list[dict[str, str]] = json.loads(done.stdout)["results"]
+        results: list[dict[str, str]] = json.loads(done.stdout)["findings"]
         findings = [
             result
             for result in results
-            if result["status"] != "passed"
-            and (result["area"] not in ("limits", "disks") or result["code"] == "not_checked")
-            and (result["code"], result["status"]) != ("clock_skew", "unknown")  # the host is too busy to tell
+            if result["severity"] != "passed"
+            and not result["code"].startswith(("open_files", "memory_overcommit", "disk_"))
+            and (result["code"], result["severity"]) != ("clock_skew", "unknown")  # the host is too busy to tell
             and result["code"] != "etcd_permissions"  # a defect of the installed etcd release
-            and (result["code"], result["status"]) != ("backup_repository", "warning")  # the hosts share no storage
+            and (result["code"], result["severity"]) != ("backup_repository", "warning")  # the hosts share no storage
         ]
         assert (findings, done.returncode) == ([], 0), results
         return results

@@ -72,12 +72,11 @@ async def test_long_command_repeats_request_that_timed_out(cluster: ClusterClien
 
 async def test_primary_is_unknown_if_neither_etcd_nor_agents_respond(tmp_path: Path) -> None:
     async with serve_routes(tmp_path) as cluster:
-        status = await read_status(cluster)
-        diagnosis = await diagnose(cluster)
+        status, findings = await diagnose(cluster)
     assert status.tolerates.startswith("unknown")
     assert status.nodes[0].streaming is None
-    assert diagnosis.problems == ()
-    assert any("the primary is unknown" in line for line in diagnosis.unchecked)
+    assert {finding.code for finding in findings} == {"agent_unreachable", "proxy_unavailable", "not_examined"}
+    assert any("the primary is unknown" in finding.message for finding in findings)
 
 
 async def test_commands_name_the_nodes_whose_state_is_unknown() -> None:

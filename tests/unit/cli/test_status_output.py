@@ -19,6 +19,7 @@ from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import CacheReport
 from holdfast.ha.zone_forecast import ZoneLossForecast
+from holdfast.health.checks.types import HealthReport
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
@@ -35,7 +36,9 @@ STATUS = ClusterStatus(
 
 def render(status: ClusterStatus) -> list[str]:
     page = io.StringIO()
-    Console(file=page, width=200, highlight=False).print(_render_status(status))
+    Console(file=page, width=200, highlight=False).print(
+        _render_status(status, HealthReport(status.healthy, tuple(status.list_findings())))
+    )
     return page.getvalue().splitlines()
 
 
@@ -120,28 +123,43 @@ def test_hints_include_selected_directory(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_problems_and_alarms_are_shown_once() -> None:
-    dead = "n3: does not stay up (exit status 2): no such setting; its log is /data/n3/log/agent.log"
-    alarm = "n2: ALARM: the cluster state is outdated: run `holdfast cluster dcs rebuild`; its log is /data/log"
+    dead = Finding(
+        "process_failing",
+        Severity.WARNING,
+        "n3: does not stay up (exit status 2): no such setting; its log is /data/n3/log/agent.log",
+        subject="n3",
+    )
+    alarm = Finding("operator_required", Severity.ALARM, "the cluster state is outdated", subject="n2")
     nodes = (
         PRIMARY,
         replace(CLONING, alarm="the cluster state is outdated: run `holdfast cluster dcs rebuild`"),
     )
     lines = render(replace(STATUS, problems=(dead, alarm), nodes=nodes))
-    assert dead in lines
+    assert f"WARNING n3: {dead.message} [process_failing]" in lines
     assert sum("ALARM" in line for line in lines) == 1
 
 
 def test_finding_that_is_also_a_problem_is_shown_once_for_each_node() -> None:
     finding = Finding("repair_failing", Severity.ALARM, "PostgreSQL fails to start", "No memory.", "Fix it.")
-    problem = f"n2: ALARM: {finding}; see /data/log"
+    problem = replace(finding, subject="n2", detail="See /data/log.")
     nodes = tuple(replace(node, findings=(finding,)) for node in STATUS.nodes)
     lines = render(replace(STATUS, problems=(problem,), nodes=nodes))
-    assert [line for line in lines if "ALARM" in line] == [f"ALARM n1: {finding}", problem]
+    assert [line for line in lines if "ALARM" in line] == [
+        f"ALARM {node}: {finding.message} [repair_failing]" for node in ("n2", "n1")
+    ]
+    assert "  DETAIL: See /data/log." in lines
 
 
 def test_proxy_restrictions_are_shown() -> None:
     message = "the proxy only probes n3, for 1.2 s now: 5 connections in a row came to nothing"
-    assert message in render(replace(STATUS, proxy_restrictions=(message,)))
+    lines = render(replace(STATUS, proxy_restrictions=(Finding("circuit_open", Severity.WARNING, message),)))
+    assert f"WARNING: {message} [circuit_open]" in lines
+    assert "health      ok (1 warning)" in lines
+
+
+def test_error_makes_a_ready_cluster_unhealthy() -> None:
+    status = replace(STATUS, problems=(Finding("lock_holder", Severity.ERROR, "2 sessions wait"),))
+    assert "health      NOT OK (1 error)" in render(status)
 
 
 def test_policy_changes_are_shown_in_input_syntax() -> None:
@@ -170,6 +188,8 @@ def test_narrow_terminal_shortens_no_cell(
 ) -> None:
     monkeypatch.setenv("COLUMNS", columns)
     name = "pg-prod-01.eu-central-1.databases.example.com"
-    _show(replace(STATUS, primary=name, nodes=(replace(PRIMARY, name=name), CLONING)), as_json=False)
+    _show(
+        replace(STATUS, primary=name, nodes=(replace(PRIMARY, name=name), CLONING)), HealthReport(True), as_json=False
+    )
     row = capsys.readouterr().out.splitlines()[2]
     assert row.split() == [name, "primary", "3", "3:0/5000000", "-", "leader", "alive", "5001"]

@@ -218,8 +218,8 @@ def test_forecast_of_a_standby_region_describes_its_promotion() -> None:
 def test_diagnosis_of_a_standby_region_names_its_findings_instead_of_a_missing_primary() -> None:
     facts = ClusterFacts(None, {"n1": NodeFacts(NodeEvidence())}, region=replace(STREAMING, role=RegionRole.STANDBY))
     assert find_problems(facts) == ()
-    findings = [("n1", Finding("region_diverged", Severity.ALARM, "diverged"))]
-    assert [problem.cause for problem in find_problems(replace(facts, findings=findings))] == ["region_diverged"]
+    findings = [Finding("region_diverged", Severity.ALARM, "diverged", subject="n1")]
+    assert [problem.code for problem in find_problems(replace(facts, findings=findings))] == ["region_diverged"]
 
 
 @given(st.integers(0, 2**43))

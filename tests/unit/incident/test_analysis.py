@@ -119,8 +119,8 @@ def test_asynchronous_failover_without_report_has_unknown_losses() -> None:
 def test_likeliest_cause_comes_first_with_evidence_and_hint() -> None:
     incident = build_incident(PLAIN)
     first = incident.causes[0]
-    assert first.description.startswith("host, network or power failure")
-    assert first.evidence == ("n2: as the test says", "n3: as the test says")
+    assert first.message.startswith("host, network or power failure")
+    assert first.detail.splitlines() == ["n2: as the test says", "n3: as the test says"]
     assert "n1" in first.hint
     assert incident.recommendations[-1].command == "holdfast lab drill run power-loss"
 
@@ -137,7 +137,7 @@ def test_earlier_resource_pressure_is_a_cause() -> None:
     signs = [
         dataclasses.replace(busy, at_ms=busy.at_ms, rule="health.slow", detail={**busy.detail, "readings": [reading]})
     ]
-    names = [c.description for c in build_incident([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
+    names = [c.message for c in build_incident([*BEFORE, *signs, *failover(0, "n1", "n2", 2)]).causes]
     assert names[1:] == ["CPU pressure was high", "the primary was degraded before it failed"]
 
 
@@ -146,16 +146,16 @@ def test_only_recent_policy_change_is_a_cause() -> None:
         return event(at, "n1", "policy.changed", 1, None, changes={"durability": "asynchronous"})
 
     recent = build_incident([*BEFORE, changed(-60_000), *failover(0, "n1", "n2", 2)])
-    assert recent.causes[-1].evidence == ("1 min 0 s before: durability = asynchronous",)
+    assert recent.causes[-1].detail.splitlines() == ["1 min 0 s before: durability = asynchronous"]
     old = build_incident([CREATED, changed(-86_400_000), SERVING, *failover(0, "n1", "n2", 2)])
-    assert not any("policy" in c.description for c in old.causes)
+    assert not any("policy" in c.message for c in old.causes)
 
 
 def test_switchover_has_request_as_cause_and_no_recommendations() -> None:
     started = event(0, "n1", "switchover.started", 1, None, target="n2")
     rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
     incident = build_incident([*BEFORE, started, *rest])
-    assert [c.description for c in incident.causes] == ["a switchover was requested"]
+    assert [c.message for c in incident.causes] == ["a switchover was requested"]
     assert incident.recommendations == ()
     assert incident.summary[0] == "Switchover from n1 to n2."
 
@@ -203,7 +203,7 @@ def test_game_day_is_the_only_cause_of_its_incident() -> None:
     before = [*BEFORE, changed, health_event(-800, "n2", "overloaded"), health_event(-700, "n2", "healthy")]
     assert len(build_incident([*before, *failover(0, "n1", "n2", 2)]).causes) > 1
     incident = build_incident([*before, event(-20, "n1", "game_day.started", 1), *failover(0, "n1", "n2", 2)])
-    assert ["game day" in cause.description for cause in incident.causes] == [True]
+    assert ["game day" in cause.message for cause in incident.causes] == [True]
     assert incident.recommendations == ()
 
 

@@ -1,11 +1,16 @@
-"""Status messages about the restrictions that a proxy applies and the resources it lacks."""
+"""Findings about the restrictions that a proxy applies and the resources it lacks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
+from pydantic import ValidationError
+
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import pluralize
+from holdfast.core.model.json_record import get_adapter
 from holdfast.core.model.server_activity import WINDOW_SAMPLES, ThrottleRule
 
 _THROTTLE_REASONS: Mapping[str, str] = {
@@ -15,10 +20,12 @@ _THROTTLE_REASONS: Mapping[str, str] = {
 }
 
 
-def describe_restrictions(proxy_status: Mapping[str, Any], texts: Mapping[str, str] | None = None) -> tuple[str, ...]:
+def describe_restrictions(
+    proxy_status: Mapping[str, Any], texts: Mapping[str, str] | None = None
+) -> tuple[Finding, ...]:
     """Describe the restrictions in a proxy's ``/status``. ``texts`` has the throttled queries by fingerprint."""
     return (
-        *(f"WARNING proxy: {finding}" for finding in proxy_status.get("findings", ())),
+        *map(_parse_finding, proxy_status.get("findings", ())),
         *_describe_logins(proxy_status.get("login_storm_waiters", 0)),
         *_describe_breakers(proxy_status["breakers"]),
         *_describe_quarantine(proxy_status["quarantine"]),
@@ -34,25 +41,41 @@ def describe_restrictions(proxy_status: Mapping[str, Any], texts: Mapping[str, s
     )
 
 
-def _describe_logins(waiters: int) -> Iterator[str]:
+def _parse_finding(value: object) -> Finding:
+    try:
+        finding: Finding = get_adapter(Finding).validate_python(value)
+    except ValidationError:  # an older proxy sends text
+        return Finding("proxy_warning", Severity.WARNING, str(value))
+    # No operation depends on these findings.
+    return replace(finding, severity=Severity.ERROR) if finding.is_serious else finding
+
+
+def _describe_logins(waiters: int) -> Iterator[Finding]:
     if waiters:
-        yield f"LOGINS are paced: up to {waiters} clients were logging in at once"
+        message = f"LOGINS are paced: up to {waiters} clients were logging in at once"
+        hint = "Make the clients reuse connections, and back off."
+        yield Finding("login_storm", Severity.WARNING, message, hint=hint, action="the proxy paces logins")
 
 
-def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[str]:
+def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[Finding]:
     for b in breakers:
         if b["since_ms"] is not None:
             since = f"circuit breaker for {b['node']} open for {b['since_ms'] / 1000:.1f} s"
-            yield f"{since}: {b['failures']} consecutive connections failed"
+            message = f"{since}: {b['failures']} consecutive connections failed"
+            yield Finding(
+                "circuit_open", Severity.WARNING, message, hint="Check the server and the proxy's access to it."
+            )
 
 
-def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[str]:
+def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[Finding]:
     for s in queries:
         counts = f"{s['in_flight']} running, {s['waiting']} waiting, {s['refused']} refused"
-        yield f"QUARANTINE {s['id']} ({s['state']}; {counts}): `holdfast traffic quarantine list` shows the statement"
+        message = f"QUARANTINE {s['id']} ({s['state']}; {counts})"
+        hint = "`holdfast traffic quarantine list` shows the statement. Correct it before you release it."
+        yield Finding("crashing_query", Severity.WARNING, message, hint=hint, action="the query is restricted")
 
 
-def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
+def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[Finding]:
     for limit in state.get("limits", ()):
         subject = f"class {limit['class']}"
         if limit["query"] is not None:
@@ -67,17 +90,21 @@ def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> 
             if limit["rule"] == ThrottleRule.EXPENSIVE:
                 amount = f"{min(limit['limit'], state['cpus']):g} of {state['cpus']:g} CPUs"
             line = f"THROTTLED {subject} to {amount} ({limit['running']} running, {limit['waiting']} waiting): {reason}"
-        yield f"{line}: {texts[limit['query']]}" if limit["query"] in texts else line
+        message = f"{line}: {texts[limit['query']]}" if limit["query"] in texts else line
+        hint = "Add the missing index or change the query; see `holdfast check tuning`."
+        action = "" if state["mode"] == "observe" else "the proxy limits it"
+        yield Finding("expensive_query", Severity.WARNING, message, hint=hint, action=action)
 
 
-def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[str]:
+def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[Finding]:
     for s in standbys:
         if s["replay_lsn"] is not None and not s["eligible"] and s["exclusions"]:
             lag = "too far" if s["lag_ms"] is None else f"{s['lag_ms'] / 1000:.1f} s"
-            yield f"{s['node']} is excluded from reads: it is {lag} behind"
+            message = f"{s['node']} is excluded from reads: it is {lag} behind"
+            yield Finding("reads_excluded", Severity.NOTICE, message, subject=s["node"])
 
 
-def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
+def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[Finding]:
     """Describe an active ramp or limit, if statements are waiting or were recently rejected."""
     ramp = state["ramp"]
     refused = state.get("recent_rejected", 0)
@@ -91,10 +118,13 @@ def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[str]:
     else:
         rule = f"the {port} port enforces the policy's class limits"
     if details:
-        yield f"{rule}; {', '.join(details)} (`holdfast traffic ramp show`)"
+        severity = Severity.WARNING if refused else Severity.NOTICE
+        yield Finding(
+            "admission_limited", severity, f"{rule}; {', '.join(details)}", hint="See `holdfast traffic ramp show`."
+        )
 
 
-def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[str]:
+def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[Finding]:
     if not pool.get("nearly_full"):
         return
     waiting_text = f", {pluralize(pool['waiting'], 'session')} waiting" if pool["waiting"] else ""
@@ -103,4 +133,6 @@ def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[str]:
         hint = f"the server accepts only {pool['open']} connections: raise its max_connections, or shorten transactions"
     else:
         hint = "raise proxy.default_pool_size if the server has spare capacity, or shorten transactions"
-    yield f"POOL of {pool['user']} in {pool['database']} (class {pool['class']}, {port} port): {used}; {hint}"
+    message = f"POOL of {pool['user']} in {pool['database']} (class {pool['class']}, {port} port): {used}"
+    hint = f"Look for a lock or a slow query first. Otherwise, {hint}."
+    yield Finding("pool_exhausted", Severity.WARNING, message, hint=hint, action="sessions wait in the proxy")

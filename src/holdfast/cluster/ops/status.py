@@ -98,7 +98,11 @@ class VoterStatus:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and working proxies."""
+    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and working proxies.
+
+    Operations wait for ``healthy``, so it ignores load, application errors and advice. What operators see is
+    `holdfast.health.checks.types.HealthReport`.
+    """
 
     location: str
     """The name of the cluster, or the directory of a local one."""
@@ -129,9 +133,9 @@ class ClusterStatus:
     planned_switchover: PlannedSwitchover | None
     blockers: tuple[str, ...]
     """Conditions that would block a failover now, or that reduce fault tolerance."""
-    proxy_restrictions: tuple[str, ...]
+    proxy_restrictions: tuple[Finding, ...]
     """Active circuit breakers, quarantines, admission limits and pool shortages in the proxies."""
-    problems: tuple[str, ...]
+    problems: tuple[Finding, ...]
     """The last errors of crashing processes and of nodes that fail to join."""
     policy: dict[str, Any] = field(default_factory=dict)
     """All effective policy settings; empty while the DCS is unavailable."""
@@ -157,6 +161,13 @@ class ClusterStatus:
     """In a standby region, the node that streams from the other region."""
     connection_strings: ConnectionStrings | None = None
     """For the read-write port; None if no proxy is known."""
+
+    def list_findings(self) -> list[Finding]:
+        """Return everything that the agents and the proxies report, each with its subject."""
+        by_name = {node.name: node.findings for node in self.nodes} | self.findings
+        named = [replace(finding, subject=name) for name, findings in by_name.items() for finding in findings]
+        known = {(problem.code, problem.subject) for problem in self.problems}  # these say more, such as the log file
+        return [*self.problems, *(f for f in named if (f.code, f.subject) not in known), *self.proxy_restrictions]
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -343,13 +354,15 @@ async def _read_throttled(cluster: ClusterClient, responses: Sequence[ProxyRespo
 
 def describe_all_restrictions(
     responses: Sequence[ProxyResponse], texts: Mapping[str, str] | None = None
-) -> tuple[str, ...]:
-    """Describe the restrictions of every proxy, each with the proxy's name if there are several."""
+) -> tuple[Finding, ...]:
+    """Describe the restrictions of every proxy, each with the proxy's name."""
     return tuple(
-        f"{text} [proxy {response.proxy.name}]" if len(responses) > 1 else text
+        replace(finding, detail=f"Reported by proxy {response.proxy.name}.")
+        if finding.subject
+        else replace(finding, subject=f"proxy {response.proxy.name}")
         for response in responses
         if response.status is not None
-        for text in describe_restrictions(response.status, texts)
+        for finding in describe_restrictions(response.status, texts)
     )
 
 
@@ -365,7 +378,7 @@ def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[Finding, ..
     proxy = response.status
     if not response.was_queried:
         hint = f"It {response.problem}."
-        return (Finding("proxy_not_checked", Severity.WARNING, "the proxy cannot be checked from here", hint),)
+        return (Finding("proxy_not_checked", Severity.UNKNOWN, "the proxy cannot be checked from here", hint),)
     if proxy is None:
         return (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
     alarm = None
@@ -397,16 +410,25 @@ def _describe_wait(
     return f"{text} (for {longest_ms // 1000} s so far)" if text is not None and longest_ms >= 1000 else text
 
 
-def _describe_primary_alarms(reports: NodeReports) -> list[str]:
+def _describe_primary_alarms(reports: NodeReports) -> list[Finding]:
     """Describe faults of the primary that a failover would not fix."""
     statuses = [r.health_status for r in reports.values() if r is not None and r.health_status is not None]
     by_kind = {v.state: v for v in statuses if not v.requires_failover and v.state in _OPERATOR_HINTS}
-    return [f"ALARM {v.member.node}: {v.state.value}: {v.reason}; {_OPERATOR_HINTS[v.state]}" for v in by_kind.values()]
+    return [
+        Finding(
+            v.state.name.lower(),
+            Severity.ALARM,
+            f"{v.state.value}: {v.reason}",
+            hint=_OPERATOR_HINTS[v.state],
+            subject=v.member.node,
+        )
+        for v in by_kind.values()
+    ]
 
 
 _OPERATOR_HINTS = {
-    HealthState.DISK_FULL: "free disk space: no standby is known to have free space on another disk",
-    HealthState.REPLICATION_STALLED: "commits are blocked: check the standbys",
+    HealthState.DISK_FULL: "Free disk space: no standby is known to have free space on another disk.",
+    HealthState.REPLICATION_STALLED: "Commits are blocked: check the standbys.",
 }
 
 

@@ -52,7 +52,7 @@ CONSOLE_INTERVALS_S = {
     "status": 1,
     "traffic": 1,
     "readiness": 3,
-    "diagnosis": 10,
+    "findings": 5,
     "queries": 10,
     "slo": 10,
     "incidents": 10,

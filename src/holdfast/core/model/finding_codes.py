@@ -29,7 +29,7 @@ class CodeGroup:
 
 GROUPS: Final = (
     CodeGroup(
-        "primary_failed no_primary",
+        "dead unreachable hung no_primary",
         Area.NOW,
         "runbooks/primary-outage.md",
         "Follow the instruction in the message. Do not promote a standby by hand.",
@@ -103,7 +103,7 @@ GROUPS: Final = (
     CodeGroup(
         "writes_blocked replication_stalled peer_unreachable zone_redundancy_lost cluster_degraded",
         Area.NOW,
-        "runbooks/primary-outage.md",
+        "runbooks/findings.md",
         "Restore the standbys or the voters that `holdfast status` shows as missing.",
         is_symptom=True,
     ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any
@@ -98,21 +98,21 @@ def sort_findings(findings: Iterable[Finding]) -> tuple[Finding, ...]:
     return tuple(sorted(findings, key=rank))
 
 
-def render_finding(finding: Finding) -> Iterator[str]:
-    """Yield the lines of a finding. The caller must escape them for its medium."""
+def render_finding(finding: Finding, expand: Callable[[str], str] = str) -> Iterator[str]:
+    """Yield the lines of a finding. ``expand`` completes backquoted commands; SQL is not passed to it."""
     subject = f" {finding.subject}" if finding.subject else ""
     database = "" if finding.database is None else f" in database {format_name(finding.database)}"
-    yield f"{finding.severity.name}{subject}{database}: {finding.message} [{finding.code}]"
+    yield f"{finding.severity.name}{subject}{database}: {expand(finding.message)} [{finding.code}]"
     if finding.severity is Severity.PASSED:
         return
-    yield from (f"  DETAIL: {line}" for line in finding.detail.splitlines())
+    yield from (f"  DETAIL: {expand(line)}" for line in finding.detail.splitlines())
     if finding.action:
         yield f"  AUTOMATIC ACTION: {finding.action}"
-    yield f"  HINT: {finding.remedy}"
+    yield f"  HINT: {expand(finding.remedy)}"
     if finding.sql_node is not None:
         yield f"    -- on {finding.sql_node}"
     yield from (f"    {statement};" for statement in finding.sql)
-    yield from (f"    `{command}`" for command in finding.commands)
+    yield from ("    " + expand(f"`{command}`").strip("`") for command in finding.commands)
     yield f"  RUNBOOK: {finding.runbook}"
 
 

@@ -18,6 +18,7 @@ from pydantic import JsonValue
 
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import NodeReport
 from holdfast.deploy.sandbox import prerequisites
 from holdfast.deploy.sandbox.configs import build_client_settings, build_topology, compute_settings_hash, write_configs
@@ -45,6 +46,8 @@ from holdfast.deploy.sandbox.processes import find_postmaster, open_process_grou
 from holdfast.deploy.sandbox.servers import find_servers, make_plan
 from holdfast.deploy.sandbox.startup_progress import PRIMARY_STATUS_TEXT, StallClock, describe_node
 from holdfast.deploy.sandbox.supervisor_plan import RunFiles, SupervisorState
+from holdfast.ha.health_checks import find_finding
+from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.system.files import write_atomically
 
 if TYPE_CHECKING:
@@ -225,8 +228,20 @@ class LocalCluster(ClusterClient):
     def is_running(self) -> bool:
         return self.is_supervised() or self.has_running_processes()
 
-    async def diagnose(self, reports: Mapping[str, NodeReport | None]) -> tuple[str, ...]:
-        return tuple(map(str, await self.diagnostics.find_problems(reports)))
+    async def diagnose(self, reports: Mapping[str, NodeReport | None]) -> tuple[Finding, ...]:
+        alarms = {finding.subject: finding for finding in await super().diagnose(reports)}
+        for name, report in reports.items():
+            if report is not None and (failing := find_finding(report, {REPAIR_FAILING})) is not None:
+                alarms.setdefault(name, replace(failing, subject=name))
+        findings = [
+            replace(f, detail=f"{f.detail} See {self.layout.agent_log(n)}.".lstrip()) for n, f in alarms.items()
+        ]
+        for problem in await self.diagnostics.find_problems({n: r for n, r in reports.items() if n not in alarms}):
+            hint = f"See {problem.log_file}."
+            findings.append(
+                Finding("process_failing", Severity.WARNING, problem.message, hint=hint, subject=problem.process_name)
+            )
+        return tuple(findings)
 
     @property
     def diagnostics(self) -> Diagnostics:

@@ -50,6 +50,7 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
         overcommit_mode=overcommit_mode,
         postgres=postgres,
         disks=tuple(disks.values()),
+        disk_limits_bytes=(settings.thresholds.disk_full_bytes, settings.thresholds.disk_low_bytes),
         certificate=certificate,
         backup_repository=settings.backup.repository if isinstance(settings, NodeSettings) else None,
         second_repository=settings.backup.second.repository if isinstance(settings, NodeSettings) else None,

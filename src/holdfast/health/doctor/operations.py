@@ -85,7 +85,8 @@ async def _query_agent(cluster: ClusterClient, name: str) -> AgentFacts:
         return AgentFacts(problem=str(error))
     facts = AgentFacts(host, clock_offset_s=(host.finished_at_s - time.time(), host.started_at_s - sent_at_s))
     with suppress(HoldfastError):  # an agent has no report until it has reached etcd
-        return replace(facts, region=(await cluster.agent_client(name).fetch_report()).region)
+        report = await cluster.agent_client(name).fetch_report()
+        return replace(facts, region=report.region, findings=report.findings)
     return facts
 
 

@@ -1,20 +1,18 @@
-"""The checks of ``holdfast check setup``. A missing fact gives the status "unknown", never "passed"."""
+"""The checks of ``holdfast check setup``. A missing fact gives the severity "unknown", never "passed"."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
-from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.model.etcd_facts import EtcdFacts
+from holdfast.core.model.finding_codes import Area
+from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.dcs.etcd_version import SECURE_RELEASES, parse_version, survives_kill
 from holdfast.health.doctor.types import (
     CertificateFacts,
-    CheckArea,
-    CheckResult,
-    CheckStatus,
     ClusterFacts,
     DiskFacts,
     HostFacts,
@@ -32,68 +30,65 @@ MIN_FREE_INODES: Final = 100
 QUOTA_WARNING_PERCENT: Final = 80
 MIN_ETCD_VOTERS: Final = 3
 
-Results = Iterator[CheckResult]
+Results = Iterator[Finding]
 
 
 @dataclass(frozen=True, slots=True)
 class _Check:
-    area: CheckArea
     code: str
     subject: str
 
-    def passed(self, message: str) -> CheckResult:
-        return CheckResult(self.area, self.code, CheckStatus.PASSED, self.subject, message)
+    def passed(self, message: str) -> Finding:
+        return Finding(self.code, Severity.PASSED, message, subject=self.subject)
 
-    def unknown(self, message: str, hint: str) -> CheckResult:
-        return CheckResult(self.area, self.code, CheckStatus.UNKNOWN, self.subject, message, hint)
+    def unknown(self, message: str, hint: str) -> Finding:
+        return Finding(self.code, Severity.UNKNOWN, message, hint=hint, subject=self.subject)
 
-    def warning(self, message: str, hint: str) -> CheckResult:
-        return CheckResult(self.area, self.code, CheckStatus.WARNING, self.subject, message, hint)
+    def warning(self, message: str, hint: str) -> Finding:
+        return Finding(self.code, Severity.WARNING, message, hint=hint, subject=self.subject)
 
-    def error(self, message: str, hint: str) -> CheckResult:
-        return CheckResult(self.area, self.code, CheckStatus.ERROR, self.subject, message, hint)
+    def error(self, message: str, hint: str) -> Finding:
+        return Finding(self.code, Severity.ERROR, message, hint=hint, subject=self.subject)
 
 
-def run_checks(facts: ClusterFacts) -> list[CheckResult]:
-    """Return the results of all checks, by area and then from the most to the least serious."""
+def run_checks(facts: ClusterFacts) -> list[Finding]:
+    """Return the results of all checks, from the most to the least serious."""
     results = list(_check_cluster(facts) if facts.etcd else _skip_cluster_checks())
     for name, agent in facts.agents.items():
         results += _skip_host_checks(name) if agent.host is None else _check_host(name, agent.host, facts.now_s)
+        results += (replace(finding, subject=name) for finding in agent.findings if finding.area is Area.SETUP)
     results += _check_repositories(
         {n: _describe_repositories(a.host) for n, a in facts.agents.items() if a.host and a.host.postgres}
     )
-    return sorted(
-        results, key=lambda result: (list(CheckArea).index(result.area), list(CheckStatus).index(result.status))
-    )
+    return list(sort_findings(results))
 
 
 def _skip_cluster_checks() -> Results:
-    for area in (CheckArea.VERSIONS, CheckArea.REACHABILITY, CheckArea.TLS, CheckArea.CLOCKS, CheckArea.ETCD):
-        check = _Check(area, "not_checked", "cluster")
-        yield check.unknown("only this host was examined", "Run the command without --local when the cluster runs.")
+    message = "only this host was examined, not the cluster's versions, reachability, TLS, clocks and etcd"
+    yield _Check("not_checked", "cluster").unknown(message, "Run the command without --local when the cluster runs.")
 
 
 def _skip_host_checks(name: str) -> Results:
     hint = "Make the agent reachable, or run `holdfast check setup --local --config AGENT_FILE` on its host."
-    for area in (CheckArea.VERSIONS, CheckArea.TLS, CheckArea.CLOCKS, CheckArea.LIMITS, CheckArea.DISKS):
-        yield _Check(area, "not_checked", name).unknown("the agent did not report on its host", hint)
+    message = "the agent did not report its host's versions, TLS files, clock, limits and disks"
+    yield _Check("not_checked", name).unknown(message, hint)
 
 
 def _check_cluster(facts: ClusterFacts) -> Results:
     if facts.discovery_problem is not None:
-        yield _Check(CheckArea.REACHABILITY, "discovery", "cluster").unknown(
+        yield _Check("discovery", "cluster").unknown(
             f"there may be processes that were not checked: {facts.discovery_problem}",
             "Start etcd and the agents, or list the members in cluster.nodes and their URLs in api.urls.",
         )
     for name, agent in facts.agents.items():
-        check = _Check(CheckArea.REACHABILITY, "agent", name)
+        check = _Check("agent", name)
         hint = "Start the agent and see its log. If it runs, check api.token_file, [tls] and the firewall."
         yield check.error(f"no usable response: {agent.problem}", hint) if agent.problem else check.passed("responds")
         if agent.region is not None:
             yield _check_region(name, agent.region)
     if not facts.proxies:
         hint = "Start `holdfast run proxy`, unless clients connect to PostgreSQL directly."
-        yield _Check(CheckArea.REACHABILITY, "proxy", "cluster").unknown("no proxy has published its address", hint)
+        yield _Check("proxy", "cluster").unknown("no proxy has published its address", hint)
     for name, proxy in facts.proxies.items():
         yield from _check_proxy(name, proxy)
     for listener in facts.listeners:
@@ -108,8 +103,8 @@ def _check_cluster(facts: ClusterFacts) -> Results:
     yield from _check_etcd_members(facts.etcd)
 
 
-def _check_region(name: str, region: RegionHealth) -> CheckResult:
-    check = _Check(CheckArea.REACHABILITY, "region", name)
+def _check_region(name: str, region: RegionHealth) -> Finding:
+    check = _Check("region", name)
     if region.role is RegionRole.FENCED:
         return check.error("the region is fenced, so PostgreSQL is stopped", "Run `holdfast region rejoin`.")
     if not region.peer_reachable:
@@ -119,7 +114,7 @@ def _check_region(name: str, region: RegionHealth) -> CheckResult:
 
 
 def _check_proxy(name: str, proxy: ProxyFacts) -> Results:
-    check = _Check(CheckArea.REACHABILITY, "proxy", name)
+    check = _Check("proxy", name)
     if proxy.problem is None:
         yield check.passed("responds")
     elif proxy.was_queried:
@@ -128,8 +123,8 @@ def _check_proxy(name: str, proxy: ProxyFacts) -> Results:
         yield check.unknown(proxy.problem, "Set proxy.api_port, or run the command on the proxy's host.")
     hint = "Make the proxy's API reachable."
     if proxy.holdfast_version is None:
-        yield _Check(CheckArea.VERSIONS, "not_checked", name).unknown("the proxy did not report its version", hint)
-    check = _Check(CheckArea.LIMITS, "open_files", name)
+        yield _Check("not_checked", name).unknown("the proxy did not report its version", hint)
+    check = _Check("open_files", name)
     limit = proxy.open_file_limit
     needed = proxy.needed_files
     if limit is None or needed is None:
@@ -141,8 +136,8 @@ def _check_proxy(name: str, proxy: ProxyFacts) -> Results:
         yield check.passed(f"may open {limit} files")
 
 
-def _check_connection(listener: ListenerFacts) -> CheckResult:
-    check = _Check(CheckArea.REACHABILITY, "connection", listener.subject)
+def _check_connection(listener: ListenerFacts) -> Finding:
+    check = _Check("connection", listener.subject)
     if not listener.was_probed:
         return check.unknown(
             "no address that is usable from here is known", "Start it, or run the command on its host."
@@ -154,7 +149,7 @@ def _check_connection(listener: ListenerFacts) -> CheckResult:
 
 
 def _check_listener_tls(listener: ListenerFacts, now_s: float) -> Results:
-    check = _Check(CheckArea.TLS, "tls", listener.subject)
+    check = _Check("tls", listener.subject)
     if listener.tls is None:
         yield check.unknown("there was no connection", "Make the listener reachable.")
     elif listener.tls is TlsState.ABSENT and listener.is_loopback:
@@ -173,8 +168,8 @@ def _check_listener_tls(listener: ListenerFacts, now_s: float) -> Results:
         yield _check_expiry(listener.subject, "the served certificate", listener.expires_at_s, now_s)
 
 
-def _check_expiry(subject: str, name: str, expires_at_s: float | None, now_s: float) -> CheckResult:
-    check = _Check(CheckArea.TLS, "certificate_expiry", subject)
+def _check_expiry(subject: str, name: str, expires_at_s: float | None, now_s: float) -> Finding:
+    check = _Check("certificate_expiry", subject)
     hint = "Issue a new certificate and install it."
     if expires_at_s is None:
         return check.unknown(f"the expiry of {name} could not be read", "Check it with `openssl x509 -enddate`.")
@@ -196,7 +191,7 @@ def _compare_versions(facts: ClusterFacts) -> Results:
         "etcd": {endpoint.endpoint: endpoint.version for endpoint in facts.etcd if endpoint.version},
     }
     for product, versions in products.items():
-        check = _Check(CheckArea.VERSIONS, f"{product.lower()}_versions", "cluster")
+        check = _Check(f"{product.lower()}_versions", "cluster")
         holders = {v: ", ".join(name for name in versions if versions[name] == v) for v in versions.values()}
         message = f"{product} " + "; ".join(f"{version} on {names}" for version, names in holders.items())
         if not versions:
@@ -209,8 +204,8 @@ def _compare_versions(facts: ClusterFacts) -> Results:
             yield check.passed(message)
 
 
-def _check_clocks(offsets_s: Mapping[str, tuple[float, float]]) -> CheckResult:
-    check = _Check(CheckArea.CLOCKS, "clock_skew", "cluster")
+def _check_clocks(offsets_s: Mapping[str, tuple[float, float]]) -> Finding:
+    check = _Check("clock_skew", "cluster")
     if len(offsets_s) < 2:
         return check.unknown("fewer than two agents reported their time", "Make the agents reachable.")
     pairs = [(a, b) for a in offsets_s for b in offsets_s if a != b]
@@ -227,7 +222,7 @@ def _check_clocks(offsets_s: Mapping[str, tuple[float, float]]) -> CheckResult:
 
 
 def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
-    check = _Check(CheckArea.LIMITS, "open_files", name)
+    check = _Check("open_files", name)
     message = f"may open {host.open_file_limit} files"
     hint = f"Set LimitNOFILE= in the agent's unit to at least {MIN_OPEN_FILES}. PostgreSQL inherits the limit."
     yield check.warning(message, hint) if host.open_file_limit < MIN_OPEN_FILES else check.passed(message)
@@ -240,11 +235,15 @@ def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
             yield _check_pgbackrest(name, host.postgres)
     for disk in host.disks:
         subject = f"{name} {disk.path}"
-        yield from (_check_space(subject, disk), _check_inodes(subject, disk), _check_encryption(subject, disk))
+        yield from (
+            _check_space(subject, disk, host.disk_limits_bytes),
+            _check_inodes(subject, disk),
+            _check_encryption(subject, disk),
+        )
 
 
-def _check_pgbackrest(name: str, postgres: PostgresFacts) -> CheckResult:
-    check = _Check(CheckArea.VERSIONS, "backup_engine", name)
+def _check_pgbackrest(name: str, postgres: PostgresFacts) -> Finding:
+    check = _Check("backup_engine", name)
     hint = "Install the same release on every node."
     if postgres.backup_problem:
         return check.error(postgres.backup_problem, hint)
@@ -261,7 +260,7 @@ def _describe_repositories(host: HostFacts) -> str | None:
 
 def _check_repositories(repositories: Mapping[str, str | None]) -> Results:
     """Compare the repositories of the nodes whose agents have responded."""
-    check = _Check(CheckArea.BACKUPS, "backup_repository", "cluster")
+    check = _Check("backup_repository", "cluster")
     distinct = set(repositories.values())
     hint = "Set the same backup.repository, and any [backup.second], on every node, and restart the agents."
     if not distinct:
@@ -276,7 +275,7 @@ def _check_repositories(repositories: Mapping[str, str | None]) -> Results:
 
 
 def _check_certificate(name: str, certificate: CertificateFacts, now_s: float) -> Results:
-    check = _Check(CheckArea.TLS, "certificate_files", name)
+    check = _Check("certificate_files", name)
     if certificate.problem is not None:
         hint = (
             "Install a current certificate that tls.ca_file verifies, with its key. On a host, it must name api.host."
@@ -288,8 +287,8 @@ def _check_certificate(name: str, certificate: CertificateFacts, now_s: float) -
     yield _check_expiry(name, "tls.ca_file", certificate.ca_expires_at_s, now_s)
 
 
-def _check_postgres(name: str, postgres: PostgresFacts) -> CheckResult:
-    check = _Check(CheckArea.VERSIONS, "postgresql_programs", name)
+def _check_postgres(name: str, postgres: PostgresFacts) -> Finding:
+    check = _Check("postgresql_programs", name)
     if postgres.version is None:
         return check.error(f"PostgreSQL cannot be run: {postgres.problem}", "Install it, or correct postgres.bin_dir.")
     major, minor = postgres.version
@@ -299,9 +298,9 @@ def _check_postgres(name: str, postgres: PostgresFacts) -> CheckResult:
     return check.passed(f"PostgreSQL {major}.{minor} is installed")
 
 
-def _check_overcommit(name: str, mode: int | None) -> CheckResult:
+def _check_overcommit(name: str, mode: int | None) -> Finding:
     """See the PostgreSQL manual, "Linux Memory Overcommit"."""
-    check = _Check(CheckArea.LIMITS, "memory_overcommit", name)
+    check = _Check("memory_overcommit", name)
     if mode is None:
         return check.unknown("vm.overcommit_memory could not be read", "Run `sysctl vm.overcommit_memory` on the host.")
     if mode == 2:
@@ -312,22 +311,24 @@ def _check_overcommit(name: str, mode: int | None) -> CheckResult:
     )
 
 
-def _check_space(subject: str, disk: DiskFacts) -> CheckResult:
-    check = _Check(CheckArea.DISKS, "disk_space", subject)
-    thresholds = Thresholds()
+def _check_space(subject: str, disk: DiskFacts, limits_bytes: tuple[int, int] | None) -> Finding:
+    check = _Check("disk_space", subject)
     if disk.free_bytes is None or not disk.total_bytes:
         return check.unknown("the free space could not be read", "Check the directory's permissions, and run `df`.")
     percent = 100 * disk.free_bytes / disk.total_bytes
     message = f"{disk.free_bytes // 2**20:,} MiB ({percent:.0f} %) are free"
+    if limits_bytes is None:
+        return check.unknown(f"{message}, but the agent did not report its thresholds", "Upgrade the agent.")
+    full_bytes, low_bytes = limits_bytes
     hint = "Free space or extend the volume."
-    if disk.free_bytes < thresholds.disk_full_bytes:
+    if disk.free_bytes < full_bytes:
         return check.error(message, hint)
-    is_low = disk.free_bytes < thresholds.disk_low_bytes or percent < LOW_FREE_PERCENT
+    is_low = disk.free_bytes < low_bytes or percent < LOW_FREE_PERCENT
     return check.warning(message, hint) if is_low else check.passed(message)
 
 
-def _check_inodes(subject: str, disk: DiskFacts) -> CheckResult:
-    check = _Check(CheckArea.DISKS, "disk_inodes", subject)
+def _check_inodes(subject: str, disk: DiskFacts) -> Finding:
+    check = _Check("disk_inodes", subject)
     if disk.free_inodes is None or disk.total_inodes is None:
         return check.unknown("the inodes could not be counted", "Check the directory's permissions, and run `df -i`.")
     if disk.total_inodes == 0:
@@ -340,8 +341,8 @@ def _check_inodes(subject: str, disk: DiskFacts) -> CheckResult:
     return check.warning(message, hint) if is_low else check.passed(message)
 
 
-def _check_encryption(subject: str, disk: DiskFacts) -> CheckResult:
-    check = _Check(CheckArea.DISKS, "disk_encryption", subject)
+def _check_encryption(subject: str, disk: DiskFacts) -> Finding:
+    check = _Check("disk_encryption", subject)
     hint = "Use a LUKS volume, unless the file system or the storage (a cloud volume, for example) encrypts the data."
     if disk.is_encrypted is None:
         return check.unknown("the file system has no visible block device, so its encryption is unknown", hint)
@@ -350,23 +351,23 @@ def _check_encryption(subject: str, disk: DiskFacts) -> CheckResult:
 
 def _check_etcd_endpoint(etcd: EtcdFacts) -> Results:
     subject = f"etcd {etcd.endpoint}"
-    check = _Check(CheckArea.ETCD, "etcd_health", subject)
+    check = _Check("etcd_health", subject)
     if etcd.problem is not None:
         hint = "Start the member and a majority of its peers, and check [dcs]. See `etcdctl endpoint health`."
         yield check.error(f"cannot read the cluster's keys: {etcd.problem}", hint)
         message = "the version, alarms, size and authentication were not checked"
-        yield _Check(CheckArea.ETCD, "not_checked", subject).unknown(message, "Make the member reachable.")
+        yield _Check("not_checked", subject).unknown(message, "Make the member reachable.")
         return
     yield check.passed("answers linearizable reads")
     if (version := parse_version(etcd.version or "")) is not None and not survives_kill(version):
         message = f"etcd {etcd.version} can lose data when it is killed"
-        yield _Check(CheckArea.VERSIONS, "etcd_version", subject).error(message, "Upgrade to 3.4.22, 3.5.6 or later.")
+        yield _Check("etcd_version", subject).error(message, "Upgrade to 3.4.22, 3.5.6 or later.")
     yield from (_check_etcd_alarms(subject, etcd), _check_etcd_size(subject, etcd))
     if etcd.skips_permission_checks:
         message = "checks no permission in nested transactions, so proxies and read-only users can write every key"
         hint = f"Upgrade etcd to {SECURE_RELEASES} or a later release of its series."
-        yield _Check(CheckArea.ETCD, "etcd_permissions", subject).warning(message, hint)
-    check = _Check(CheckArea.ETCD, "etcd_authentication", subject)
+        yield _Check("etcd_permissions", subject).warning(message, hint)
+    check = _Check("etcd_authentication", subject)
     hint = "Set dcs.user and dcs.password_file, and either set dcs.enable_auth or run `etcdctl auth enable`."
     if etcd.allows_anonymous is None:
         yield check.unknown("a request without credentials was neither answered nor clearly refused", hint)
@@ -376,8 +377,8 @@ def _check_etcd_endpoint(etcd: EtcdFacts) -> Results:
         yield check.passed("refuses requests without etcd credentials")
 
 
-def _check_etcd_alarms(subject: str, etcd: EtcdFacts) -> CheckResult:
-    check = _Check(CheckArea.ETCD, "etcd_alarms", subject)
+def _check_etcd_alarms(subject: str, etcd: EtcdFacts) -> Finding:
+    check = _Check("etcd_alarms", subject)
     if etcd.alarms is None:
         return check.unknown("the alarms could not be read", "Run `etcdctl alarm list` as etcd's root user.")
     if not etcd.alarms:
@@ -386,8 +387,8 @@ def _check_etcd_alarms(subject: str, etcd: EtcdFacts) -> CheckResult:
     return check.error(f"refuses writes: alarm {', '.join(etcd.alarms)}", f"{fix}, then run `etcdctl alarm disarm`.")
 
 
-def _check_etcd_size(subject: str, etcd: EtcdFacts) -> CheckResult:
-    check = _Check(CheckArea.ETCD, "etcd_size", subject)
+def _check_etcd_size(subject: str, etcd: EtcdFacts) -> Finding:
+    check = _Check("etcd_size", subject)
     if etcd.size_bytes is None or not etcd.quota_bytes:
         return check.unknown("the size or the quota is not in its metrics", "Run `etcdctl endpoint status`.")
     if etcd.quota_bytes < 0:
@@ -399,7 +400,7 @@ def _check_etcd_size(subject: str, etcd: EtcdFacts) -> CheckResult:
 
 
 def _check_etcd_members(endpoints: tuple[EtcdFacts, ...]) -> Results:
-    check = _Check(CheckArea.ETCD, "etcd_members", "cluster")
+    check = _Check("etcd_members", "cluster")
     lists = [endpoint.members for endpoint in endpoints if endpoint.members]
     if not lists:
         yield check.unknown("the member list could not be read", "Run `etcdctl member list`.")
@@ -415,6 +416,6 @@ def _check_etcd_members(endpoints: tuple[EtcdFacts, ...]) -> Results:
         yield check.passed(f"etcd has {voters} voting members")
     for member in lists[0]:
         if not any(e.member_id == member.id or e.endpoint in member.client_urls for e in endpoints):
-            yield _Check(CheckArea.ETCD, "not_checked", f"etcd member {member.name or member.id}").unknown(
+            yield _Check("not_checked", f"etcd member {member.name or member.id}").unknown(
                 "is not among the endpoints that responded", "Add its client URL to dcs.endpoints, or start it."
             )

@@ -1,4 +1,4 @@
-"""The facts that ``holdfast check setup`` collects, and the results of its checks."""
+"""The facts that ``holdfast check setup`` collects."""
 
 from __future__ import annotations
 
@@ -8,44 +8,11 @@ from enum import StrEnum
 from typing import Final
 
 from holdfast.core.model.etcd_facts import EtcdFacts
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.region_health import RegionHealth
 
 HOST_FACTS_PATH: Final = "/host"
-
-
-class CheckArea(StrEnum):
-    """The subject area of a check. Results are listed in this order."""
-
-    VERSIONS = "versions"
-    REACHABILITY = "reachability"
-    TLS = "tls"
-    CLOCKS = "clocks"
-    LIMITS = "limits"
-    DISKS = "disks"
-    BACKUPS = "backups"
-    ETCD = "etcd"
-
-
-class CheckStatus(StrEnum):
-    """The result of a check, from the most to the least serious."""
-
-    ERROR = "error"
-    WARNING = "warning"
-    UNKNOWN = "unknown"
-    PASSED = "passed"
-
-
-@dataclass(frozen=True, slots=True)
-class CheckResult:
-    """One check of one ``subject``, such as a node. ``code`` is stable. ``hint`` is empty only if the check passed."""
-
-    area: CheckArea
-    code: str
-    status: CheckStatus
-    subject: str
-    message: str
-    hint: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +71,8 @@ class HostFacts(JsonRecord):
     """None without ``[tls]``."""
     backup_repository: str | None = None
     second_repository: str | None = None
+    disk_limits_bytes: tuple[int, int] | None = None
+    """The configured ``disk_full_bytes`` and ``disk_low_bytes``; None from an older agent."""
 
 
 class TlsState(StrEnum):
@@ -139,6 +108,8 @@ class AgentFacts:
     clock_offset_s: tuple[float, float] | None = None
     """Lower and upper bound of the host's clock minus the command's."""
     region: RegionHealth | None = None
+    findings: tuple[Finding, ...] = ()
+    """Those in the agent's report."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,16 @@ REJECTING = 1.0
 RESUMING = 1.25
 STOPPING = 0.5
 """Free space, in reserves, at which the stages begin, and at which rejected writes resume."""
+VOLUME_CAUSES: Final = (
+    "inodes",
+    "temp_files",
+    "archiver",
+    "region_slot",
+    "standby_slot",
+    "slot",
+    "wal_size",
+    "data_growth",
+)
 
 _WINDOWS_S: Final = (10, 100, 1000, 10_000)
 _INTERVALS: Final = 5

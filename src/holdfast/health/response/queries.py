@@ -9,15 +9,8 @@ from contextlib import suppress
 from typing import Final
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.health.response.types import (
-    MemoryState,
-    ServerEvidence,
-    SessionSample,
-    SlotUsage,
-    SpaceUsage,
-    StandbyProgress,
-    VolumeState,
-)
+from holdfast.core.model.server_rules import MemoryState, SessionSample
+from holdfast.health.response.types import ServerEvidence, SlotUsage, SpaceUsage, StandbyProgress, VolumeState
 from holdfast.health.tuning.workload.activity import count_cpus
 from holdfast.health.tuning.workload.session_labels import describe_session
 from holdfast.postgres.config import REPLICATION_ROLE

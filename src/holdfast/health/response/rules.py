@@ -8,27 +8,25 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.model.findings import Finding
+from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.first_response import IncidentKind
-from holdfast.core.model.formatting import format_bytes, format_duration, pluralize
-from holdfast.core.model.lock_graph import find_root_blockers
+from holdfast.core.model.formatting import format_bytes, format_duration
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.region_health import RegionHealth, RegionRole
+from holdfast.core.model.server_rules import check_io, check_locks, check_memory, describe_backend
 from holdfast.ha.health_checks import STALE_DATA, HealthCondition
-from holdfast.ha.region_health import RegionCondition
-from holdfast.health.response.disk_rules import LOW, WARNING_S, diagnose_volume
-from holdfast.health.response.types import NodeEvidence, Problem, ServerEvidence, SessionSample, StandbyProgress
+from holdfast.health.response.disk_rules import LOW, VOLUME_CAUSES, WARNING_S, diagnose_volume
+from holdfast.health.response.types import NodeEvidence, ServerEvidence, StandbyProgress
 
 _OUTAGE, _DISK, _MEMORY, _LAG, _LATENCY = IncidentKind
 _C = HealthCondition
-_R = RegionCondition
 
-_BLOCKED_MS: Final = 1000
 _SLOW_CONFIRMATION_MS: Final = 100
 _SLOW_FSYNC_MS: Final = 500
 _CONNECTIONS_PERCENT: Final = 90
 _BURST_FACTOR: Final = 3
 
+_DISCONNECTED: Final = Finding("not_streaming", Severity.ALARM, "the standby does not stream from the primary")
 _ACTIONS: Final = {
     "disk.reject-writes": (_DISK, "the proxies reject statements that add data"),
     "disk.delay-writes": (_DISK, "the proxies delay writes"),
@@ -38,19 +36,6 @@ _ACTIONS: Final = {
     "lag.pause-background": (_LAG, "background work is paused"),
     "memory.pause-background": (_MEMORY, "background work is paused"),
 }
-_THROTTLING: Final = (
-    _LATENCY,
-    "expensive_query",
-    "Add the missing index or change the query; see `holdfast check index list`.",
-)
-_RESTRICTIONS: Final = {
-    "THROTTLED": (*_THROTTLING, "the proxy limits it"),
-    "WOULD THROTTLE": (*_THROTTLING, ""),
-    "POOL": (_MEMORY, "pool_exhausted", "Look for a lock or a slow query first.", "sessions wait in the proxy"),
-    "LOGINS": (_MEMORY, "login_storm", "Make the clients reuse connections, and back off.", "the proxy paces logins"),
-    "QUARANTINE": (_MEMORY, "crashing_query", "Correct the query before you release it.", "the query is restricted"),
-}
-"""By the beginning of a line of `holdfast.cluster.ops.proxy_warnings`: the incident, cause, hint and action."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +60,9 @@ class ClusterFacts:
     """The voters' health status of a failed primary, and its reason."""
     wait_reason: str | None = None
     """The reason why writes or a failover are blocked."""
-    restrictions: Sequence[str] = ()
-    """The restrictions of the proxies, as `holdfast status` prints them."""
     region: RegionHealth | None = None
-    findings: Sequence[tuple[str, Finding]] = ()
-    """The findings of all nodes, each with the node's name."""
+    findings: Sequence[Finding] = ()
+    """The findings that the agents and the proxies report."""
     is_primary_unknown: bool = False
     """True if ``primary`` is None for lack of responses."""
 
@@ -92,41 +75,53 @@ class ClusterFacts:
         return self.nodes[self.primary].evidence if self.primary and self.primary in self.nodes else NodeEvidence()
 
 
-def find_problems(facts: ClusterFacts) -> tuple[Problem, ...]:
-    """Return the problems in the order of `IncidentKind`, which puts causes before their effects."""
-    problems = [*(_diagnose_outage(facts) if facts.expects_primary else ()), *_diagnose_region(facts)]
+def find_problems(facts: ClusterFacts) -> tuple[Finding, ...]:
+    """Return the diagnosed findings together with those that the processes report, the most probable cause first."""
+    problems = list(_diagnose_outage(facts) if facts.expects_primary else ())
     for name, node in facts.nodes.items():
-        found = [*_diagnose_disks(name, node), *_diagnose_memory(name, node.evidence)]
-        if (server := node.evidence.server) is not None:
-            found += [*_diagnose_connections(name, server), *_diagnose_locks(name, server)]
-            found += [*_diagnose_load(name, server, node.health), *_diagnose_commits(name, server, node.health)]
+        server = node.evidence.server
+        found = [*_diagnose_disks(name, node), *check_memory(node.evidence.memory, server.sessions if server else ())]
+        if server is not None:
+            found += [*_diagnose_connections(server), *check_locks(server.sessions)]
+            found += [*_diagnose_load(server, node.health), *_diagnose_commits(server, node.health)]
         if facts.primary not in (None, name):
             found += _diagnose_lag(name, node, facts)
-        problems += (replace(problem, action=_describe_actions(problem, name, facts)) for problem in found)
-    for line in facts.restrictions:
-        for start, (incident, cause, hint, action) in _RESTRICTIONS.items():
-            if line.startswith(start):
-                problems.append(Problem(incident, None, cause, line, hint, action))
-    return tuple(sorted(problems, key=lambda problem: list(IncidentKind).index(problem.incident)))
+        elif facts.region is not None and facts.region.role is RegionRole.STANDBY and node.is_streaming is False:
+            found.append(_DISCONNECTED)
+        problems += (replace(p, subject=name, action=_describe_actions(p, name, facts)) for p in found)
+    return sort_findings(_merge(problems, facts.findings))
 
 
-def _describe_actions(problem: Problem, node: str, facts: ClusterFacts) -> str:
+def _merge(diagnosed: Sequence[Finding], reported: Sequence[Finding]) -> Iterator[Finding]:
+    """Omit a reported finding if the diagnosis describes the same condition, but keep its severity."""
+    known = {(finding.code, finding.subject) for finding in diagnosed}
+    known |= {("disk_filling", finding.subject) for finding in diagnosed if finding.code in VOLUME_CAUSES}
+    alarms = {(finding.code, finding.subject): finding for finding in reported if finding.is_serious}
+    for finding in diagnosed:
+        alarm = alarms.get((finding.code, finding.subject))
+        yield finding if alarm is None else replace(finding, severity=alarm.severity, detail=alarm.detail)
+    yield from (finding for finding in reported if (finding.code, finding.subject) not in known)
+
+
+def _describe_actions(problem: Finding, node: str, facts: ClusterFacts) -> str:
+    kind = next((kind for kind in IncidentKind if problem.runbook == f"docs/runbooks/{kind}.md"), None)
     rules = set(facts.nodes[node].evidence.actions)
     texts = []
-    if problem.incident is _LAG:
+    if kind is _LAG:
         rules.update(facts.primary_evidence.actions)
-        if any(line.startswith(f"{node} is excluded from reads") for line in facts.restrictions):
+        if any((finding.code, finding.subject) == ("reads_excluded", node) for finding in facts.findings):
             texts.append("the standby receives no reads")
-    texts += [text for rule, (incident, text) in _ACTIONS.items() if rule in rules and incident is problem.incident]
+    texts += [text for rule, (incident, text) in _ACTIONS.items() if rule in rules and incident is kind]
     return "; ".join(texts)
 
 
-def _diagnose_outage(facts: ClusterFacts) -> Iterator[Problem]:
+def _diagnose_outage(facts: ClusterFacts) -> Iterator[Finding]:
     hint = "Follow the instruction in the message. Do not promote a standby by hand."
+    subject = facts.primary or ""
     may_have_primary = facts.primary is not None or facts.is_primary_unknown
     if facts.failure is None and may_have_primary:
         if facts.wait_reason is not None:
-            yield Problem(_OUTAGE, facts.primary, "writes_blocked", facts.wait_reason, hint)
+            yield Finding("writes_blocked", Severity.ALARM, facts.wait_reason, hint=hint, subject=subject)
         return
     cause = "no_primary"
     message = "there is no primary"
@@ -134,30 +129,14 @@ def _diagnose_outage(facts: ClusterFacts) -> Iterator[Problem]:
         cause = facts.failure[0].replace(" ", "_")
         message = "the primary has failed ({}): {}".format(*facts.failure)
     if facts.wait_reason is not None:
-        yield Problem(_OUTAGE, facts.primary, cause, f"{message}; {facts.wait_reason}", hint)
+        yield Finding(cause, Severity.ALARM, f"{message}; {facts.wait_reason}", hint=hint, subject=subject)
     else:
         hint = "Wait a few seconds, then run `holdfast incident show`."
-        yield Problem(_OUTAGE, facts.primary, cause, message, hint, "failover; the proxies hold statements meanwhile")
+        action = "failover; the proxies hold statements meanwhile"
+        yield Finding(cause, Severity.ALARM, message, hint=hint, subject=subject, action=action)
 
 
-def _diagnose_region(facts: ClusterFacts) -> Iterator[Problem]:
-    """Repeat the findings about the regions. Without a primary, findings are also the only evidence of lag."""
-    codes = {*_R} - {_R.ASYNCHRONOUS} | (set() if facts.expects_primary else STALE_DATA)
-    for name, finding in facts.findings:
-        if finding.code in codes:
-            incident = _OUTAGE if finding.code in (_R.FENCED, _R.PROMOTION_PENDING) else _LAG
-            message = f"{finding.message}. {finding.detail}".rstrip(". ")
-            yield Problem(incident, name, finding.code, message, finding.hint)
-    if facts.region is not None and facts.region.role is RegionRole.STANDBY:
-        yield from (_describe_disconnected(name) for name, node in facts.nodes.items() if node.is_streaming is False)
-
-
-def _describe_disconnected(name: str) -> Problem:
-    message = "the standby does not stream from the primary"
-    return Problem(_LAG, name, "not_streaming", message, "See `holdfast status` and the standby's server log.")
-
-
-def _diagnose_disks(name: str, node: NodeFacts) -> Iterator[Problem]:
+def _diagnose_disks(name: str, node: NodeFacts) -> Iterator[Finding]:
     evidence = node.evidence
     for volume in evidence.volumes:
         if volume.reserves < LOW or (volume.full_in_s is not None and volume.full_in_s < WARNING_S):
@@ -165,59 +144,21 @@ def _diagnose_disks(name: str, node: NodeFacts) -> Iterator[Problem]:
             yield diagnose_volume(name, volume, space, has_wal=volume is evidence.volumes[-1])
     if (fsync_ms := node.health.storage_probe_ms or 0) >= _SLOW_FSYNC_MS:
         message = f"writing and flushing one block takes {format_duration(fsync_ms)}"
-        yield Problem(_DISK, name, "slow_storage", message, "Check the volume's IOPS limit and the kernel log.")
+        yield Finding(
+            "slow_storage", Severity.WARNING, message, hint="Check the volume's IOPS limit and the kernel log."
+        )
 
 
-def _diagnose_memory(name: str, evidence: NodeEvidence) -> Iterator[Problem]:
-    if (memory := evidence.memory) is None or not memory.is_low:
-        return
-    message = f"{format_bytes(memory.available_bytes)} of {format_bytes(memory.total_bytes)} of memory are available"
-    if 20 * memory.largest_bytes < memory.total_bytes:
-        hint = "Lower the pool sizes, work_mem or shared_buffers, or look for other processes on the host."
-        yield Problem(_MEMORY, name, "memory_low", f"{message}, and no single backend is large", hint)
-        return
-    labels = {s.pid: s.label for s in evidence.server.sessions} if evidence.server else {}
-    backend = f"backend {memory.largest_pid} uses {format_bytes(memory.largest_bytes)}"
-    hint = f"Run SELECT pg_terminate_backend({memory.largest_pid}), and check the query's plan and work_mem."
-    yield Problem(
-        _MEMORY, name, "large_backend", f"{message}; {backend} ({labels.get(memory.largest_pid, 'idle')})", hint
-    )
-
-
-def _diagnose_connections(name: str, server: ServerEvidence) -> Iterator[Problem]:
+def _diagnose_connections(server: ServerEvidence) -> Iterator[Finding]:
     used = sum(server.connections.values())
     if used and 100 * used >= _CONNECTIONS_PERCENT * server.max_connections:
         ((client, count),) = Counter(server.connections).most_common(1)
         message = f"{used} of {server.max_connections} connections are in use, {count} of them by {client}"
         hint = "Send these clients through a proxy with pool_mode = transaction, or set a CONNECTION LIMIT."
-        yield Problem(_MEMORY, name, "connections_exhausted", message, hint)
+        yield Finding("connections_exhausted", Severity.ERROR, message, hint=hint)
 
 
-def _diagnose_locks(name: str, server: ServerEvidence) -> Iterator[Problem]:
-    sessions = {session.pid: session for session in server.sessions}
-    waits_for = {s.pid: s.blocked_by for s in server.sessions if s.blocked_by}
-    queues: dict[int, list[int]] = {}
-    for pid in waits_for:
-        for root in find_root_blockers(pid, waits_for):
-            queues.setdefault(root, []).append(sessions[pid].blocked_ms)
-    for pid, waits_ms in sorted(queues.items(), key=lambda item: -len(item[1]))[:3]:
-        if max(waits_ms) < _BLOCKED_MS:
-            continue
-        holder = _describe_session(sessions[pid]) if pid in sessions else f"backend {pid}"
-        hint = f"End the transaction, or run SELECT pg_terminate_backend({pid}). max_blocking_ms automates this."
-        if pid == 0:
-            holder = "a prepared transaction"
-            hint = "Commit or roll back the transaction; see pg_prepared_xacts."
-        message = f"{pluralize(len(waits_ms), 'session')} waited up to {format_duration(max(waits_ms))} for {holder}"
-        yield Problem(_LATENCY, name, "lock_holder", message, hint)
-
-
-def _describe_session(session: SessionSample) -> str:
-    state = "idle in a transaction" if session.wait == "client" else "in a transaction"
-    return f"backend {session.pid}, {state} that began {format_duration(session.transaction_ms)} ago ({session.label})"
-
-
-def _diagnose_load(name: str, server: ServerEvidence, health: NodeHealth) -> Iterator[Problem]:
+def _diagnose_load(server: ServerEvidence, health: NodeHealth) -> Iterator[Finding]:
     cpu = Counter(server.waits.get("cpu", {}))
     io = Counter(server.waits.get("io", {}))
     io.update(server.waits.get("wal", {}))
@@ -227,21 +168,14 @@ def _diagnose_load(name: str, server: ServerEvidence, health: NodeHealth) -> Ite
         ((label, count),) = cpu.most_common(1)
         message = f"{running:.0f} processes compete for {server.cpus:g} CPUs, {count:.0f} of them for {label}"
         hint = "Tune that query, limit its traffic class, or add CPUs."
-        yield Problem(_LATENCY, name, "cpu_saturated", message, hint)
+        yield Finding("cpu_saturated", Severity.WARNING, message, hint=hint)
     # Concurrent commits always wait for the WAL. That is a problem only if a flush is slow.
     is_flush_slow = (health.local_heartbeat.latency_ms or 0) >= _SLOW_CONFIRMATION_MS
-    if waiting >= max(2, running) and (is_flush_slow or 2 * sum(server.waits.get("io", {}).values()) > waiting):
-        ((label, count),) = io.most_common(1)
-        message = f"{waiting:.0f} sessions wait for I/O, {count:.0f} of them for {label}"
-        if server.is_checkpointing:
-            hint = "Raise max_wal_size, so that checkpoints are rarer and slower, or the volume's IOPS limit."
-            yield Problem(_LATENCY, name, "checkpoint", f"a checkpoint is writing, and {message}", hint)
-        else:
-            hint = "Tune that query, or raise shared_buffers or the volume's IOPS limit."
-            yield Problem(_DISK, name, "io_saturated", message, hint)
+    if is_flush_slow or 2 * sum(server.waits.get("io", {}).values()) > waiting:
+        yield from check_io(io, running, is_checkpointing=server.is_checkpointing)
 
 
-def _diagnose_commits(name: str, server: ServerEvidence, health: NodeHealth) -> Iterator[Problem]:
+def _diagnose_commits(server: ServerEvidence, health: NodeHealth) -> Iterator[Finding]:
     waiting = sum(server.waits.get("standby", {}).values())
     heartbeat = health.quorum_heartbeat
     added_ms = max(heartbeat.latency_ms or 0, heartbeat.pending_ms or 0) - (health.local_heartbeat.latency_ms or 0)
@@ -250,10 +184,12 @@ def _diagnose_commits(name: str, server: ServerEvidence, health: NodeHealth) -> 
         slow = [s for s in standbys if s.flush_lag_ms >= _SLOW_CONFIRMATION_MS] or standbys
         names = ", ".join(f"{s.node} ({format_bytes(s.unreceived_bytes)} unconfirmed)" for s in slow) or "none streams"
         message = f"commits wait {format_duration(added_ms)} for the synchronous standbys: {names}"
-        yield Problem(_LATENCY, name, "slow_synchronous_standby", message, "Check their network and WAL storage.")
+        yield Finding(
+            "slow_synchronous_standby", Severity.WARNING, message, hint="Check their network and WAL storage."
+        )
 
 
-def _diagnose_lag(name: str, node: NodeFacts, facts: ClusterFacts) -> Iterator[Problem]:
+def _diagnose_lag(name: str, node: NodeFacts, facts: ClusterFacts) -> Iterator[Finding]:
     primary = facts.primary_evidence
     standbys = {s.node: s for s in primary.server.standbys} if primary.server else {}
     lagging = {n for n, other in facts.nodes.items() if other.findings & STALE_DATA}
@@ -263,9 +199,10 @@ def _diagnose_lag(name: str, node: NodeFacts, facts: ClusterFacts) -> Iterator[P
     if name in lagging or (server is not None and server.recovery is not None and server.recovery.paused):
         cause, text, hint = _find_lag_cause(node, progress, primary, is_alone=bool(standbys.keys() - lagging))
         behind = format_bytes(progress.unreceived_bytes + progress.unreplayed_bytes) if progress else None
-        yield Problem(_LAG, name, cause, f"the standby is {behind} behind: {text}" if behind else text, hint)
+        severity = Severity.ALARM if node.findings & STALE_DATA else Severity.WARNING
+        yield Finding(cause, severity, f"the standby is {behind} behind: {text}" if behind else text, hint=hint)
     elif node.is_streaming is False and facts.failure is None:
-        yield _describe_disconnected(name)
+        yield _DISCONNECTED
 
 
 def _find_lag_cause(
@@ -279,7 +216,7 @@ def _find_lag_cause(
         return "replay_delayed", "recovery_min_apply_delay is set", _C.REPLAY_DELAYED.describe().hint
     if _C.REPLAY_CONFLICT in node.findings or (recovery is not None and recovery.has_conflict):
         oldest = max(server.sessions, key=lambda session: session.transaction_ms, default=None)
-        text = "replay waits for a query" + (f"; the oldest is in {_describe_session(oldest)}" if oldest else "")
+        text = "replay waits for a query" + (f"; the oldest is in {describe_backend(oldest)}" if oldest else "")
         return "replay_conflict", text, _C.REPLAY_CONFLICT.describe().hint
     if progress is None or _C.WAL_RECEIVE_STALLED in node.findings:
         return "not_streaming", "no WAL arrives", _C.WAL_RECEIVE_STALLED.describe().hint

@@ -23,6 +23,7 @@ from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.first_response import IncidentKind, WriteRestriction
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_rules import MemoryState
 from holdfast.core.sql.fingerprint import has_data_statement
 from holdfast.core.sql.space_usage import frees_space
 from holdfast.ha.health_checks import find_finding
@@ -30,7 +31,7 @@ from holdfast.ha.observation import Observation
 from holdfast.health.response import disk_rules, queries
 from holdfast.health.response.lag_rules import TOO_SLOW, LagController, StandbyPosition
 from holdfast.health.response.metrics import RESPONSE_METRICS
-from holdfast.health.response.types import EVIDENCE_PATH, MemoryState, NodeEvidence, SpaceUsage
+from holdfast.health.response.types import EVIDENCE_PATH, NodeEvidence, SpaceUsage
 from holdfast.health.tuning.workload.queries import list_client_sessions, stop_statement
 from holdfast.health.tuning.workload.resource_usage import measure_temp_files
 from holdfast.health.tuning.workload.session_labels import describe_session

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.core.model.findings import LOW_MEMORY_PERCENT, RecoveryState
+from holdfast.core.model.findings import RecoveryState
 from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.server_rules import MemoryState, SessionSample
 
 EVIDENCE_PATH: Final = "/evidence"
 
@@ -52,19 +53,6 @@ class SpaceUsage:
 
 
 @dataclass(frozen=True, slots=True)
-class SessionSample:
-    """A session that is not idle. ``label`` names its user, database, application and statement, without values."""
-
-    pid: int
-    label: str
-    wait: str
-    """``lock``, ``standby``, ``wal``, ``io``, ``cpu``, ``client`` (idle in a transaction) or ``other``."""
-    transaction_ms: int = 0
-    blocked_by: tuple[int, ...] = ()
-    blocked_ms: int = 0
-
-
-@dataclass(frozen=True, slots=True)
 class StandbyProgress:
     """A standby as its primary sees it in pg_stat_replication."""
 
@@ -74,20 +62,6 @@ class StandbyProgress:
     replay_lag_ms: int
     unreceived_bytes: int
     unreplayed_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class MemoryState:
-    """The host's memory, and the backend that has the most private memory while it is short."""
-
-    available_bytes: int
-    total_bytes: int
-    largest_pid: int = 0
-    largest_bytes: int = 0
-
-    @property
-    def is_low(self) -> bool:
-        return 100 * self.available_bytes < LOW_MEMORY_PERCENT * self.total_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,8 @@ async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str
         return ["the cluster is paused: run `holdfast resume`"]
     if state is None or not status.healthy:
         alarms = [f"{name}: {f.message}" for name, f in _list_findings(status) if f.severity is Severity.ALARM]
-        detail = next(iter((*alarms, *status.problems)), status.wait_reason or status.tolerates)
+        alarms += (f"{problem.subject}: {problem.message}" for problem in status.problems)
+        detail = next(iter(alarms), status.wait_reason or status.tolerates)
         return [f"the cluster is not healthy ({detail}): see `holdfast status`"]
     reasons = [
         f"the {objective.name} error budget is spent: see `holdfast status slo`"

@@ -1,4 +1,4 @@
-"""The child process of an agent that collects the console's data with the operations that the commands use.
+"""The child process of an agent that collects findings and the console's data with the commands' operations.
 
 The first line of standard input holds the `ClientSettings`. Each further line is ``KEY TOPOLOGY``, and is answered, in
 any order, by ``KEY ok DATA`` or ``KEY error MESSAGE``. All values are JSON. The process exits at the end of its input.
@@ -21,10 +21,10 @@ from holdfast.cluster.cdc.operations import list_slots_at_risk
 from holdfast.cluster.ops.failover_check import estimate_rto, forecast_failover
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.config.settings import ClientSettings
-from holdfast.core.config.timeouts import CONSOLE_SECTION_TIMEOUT_S
+from holdfast.core.config.timeouts import CONSOLE_SECTION_TIMEOUT_S, SCHEDULED_CHECKS_TIMEOUT_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.health.response.operations import diagnose
+from holdfast.health.checks.operations import collect_findings, run_scheduled_checks
 from holdfast.health.slo.operations import read_slo_report
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import StatementOrder
@@ -65,8 +65,13 @@ async def _read_queries(cluster: ClusterClient) -> object:
     return asdict(await read_statements(cluster, order=StatementOrder.TOTAL_TIME, limit=MAX_ROWS))
 
 
-async def _read_diagnosis(cluster: ClusterClient) -> object:
-    return (await diagnose(cluster)).to_dict()
+async def _read_findings(cluster: ClusterClient) -> object:
+    _, report = await collect_findings(cluster)
+    return report.to_dict()
+
+
+async def _run_scheduled_checks(cluster: ClusterClient) -> object:
+    return asdict(await run_scheduled_checks(cluster))
 
 
 async def _read_slo(cluster: ClusterClient) -> object:
@@ -101,7 +106,8 @@ SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
     "traffic": _read_traffic,
     "readiness": _read_readiness,
     "queries": _read_queries,
-    "diagnosis": _read_diagnosis,
+    "scheduled": _run_scheduled_checks,
+    "findings": _read_findings,
     "slo": _read_slo,
     "incidents": _read_incidents,
     "report": _render_report,
@@ -111,15 +117,16 @@ SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
 async def _answer(cluster: ClusterClient, key: str) -> None:
     """Write the answer. An unexpected exception is answered too, and asyncio then logs it to the agent's log."""
     name, *arguments = key.split("/")
+    timeout_s = SCHEDULED_CHECKS_TIMEOUT_S if name == "scheduled" else CONSOLE_SECTION_TIMEOUT_S
     status = "error"
     value = json.dumps("an internal error occurred: see the agent's log")
     try:
-        async with CpuAwareTimeout(CONSOLE_SECTION_TIMEOUT_S):
+        async with CpuAwareTimeout(timeout_s):
             data = await SECTIONS[name](cluster, *map(int, arguments))
         value = json.dumps(data, allow_nan=False)
         status = "ok"
     except (HoldfastError, TimeoutError) as error:
-        value = json.dumps(str(error) or f"timed out after {CONSOLE_SECTION_TIMEOUT_S:g} s")
+        value = json.dumps(str(error) or f"timed out after {timeout_s:g} s")
     finally:
         print(key, status, value, flush=True)
 

@@ -8,21 +8,17 @@ viewers.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-import structlog
 from aiohttp import web
 
 from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import (
-    CONSOLE_IDLE_S,
     CONSOLE_INTERVALS_S,
     CONSOLE_SECTION_TIMEOUT_S,
     CONSOLE_VIEWING_GAP_S,
@@ -30,75 +26,11 @@ from holdfast.core.config.timeouts import (
 )
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.web.collector_process import Collector, Result
 from holdfast.health.web.site import list_member_origins
 
-log = structlog.get_logger(__name__)
-
 MAX_PENDING: Final = 16
-MAX_RESULT_BYTES: Final = 8 * 1024**2
 _NO_STORE: Final = {"Cache-Control": "no-store"}
-
-Result = tuple[bool, bytes]
-"""True and the data, or False and an error message; both as JSON."""
-
-
-class Collector:
-    """The child process, which is started by a request and ended after `CONSOLE_IDLE_S` without a result."""
-
-    def __init__(self, settings: NodeSettings | WitnessSettings) -> None:
-        self._settings = settings
-        self.pending: dict[str, asyncio.Future[Result]] = {}
-        self._requests: asyncio.Queue[bytes] | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def request(self, key: str, topology: ClusterTopology) -> asyncio.Future[Result]:
-        """Ask for the section ``key``, unless that is already being collected. Do not cancel the future."""
-        if self._requests is None:
-            self._requests = asyncio.Queue()
-            self._tasks.add(task := asyncio.create_task(self._run(self._requests)))
-            task.add_done_callback(self._tasks.discard)
-        if key not in self.pending:
-            self.pending[key] = asyncio.get_running_loop().create_future()
-            self._requests.put_nowait(b"%s %s\n" % (key.encode(), topology.to_json()))
-        return self.pending[key]
-
-    async def _run(self, requests: asyncio.Queue[bytes]) -> None:
-        process = writer = None
-        try:
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", "holdfast.health.web.collector"),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                limit=MAX_RESULT_BYTES,
-                start_new_session=True,
-            )
-            assert process.stdout is not None
-            writer = asyncio.create_task(self._write(process, requests))
-            while True:
-                async with asyncio.timeout(CONSOLE_IDLE_S):
-                    key, status, value = (await process.stdout.readuntil()).split(b" ", 2)
-                self.pending.pop(key.decode()).set_result((status == b"ok", value))
-        except (OSError, EOFError, asyncio.LimitOverrunError) as error:  # TimeoutError is an OSError
-            if self.pending:
-                log.warning("console.collector_failed", error=str(error) or type(error).__name__)
-        finally:
-            for future in self.pending.values():
-                future.set_result((False, b'"the collector process has ended: see the agent\'s log"'))
-            self._requests = None
-            self.pending = {}
-            if process is not None and writer is not None:
-                writer.cancel()
-                with contextlib.suppress(ProcessLookupError):
-                    process.kill()
-                await process.communicate()
-
-    async def _write(self, process: asyncio.subprocess.Process, requests: asyncio.Queue[bytes]) -> None:
-        assert process.stdin is not None
-        client = self._settings.model_dump(mode="json", include={"cluster", "dcs", "tls"}, exclude_unset=True)
-        client["api"] = {"token_file": str(self._settings.api.token_file)}
-        process.stdin.write(json.dumps(client).encode() + b"\n")
-        while True:
-            process.stdin.write(await requests.get())  # `MAX_PENDING` bounds the buffer
 
 
 @dataclass(slots=True)

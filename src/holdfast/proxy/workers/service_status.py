@@ -101,7 +101,7 @@ class ServiceStatus:
         self._database_order |= dict.fromkeys(databases)
         status["databases"] = {name: databases[name] for name in self._database_order if name in databases}
         status["workers"] = [self._describe(slot, documents.get(slot.number, {})) for slot in self._slots]
-        status["findings"] += [str(_build_finding(slot)) for slot in self._slots if not self.is_responsive(slot)]
+        status["findings"] += [_build_finding(slot).to_dict() for slot in self._slots if not self.is_responsive(slot)]
         return status
 
     def is_responsive(self, slot: WorkerSlot) -> bool:

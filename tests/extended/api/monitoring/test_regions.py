@@ -53,7 +53,7 @@ async def test_both_regions_report_lag_an_interruption_and_a_promotion(
     assert relay is not None
     assert "standby region of main" in (await attempt(standby, "status")).stdout
     assert (await run_json(standby, "check", "failover"))["region"]["peer"] == "main"
-    assert [p for p in (await diagnose(standby)).problems if p.incident == "primary-outage"] == []
+    assert [p for p in (await diagnose(standby))[1] if p.is_serious] == []
     async with standby.http().get(f"{standby.api_url(relay)}/metrics") as response:
         assert parsed(await response.text())["node_region_primary", "main"] == 0
 

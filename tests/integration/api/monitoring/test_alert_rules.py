@@ -135,6 +135,12 @@ CASES: dict[str, Case] = {
         {**PRIMARY, 'up{job="holdfast", process="witness"}': fault(1, 0), **finding("peer_unreachable", "alarm")},
     ),
     "warning": Case("HealthWarning:warning", finding("unlogged_tables", "warning")),
+    "check-error": Case(
+        "CheckError:critical", {'cluster_findings{code="lock_holder", severity="error", area="now"}': fault(0, 1)}
+    ),
+    "check-tuning": Case(
+        "CheckWarning:warning", {'cluster_findings{code="vacuum_debt", severity="warning", area="tuning"}': fault(0, 1)}
+    ),
     "backup": Case("BackupFailing:warning", finding("backup_overdue", "warning")),
     "proxy-without-etcd": Case("ProxyWithoutEtcd:critical", {"proxy_dcs_connected": fault(1, 0)}),
     "rejections": Case(

@@ -117,7 +117,7 @@ def test_host_is_checked_before_anything_runs(pki: Path) -> None:
         done = holdfast("doctor", "--config", file, "--json", *options)
         assert done.stdout, done.stderr
         return done.returncode, {
-            f"{r['status']} {r['code']} {r['subject']}" for r in json.loads(done.stdout)["results"]
+            f"{r['severity']} {r['code']} {r['subject']}" for r in json.loads(done.stdout)["findings"]
         }
 
     file.write_text(text)
@@ -131,5 +131,5 @@ def test_host_is_checked_before_anything_runs(pki: Path) -> None:
 
     file.write_text(text.replace("/ca.crt", "/other-ca.crt"))
     done = holdfast("doctor", "--config", file, "--local")
-    assert (done.returncode, "ERROR    n1: the files in [tls] cannot be used" in done.stdout) == (1, True), done.stdout
+    assert (done.returncode, "ERROR n1: the files in [tls] cannot be used" in done.stdout) == (1, True), done.stdout
     assert_refused(holdfast("doctor", "--dir", pki, "--local"), "--local needs the file")

@@ -15,10 +15,11 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.quoting import quote_identifier
-from holdfast.health.tuning.advisor.advice import AdviceReport, collect_facts, evaluate
+from holdfast.health.tuning.advisor.advice import collect_facts, evaluate
 from holdfast.health.tuning.advisor.fact_reader import FactReader
-from holdfast.health.tuning.advisor.facts import Advice, Check, ClusterFacts
+from holdfast.health.tuning.advisor.facts import Check, ClusterFacts
 from holdfast.postgres.server import Server
 from tests.support.postgres.lab import DEADLINE_S, PARAMETERS, PASSWORD, Lab
 
@@ -31,6 +32,10 @@ DO $$ BEGIN FOR i IN 1..{} LOOP
     BEGIN PERFORM FROM held FOR UPDATE; RAISE SQLSTATE 'U0001'; EXCEPTION WHEN SQLSTATE 'U0001' THEN END;
 END LOOP; END $$
 """
+
+
+def known(findings: tuple[Finding, ...]) -> list[Finding]:
+    return [finding for finding in findings if finding.severity is not Severity.UNKNOWN]
 
 
 class Site:
@@ -54,7 +59,7 @@ class Site:
             pid = connection.info.backend_pid
         await self.lab.until_rows(node, f"SELECT FROM pg_stat_activity WHERE pid = {pid}", present=False)
 
-    async def advise(self) -> AdviceReport:
+    async def advise(self) -> tuple[Finding, ...]:
         facts = ClusterFacts("a", tuple(self.lab.settings))
         async with contextlib.AsyncExitStack() as stack:
             for node, server in self.servers.items():
@@ -66,29 +71,29 @@ class Site:
                 await collect_facts(facts, node, open_reader)
         return evaluate(facts)
 
-    async def until(self, predicate: Callable[[set[tuple[str, str]]], bool]) -> list[Advice]:
+    async def until(self, predicate: Callable[[set[tuple[str, str]]], bool]) -> list[Finding]:
         """Wait until the checks and unqualified subjects satisfy the predicate. Statistics arrive with a delay."""
         deadline = asyncio.get_running_loop().time() + DEADLINE_S
         while True:
             report = await self.advise()
-            if predicate({(a.check, a.subject.rpartition('".')[2]) for a in report.advice}):
-                assert all(a.evidence and a.hint and (a.sql or a.commands) for a in report.advice)
-                return list(report.advice)
+            if predicate({(a.code, a.subject.rpartition('".')[2]) for a in known(report)}):
+                assert all(a.message and a.hint and (a.sql or a.commands) for a in known(report))
+                return known(report)
             assert asyncio.get_running_loop().time() < deadline, report
 
-    async def find(self, check: Check) -> list[Advice]:
-        return [a for a in await self.until(lambda found: check in dict(found)) if a.check is check]
+    async def find(self, check: Check) -> list[Finding]:
+        return [a for a in await self.until(lambda found: check in dict(found)) if a.code == check]
 
-    async def apply(self, advice: list[Advice]) -> None:
+    async def apply(self, advice: list[Finding]) -> None:
         for item in advice:
-            await self.run(*item.sql, node=item.node or "a", database=item.database or "postgres")
+            await self.run(*item.sql, node=item.sql_node or "a", database=item.database or "postgres")
 
-    async def repair(self, check: Check) -> list[Advice]:
+    async def repair(self, check: Check) -> list[Finding]:
         await self.apply(advice := await self.find(check))
         await self.until(lambda found: check not in dict(found))
         return advice
 
-    async def configure(self, advice: Advice) -> None:
+    async def configure(self, advice: Finding) -> None:
         """Apply the advice's `holdfast config set`, and wait until the finding is gone."""
         values = advice.commands[0].removeprefix("holdfast config set ").split()
         await self.run(*("ALTER SYSTEM SET {} = '{}'".format(*value.split("=")) for value in values))
@@ -96,7 +101,7 @@ class Site:
         self.servers["a"] = server = self.lab.server("a")
         await server.start(standby=False)
         await self.lab.until(server, lambda view: view.status == "primary")
-        await self.until(lambda found: advice.check not in dict(found))
+        await self.until(lambda found: advice.code not in dict(found))
 
     @contextlib.asynccontextmanager
     async def load(self, clients: int, statement: str) -> AsyncIterator[None]:
@@ -153,7 +158,7 @@ async def test_schema_problems_are_found_and_similar_indexes_are_not(site: Site)
         (Check.AUTOVACUUM_DISABLED, "manual"),
     }
     await site.apply(await site.until(lambda found: found == expected))
-    assert await site.advise() == AdviceReport((), ())
+    assert await site.advise() == ()
 
 
 @pytest.mark.extended
@@ -164,7 +169,7 @@ async def test_pgbench_database_gets_no_advice(site: Site) -> None:
     environment = {**os.environ, "PGUSER": "postgres", "PGPASSWORD": PASSWORD}
     for options in (["-i", "-s", "10"], ["-c", "4", "-T", "5"]):
         await asyncio.to_thread(subprocess.run, [*command, *options], env=environment, check=True, capture_output=True)
-        assert await site.advise() == AdviceReport((), ())
+        assert await site.advise() == ()
 
 
 @pytest.mark.extended
@@ -174,8 +179,8 @@ async def test_locked_objects_and_missing_extension_are_reported_as_unchecked(si
     await site.run("DROP EXTENSION pg_stat_statements")
     await (await site.lab.connect("a")).execute("BEGIN; DROP TABLE t")
     report = await site.advise()
-    assert [a.check for a in report.advice] == [Check.DUPLICATE_INDEX]
-    reasons = {check: u.reason for u in report.unchecked for check in u.checks}
+    assert [a.code for a in known(report)] == [Check.DUPLICATE_INDEX]
+    reasons = {u.code: u.message for u in report if u.severity is Severity.UNKNOWN}
     assert reasons.keys() == {Check.SEQUENCE_LIMIT, Check.MISSING_INDEX}
     assert "lock timeout" in reasons[Check.SEQUENCE_LIMIT]
     assert "CREATE EXTENSION" in reasons[Check.MISSING_INDEX]
@@ -221,8 +226,8 @@ async def test_wraparound_and_each_holder_of_the_xmin_horizon_are_found(site: Si
     await site.run("CREATE TABLE later ()")
     await site.lab.until_equal(*site.servers.values())
     advice = await site.advise()
-    by_check = {check: [a for a in advice.advice if a.check is check] for check in Check}
-    assert {(a.subject, a.node) for a in by_check[Check.XMIN_HORIZON]} == {
+    by_check = {check: [a for a in known(advice) if a.code == check] for check in Check}
+    assert {(a.subject, a.sql_node) for a in by_check[Check.XMIN_HORIZON]} == {
         ("prepared transaction it's", None),
         ("replication slot stalled", None),
         ("standby feedback holdfast_b", "b"),
@@ -250,9 +255,9 @@ async def test_index_is_unused_only_if_no_node_scans_it(site: Site) -> None:
     advice = await site.until(
         lambda found: found == {(Check.UNUSED_INDEX, "unused"), (Check.DUPLICATE_INDEX, "prefix")}
     )
-    assert "no scan on a, b for " in advice[1].evidence
+    assert "no scan on a, b for " in advice[1].message
     standby = site.servers.pop("b")
-    assert [a.check for a in (await site.advise()).advice] == [Check.DUPLICATE_INDEX]
+    assert [a.code for a in known(await site.advise())] == [Check.DUPLICATE_INDEX]
     site.servers["b"] = standby
     await site.repair(Check.UNUSED_INDEX)
 
@@ -287,7 +292,9 @@ async def test_owner_cannot_have_code_run_through_a_statement_of_a_superuser(sit
     await site.lab.until_rows("a", "SELECT FROM pg_stat_user_tables WHERE relname = 'old' AND seq_scan >= 12")
     report = await site.advise()
     assert not marker.exists()
-    assert [u.checks for u in report.unchecked if "superuser" in u.reason] == [(Check.MISSING_INDEX,)]
+    assert [(u.code, u.severity) for u in report if "superuser" in u.message] == [
+        (Check.MISSING_INDEX, Severity.UNKNOWN)
+    ]
 
 
 @pytest.mark.extended
@@ -296,8 +303,8 @@ async def test_more_sequences_than_lock_table_entries_are_checked(site: Site) ->
     create = "DO $$ BEGIN FOR i IN 1..9999 LOOP EXECUTE 'CREATE SEQUENCE s' || i || ' AS int'; COMMIT; END LOOP; END $$"
     await site.run("SET synchronous_commit = off", create, "SELECT setval('s9999', 2000000000)")
     report = await site.advise()
-    assert not report.unchecked
-    assert [a.subject[-6:] for a in report.advice if a.check is Check.SEQUENCE_LIMIT] == [".s9999"]
+    assert known(report) == list(report)
+    assert [a.subject[-6:] for a in known(report) if a.code == Check.SEQUENCE_LIMIT] == [".s9999"]
 
 
 @pytest.mark.extended
@@ -311,7 +318,7 @@ async def test_hot_row_and_write_limits_are_found_under_load(site: Site) -> None
     async with site.load(4, "UPDATE counter SET n = n + 1"):
         await site.lab.until_rows("a", "SELECT FROM pg_locks WHERE NOT granted HAVING count(*) = 4")
         try:
-            assert not (await site.advise()).advice
+            assert not known(await site.advise())
         finally:
             await blocker.close()
     slow_flush = "SET commit_delay = 100000; SET commit_siblings = 0"

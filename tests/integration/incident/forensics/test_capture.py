@@ -221,7 +221,7 @@ async def test_diagnostic_snapshot_shows_lock_queue_and_sequential_scan(lab: Lab
             while True:
                 found = detect_symptoms(await make_collector(server).record_diagnostic_snapshot("it"))
                 # On a slow machine, the sleeping statement becomes a long query meanwhile.
-                symptoms = [symptom for symptom in found if symptom.kind.value != "long_query"]
+                symptoms = [symptom for symptom in found if symptom.code != "long_query"]
                 if len(symptoms) >= 2:
                     break
                 await asyncio.sleep(0.1)

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from holdfast.core.model.etcd_facts import EtcdFacts, EtcdMember
+from holdfast.core.model.finding_codes import Area
+from holdfast.core.model.findings import Severity
 from holdfast.health.doctor.rules import run_checks
 from holdfast.health.doctor.types import (
     AgentFacts,
     CertificateFacts,
-    CheckArea,
-    CheckStatus,
     ClusterFacts,
     DiskFacts,
     HostFacts,
@@ -26,7 +26,19 @@ from holdfast.health.doctor.types import (
 DAY_S, GIB = 86_400, 2**30
 DISK = DiskFacts("/data", 50 * GIB, 100 * GIB, 50_000, 100_000, True)
 POSTGRES = PostgresFacts("db", 5432, (17, 2), data_major=17)
-HOST = HostFacts("1.0", 0, 0, 65_536, 2, POSTGRES, (DISK,), CertificateFacts(None, 90 * DAY_S, 900 * DAY_S), "/mnt/b")
+HOST = HostFacts(
+    "1.0",
+    0,
+    0,
+    65_536,
+    2,
+    POSTGRES,
+    (DISK,),
+    CertificateFacts(None, 90 * DAY_S, 900 * DAY_S),
+    "/mnt/b",
+    None,
+    (32 * 2**20, GIB),
+)
 NO_BACKUPS = replace(HOST, backup_repository=None)
 AGENT = AgentFacts(HOST, clock_offset_s=(-0.01, 0.01))
 LISTENER = ListenerFacts("n1 API", "db:8008", TlsState.VERIFIED, expires_at_s=90 * DAY_S)
@@ -58,6 +70,9 @@ def etcd(**changes: Any) -> ClusterFacts:
 
 CASES = [
     (HEALTHY, ""),
+    (host(disk_limits_bytes=(GIB, 60 * GIB)), "warning disk_space"),
+    (host(disk_limits_bytes=(55 * GIB, 60 * GIB)), "error disk_space"),
+    (host(disk_limits_bytes=None), "unknown disk_space"),
     (host(holdfast_version="1.1"), "warning holdfast_versions"),
     (host(postgres=replace(POSTGRES, version=(17, 3))), "warning postgresql_versions"),
     (host(postgres=replace(POSTGRES, version=(16, 2), data_major=None)), "error postgresql_versions"),
@@ -118,7 +133,7 @@ CASES = [
 @pytest.mark.parametrize(("facts", "expected"), CASES, ids=[expected or "passed" for _, expected in CASES])
 def test_findings(facts: ClusterFacts, expected: str) -> None:
     results = run_checks(facts)
-    findings = [result for result in results if result.status is not CheckStatus.PASSED]
-    assert {f"{result.status} {result.code}" for result in findings} == set(filter(None, expected.split(", ")))
+    findings = [result for result in results if result.severity is not Severity.PASSED]
+    assert {f"{result.severity} {result.code}" for result in findings} == set(filter(None, expected.split(", ")))
     assert all(result.hint for result in findings)
-    assert {result.area for result in results} == set(CheckArea)
+    assert {result.area for result in results} == {Area.SETUP}

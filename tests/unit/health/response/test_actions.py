@@ -10,9 +10,10 @@ import pytest
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.server_rules import MemoryState
 from holdfast.core.sql.space_usage import adds_data
 from holdfast.health.response import queries, service
-from holdfast.health.response.types import MemoryState, VolumeState
+from holdfast.health.response.types import VolumeState
 from holdfast.health.tuning.workload.types import ActiveSession
 from holdfast.proxy.endpoint import login_throttle
 

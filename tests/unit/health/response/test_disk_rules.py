@@ -110,7 +110,7 @@ def test_lack_of_inodes_is_named() -> None:
     monitor.update(0, replace(VOLUME, free_inodes=10), 0)
     assert monitor.needs_attention
     assert monitor.state is not None
-    assert diagnose_volume("n1", monitor.state, WAL, has_wal=True).cause == "inodes"
+    assert diagnose_volume("n1", monitor.state, WAL, has_wal=True).code == "inodes"
 
 
 @pytest.mark.parametrize(
@@ -126,16 +126,16 @@ def test_lack_of_inodes_is_named() -> None:
             "data_growth",
         ),
         (replace(WAL, wal_bytes=60 * GIB), "wal_size"),
-        (None, "unknown"),
+        (None, "disk_filling"),
     ],
 )
 def test_largest_user_of_space_is_named(space: SpaceUsage | None, cause: str) -> None:
-    assert diagnose_volume("n1", VOLUME, space, has_wal=True).cause == cause
+    assert diagnose_volume("n1", VOLUME, space, has_wal=True).code == cause
 
 
 def test_slot_is_not_blamed_for_a_volume_without_wal() -> None:
     space = replace(WAL, slots=(SlotUsage("cdc", False, 3 * GIB),))
-    assert diagnose_volume("n1", VOLUME, space, has_wal=False).cause == "data_growth"
+    assert diagnose_volume("n1", VOLUME, space, has_wal=False).code == "data_growth"
 
 
 def test_retained_wal_is_no_reason_for_a_checkpoint() -> None:

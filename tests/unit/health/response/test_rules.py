@@ -9,12 +9,13 @@ import pytest
 
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.findings import RecoveryState
+from holdfast.core.model.findings import Finding, RecoveryState, Severity
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.node_health import HeartbeatStats, NodeHealth
+from holdfast.core.model.server_rules import MemoryState, SessionSample
 from holdfast.core.sql.space_usage import adds_data, frees_space
 from holdfast.health.response.rules import ClusterFacts, NodeFacts, find_problems
-from holdfast.health.response.types import MemoryState, NodeEvidence, ServerEvidence, SessionSample, StandbyProgress
+from holdfast.health.response.types import NodeEvidence, ServerEvidence, StandbyProgress
 from tests.support.project_files import ROOT
 
 GIB = 1024**3
@@ -35,8 +36,8 @@ def build_node(health: NodeHealth | None = None, **server: Any) -> NodeFacts:
 def diagnose(primary: NodeFacts, standby: NodeFacts | None = None, **facts: Any) -> list[tuple[str, str]]:
     problems = find_problems(ClusterFacts("n1", {"n1": primary, "n2": standby or build_node()}, **facts))
     for problem in problems:
-        assert f"`{problem.cause}`" in (ROOT / f"docs/runbooks/{problem.incident}.md").read_text()
-    return [(problem.cause, problem.message) for problem in problems]
+        assert f"`{problem.code}`" in (ROOT / problem.runbook).read_text()
+    return [(problem.code, problem.message) for problem in problems]
 
 
 def test_busy_healthy_cluster_has_no_problem() -> None:
@@ -94,10 +95,17 @@ def test_outage_comes_first_and_names_the_blocker() -> None:
         build_node(),
         failure=("dead", "no process"),
         wait_reason="`holdfast failover approve`",
-        restrictions=["LOGINS are paced"],
+        findings=[Finding("login_storm", Severity.WARNING, "any text")],
     )
     assert [cause for cause, _ in problems] == ["dead", "login_storm"]
     assert "holdfast failover approve" in problems[0][1]
+
+
+def test_condition_that_the_agent_also_reports_is_listed_once_as_an_alarm() -> None:
+    nodes = {"n1": build_node(), "n2": build_node(recovery=RecoveryState(0, 0, paused=True))}
+    alarm = Finding("replay_paused", Severity.ALARM, "WAL replay is paused", subject="n2")
+    (finding,) = find_problems(ClusterFacts("n1", nodes, findings=[alarm]))
+    assert (finding.code, finding.severity) == ("replay_paused", Severity.ALARM)
 
 
 def test_policy_turns_off_single_incidents() -> None:

@@ -224,9 +224,7 @@ def test_only_the_incident_that_a_game_day_caused_is_marked(is_cancelled: bool) 
     kinds = ["game_day.started", *(["game_day.cancelled"] if is_cancelled else [])]
     before = [CREATED, SERVING, *(event(-20 + i, "n1", kind, 1) for i, kind in enumerate(kinds))]
     first, second = build_incidents([*before, *failover(0, "n1", "n2", 2), *failover(5000, "n2", "n3", 3)])
-    assert (
-        first.summary[0].startswith("Game day: ") == ("game day" in first.causes[0].description) == (not is_cancelled)
-    )
+    assert first.summary[0].startswith("Game day: ") == ("game day" in first.causes[0].message) == (not is_cancelled)
     assert not second.history.game_day
 
 

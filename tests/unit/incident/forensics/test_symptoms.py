@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from pydantic import JsonValue
 
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.incident.analysis import build_incidents
-from holdfast.incident.causes import _CAUSES_BY_SYMPTOM
-from holdfast.incident.forensics.capture.symptoms import Symptom, SymptomKind, detect_symptoms
+from holdfast.incident.forensics.capture.symptoms import detect_symptoms, encode_symptoms
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
 
@@ -23,7 +24,7 @@ def waits(pid: int, *blockers: int) -> dict[str, Any]:
     return {"pid": pid, "granted": False, "blocked_by": list(blockers)}
 
 
-def detect(**server: Any) -> list[Symptom]:
+def detect(**server: Any) -> list[Finding]:
     return list(detect_symptoms({"server": server}))
 
 
@@ -38,18 +39,20 @@ def test_lock_queue_names_root_blocker() -> None:
     holder = session(1, "update t set a = 'secret'", state="idle in transaction", xact_s=312.0)
     queue = [waits(2, 1), waits(3, 2), waits(4, 3, 2), {"pid": 1, "granted": True, "blocked_by": None}]
     (detected,) = detect(activity=[holder, session(2), session(3), session(4)], locks=queue)
-    assert detected == Symptom(
-        SymptomKind.LOCKS,
-        "3 sessions blocked by session 1 of app (web) in shop, idle in transaction, in a transaction open for "
-        "5 min 12 s; last statement: update t set a = ?",
+    assert (detected.code, detected.message) == (
+        "lock_holder",
+        "3 sessions waited up to 100 ms for backend 1, idle in a transaction that began 5 min 12 s ago "
+        "(app (web) in shop: update t set a = ?)",
     )
 
 
 def test_lock_queue_handles_cycle_single_waiter_and_unknown_blocker() -> None:
-    assert detect(activity=[], locks=[waits(1, 2), waits(2, 1)]) == [], "a cycle is left to the deadlock detector"
-    assert detect(activity=[session(1)], locks=[waits(2, 1)]) == [], "a single waiter is not a queue"
-    (detected,) = detect(activity=[], locks=[waits(2, 0), waits(3, 0)])
-    assert "a prepared transaction, or a session that had ended" in detected.message
+    assert detect(activity=[session(1), session(2), session(3)], locks=[waits(1, 2), waits(2, 1)]) == [], (
+        "a cycle is left to the deadlock detector"
+    )
+    assert detect(activity=[session(1), session(2)], locks=[waits(2, 1)]) == [], "a single waiter is not a queue"
+    (detected,) = detect(activity=[session(1), session(2), session(3)], locks=[waits(2, 0), waits(3, 0)])
+    assert "a prepared transaction" in detected.message
 
 
 def test_long_statement_is_reported_without_literals() -> None:
@@ -57,7 +60,7 @@ def test_long_statement_is_reported_without_literals() -> None:
     blocked = session(2, "select 2", query_s=80.0, wait_event_type="Lock", wait_event="transactionid")
     agent_session = session(3, "checkpoint", query_s=70.0, application_name="holdfast_agent")
     (detected,) = detect(activity=[long, blocked, agent_session, session(4, query_s=4.9)])
-    assert detected.kind is SymptomKind.LONG_QUERY
+    assert detected.code == "long_query"
     assert detected.message == (
         "a statement of app (web) in shop had run for 1 min 33 s, waiting for DataFileRead: "
         "select * from orders where name = ?"
@@ -81,7 +84,7 @@ def test_sequential_scans_of_large_table_are_reported(scans: int, rows_read: int
     table = {"schemaname": "public", "relname": "orders", "seq_scan": scans, "seq_tup_read": rows_read}
     tables = {"shop": [{**table, "n_live_tup": live, "idx_scan": None}, {**table, "relname": "items"}]}
     detected = detect(activity=[session(1, 'select from "orders" o')], tables=tables)
-    assert [f.kind for f in detected] == [SymptomKind.FULL_SCAN] * is_reported
+    assert [f.code for f in detected] == ["full_scan"] * is_reported
     assert detect(activity=[session(1, "select from orders", datname="other")], tables=tables) == []
     if is_reported:
         expected = "shop.public.orders (100,000 rows) had 10 sequential scans and 0 index scans"
@@ -92,10 +95,10 @@ def test_checkpoint_io_contention_is_reported() -> None:
     syncing = {"backend_type": "checkpointer", "wait_event_type": "IO", "wait_event": "DataFileSync"}
     waiting = [session(n, f"select from t{n}", wait_event_type="IO", wait_event="WALSync") for n in range(3)]
     (detected,) = detect(activity=[syncing, *waiting, session(9, "select from u")])
-    assert detected.message == ("the checkpointer was waiting for I/O (DataFileSync), as were 3 of 4 active statements")
+    assert detected.message.startswith("a checkpoint is writing, and 3 sessions wait for I/O")
     sleeping = {**syncing, "wait_event_type": "Timeout", "wait_event": "CheckpointWriteDelay"}
-    assert detect(activity=[sleeping, *waiting]) == []
-    assert detect(activity=[syncing, *waiting[1:]]) == []
+    assert [f.code for f in detect(activity=[sleeping, *waiting])] == ["io_saturated"]
+    assert detect(activity=[syncing, *waiting[2:]]) == []
 
 
 def test_memory_shortage_and_pending_restart_are_reported() -> None:
@@ -105,7 +108,7 @@ def test_memory_shortage_and_pending_restart_are_reported() -> None:
     }
     detected = detect_symptoms({"kernel": kernel})
     assert [f.message for f in detected] == [
-        "128 MiB of 8192 MiB of memory were available",
+        "128.0 MiB of 8.0 GiB of memory are available",
         "the OOM killer had killed 2 of the processes in the cgroup",
     ]
     rows = [{"name": "max_connections", "pending_restart": True}, {"name": "work_mem", "pending_restart": False}]
@@ -115,7 +118,7 @@ def test_memory_shortage_and_pending_restart_are_reported() -> None:
 
 def test_incident_causes_include_symptoms_of_old_primary() -> None:
     detail: JsonValue = [
-        Symptom(SymptomKind.LONG_QUERY, "a statement had run for 9 s").to_detail(),
+        {"kind": "long_query", "message": "a statement had run for 9 s"},  # as earlier versions stored it
         {"sign": "unheard", "message": "of"},
     ]
     history = [
@@ -126,14 +129,14 @@ def test_incident_causes_include_symptoms_of_old_primary() -> None:
         *failover(0, "n1", "n2", 2),
     ]
     (incident,) = build_incidents(history)
-    (detected,) = [c for c in incident.causes if c.description == "long-running statements"]
-    assert detected.evidence == ("n1, 20.00 s before: a statement had run for 9 s",)
-    assert "on n2" in detected.hint
+    (detected,) = [c for c in incident.causes if c.code == "long_query"]
+    assert (detected.message, detected.detail) == ("a statement had run for 9 s", "seen by n1, 20.00 s before")
+    assert "EXPLAIN" in detected.remedy
     assert "holdfast config policy set admission=true throttling=on" in [g.command for g in incident.recommendations]
 
 
 def test_old_or_unrelated_symptoms_yield_no_recommendation() -> None:
-    detail: JsonValue = [Symptom(SymptomKind.LOCKS, "2 sessions waited").to_detail()]
+    detail: JsonValue = [{"kind": "locks", "message": "2 sessions waited"}]  # as earlier versions stored it
     old = event(-20 * 60_000, "n1", "primary.symptoms_detected", 1, None, reason="it was hung", symptoms=detail)
     for symptom_event, is_reported in (
         (old, False),
@@ -151,5 +154,8 @@ def test_unknown_outcomes_recommend_commit_tracking() -> None:
     assert "holdfast config policy set commit_tracking=true" in [g.command for g in incident.recommendations]
 
 
-def test_every_symptom_kind_has_a_cause() -> None:
-    assert list(_CAUSES_BY_SYMPTOM) == [sign.value for sign in SymptomKind]
+def test_incident_causes_include_the_findings_of_the_periodic_check() -> None:
+    finding = Finding("connections_exhausted", Severity.ERROR, "97 of 97 connections are in use", subject="n1")
+    observed = event(-60_000, "n1", "health.observed", 1, None, symptoms=encode_symptoms([finding]))
+    (incident,) = build_incidents([CREATED, SERVING, observed, *failover(0, "n1", "n2", 2)])
+    assert replace(finding, detail="seen by n1, 1 min 0 s before") in incident.causes

@@ -12,7 +12,7 @@ const RETRY_DELAY_MS = 300;
 const history = new History();
 /** By element ID: the title, a subtitle, the section that has the data, and the view. */
 const CARDS = {
-  findings: ["Diagnosis and findings", "", "status", views.renderFindings],
+  findings: ["Findings", "", "findings", views.renderFindings],
   topology: ["Topology", "", "status", views.renderTopology],
   readiness: ["Failover readiness", "if the primary failed now", "readiness", views.renderReadiness],
   throughput: ["Throughput", "transactions per second", "traffic", () => history.throughput.renderLegend()],

@@ -19,11 +19,13 @@ function describeRegion(r) {
   return `${peer}: ${lag}, RPO ${known(r.rpo_ms, duration)}${commit}`;
 }
 
-/** Return the current diagnosis or null. It is older than the status, which may already show the end of an outage. */
-function getDiagnosis(client, s) {
-  if (!client.isCurrent("diagnosis")) return null;
-  const { problems, unchecked } = client.sections.diagnosis.data;
-  return { problems: problems.filter((p) => !(s.healthy && p.incident === "primary-outage")), unchecked };
+const SEVERITIES = { alarm: ["bad", "Alarm"], error: ["bad", "Error"], warning: ["warn", "Warning"], unknown: ["idle", "Unchecked"], notice: ["idle", "Notice"] };
+const isSerious = (f) => f.severity === "alarm" || f.severity === "error";
+
+/** Return the findings of a report. It is older than the status, which may already show the end of its alarms. */
+function listFindings(report, client) {
+  const hasRecovered = !report.ready && client.isCurrent("status") && client.sections.status.data.healthy;
+  return report.findings.filter((f) => !(hasRecovered && f.severity === "alarm"));
 }
 
 /** Return the tone, the title and the explanation of the cluster's health. Stale data never counts as healthy. */
@@ -44,37 +46,33 @@ export function assess(client) {
   const subject = isFollowing(s) ? `This is a standby region. ${describeRegion(s.region)}` : `Primary ${s.primary}`;
   const summary = `${subject}. Fault tolerance: ${s.tolerates}`;
   if (!s.healthy) return ["warn", "Degraded", summary];
-  const [problem] = getDiagnosis(client, s)?.problems ?? [];
+  if (!client.isCurrent("findings")) return [client.sections.findings?.error ? "warn" : "idle", "Checking", `${summary}. There are no current findings yet`];
+  const problem = listFindings(client.sections.findings.data, client).find((f) => isSerious(f) || (f.area === "now" && f.severity !== "notice"));
   if (!problem) return ["good", "Healthy", summary];
-  return ["warn", "Needs attention", `${subject}. Diagnosis${problem.node ? ` of ${problem.node}` : ""}: ${problem.message}`];
+  return [isSerious(problem) ? "bad" : "warn", "Needs attention", `${subject}. First finding${problem.subject && ` (${problem.subject})`}: ${problem.message}`];
 }
 
 export const renderHeadline = ([tone, title, text]) => [icon(tone), el("div", el("h1", title), el("p", sentence(text)))];
 
-export function renderFindings(s, client) {
-  const item = (tone, label, subject, message, ...details) =>
-    el("li", badge(tone, label), el("div", subject && el("b", `${subject}: `), sentence(message), soft(details.map(sentence))));
-  const isDiagnosed = client.isCurrent("diagnosis");
-  const diagnosis = getDiagnosis(client, s) ?? { problems: [], unchecked: [] };
-  const findings = [...s.nodes.map((node) => [node.name, node.findings]), ...Object.entries(s.findings)]
-    .flatMap(([name, list]) => list.map((finding) => ({ name, ...finding })));
-  const listFindings = (severity, tone, label) =>
-    findings.filter((f) => f.severity === severity).map((f) => item(tone, label, f.name, f.message, f.detail, f.hint));
-  const isListed = (text) => findings.some((finding) => text.includes(finding.message));
-  const items = [
-    diagnosis.problems.map((p) =>
-      item("bad", "Diagnosis", p.node, p.message, p.action && `Automatic action: ${p.action}`, p.hint,
-        `Diagnosed at ${clock(client.sections.diagnosis.at)} UTC. Runbook: \`docs/runbooks/${p.incident}.md\``)),
-    listFindings("alarm", "bad", "Alarm"),
-    s.problems.filter((text) => !isListed(text)).map((text) => item("bad", "Alarm", null, text)),
-    listFindings("warning", "warn", "Warning"),
-    s.planned_switchover && item("idle", "Planned", null, `A switchover is scheduled for ${timestamp(s.planned_switchover.at_ms)}`),
-    diagnosis.unchecked.map((text) => item("idle", "Unchecked", null, text)),
-  ].flat().filter(Boolean);
-  const error = client.sections.diagnosis?.error;
+function renderFinding(f) {
+  const subject = [f.subject, f.database && `in database ${f.database}`].filter(Boolean).join(" ");
+  const remedy = [f.sql_node && `-- on ${f.sql_node}`, ...f.sql.map((statement) => `${statement};`), ...f.commands].filter(Boolean);
+  return el("li", { "data-code": f.code }, badge(...(SEVERITIES[f.severity] ?? SEVERITIES.warning)),
+    el("div", subject && el("b", `${subject}: `), sentence(f.message),
+      soft([...f.detail.split("\n"), f.action && `Automatic action: ${f.action}`, f.hint].map(sentence)),
+      remedy.map((line) => el("p", el("code", line))), soft(el("code", f.code), " · Runbook: ", el("code", f.runbook))));
+}
+
+export function renderFindings(report, client) {
+  const items = listFindings(report, client).map(renderFinding);
+  const status = client.sections.status?.data;
+  const plan = status?.planned_switchover;
+  if (plan) items.push(el("li", badge("idle", "Planned"), el("div", sentence(`A switchover is scheduled for ${timestamp(plan.at_ms)}`))));
+  const isCurrent = client.isCurrent("findings") && client.isCurrent("status") && status.healthy;
   return [
-    items.length ? el("ul.findings", items) : !client.isCurrent("status") ? soft(UNKNOWN) : soft(isDiagnosed ? "The diagnosis and the health checks find no problem." : "The health checks find no problem."),
-    !isDiagnosed && soft(error ? `The diagnosis is unavailable: ${error}` : "Waiting for a current diagnosis."),
+    items.length ? el("ul.findings", items) : soft(isCurrent ? "The checks find no problem." : UNKNOWN),
+    report.scheduled_age_s !== null && soft(`The setup and the tuning were checked at ${clock(client.sections.findings.at - 1000 * report.scheduled_age_s)} UTC. `,
+      Object.entries(report.omitted).map(([area, n]) => sentence(`\`holdfast check ${area}\` lists ${count(n, "further finding")}`))),
   ];
 }
 
@@ -173,8 +171,9 @@ export function renderBackups(s) {
   ]);
 }
 
+// An agent of an earlier version sends text instead of findings.
 export const renderThrottled = ({ proxy_restrictions: limits }, client) =>
-  limits.length ? el("ul.notes", limits.map((text) => el("li", text))) : soft(client.isCurrent("status") ? "No proxy throttles or quarantines a query, or limits its clients." : UNKNOWN);
+  limits.length ? el("ul.notes", limits.map((f) => el("li", f.message ? `${f.subject}: ${f.message}` : f))) : soft(client.isCurrent("status") ? "No proxy throttles or quarantines a query, or limits its clients." : UNKNOWN);
 
 /** Render a table that becomes a list of labelled values on a phone. A column is a title and a class. */
 const table = (columns, rows) =>

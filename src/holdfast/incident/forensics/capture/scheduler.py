@@ -15,7 +15,7 @@ from holdfast.core.model.capture import CaptureManifest, CaptureRequest, Capture
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.ha.observation import Observation
 from holdfast.incident.forensics.capture.rules import detect_primary_failure, is_needed_by_cluster
-from holdfast.incident.forensics.capture.symptoms import detect_symptoms
+from holdfast.incident.forensics.capture.symptoms import detect_symptoms, encode_symptoms
 from holdfast.incident.forensics.capture.upload import CaptureUploader, create_uploader
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import run_command
@@ -273,5 +273,5 @@ class CaptureManager:
             return
         log.info("diagnostics.collected", node=self._node, reason=reason, epoch=epoch)
         if symptoms := detect_symptoms(snapshot):
-            details: list[JsonValue] = [symptom.to_detail() for symptom in symptoms]
+            details = encode_symptoms(symptoms)
             self._event_log.record("primary.symptoms_detected", epoch, None, reason=reason, symptoms=details)

@@ -7,80 +7,64 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
-from enum import StrEnum
 from itertools import islice
 
 from pydantic import JsonValue
 
-from holdfast.core.model.findings import LOW_MEMORY_PERCENT
-from holdfast.core.model.formatting import format_count, format_duration, pluralize
-from holdfast.core.model.lock_graph import find_root_blockers
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.formatting import format_count, format_duration
+from holdfast.core.model.server_rules import MemoryState, SessionSample, check_io, check_locks, check_memory
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.core.sql.lexer import TokenKind, split_standard
 
 LONG_QUERY_S = 5.0
-MIN_BLOCKED_SESSIONS = 2
 MIN_IDENTICAL_QUERIES = 8
 MIN_IDENTICAL_FRACTION = 0.5
 """Minimum number, and fraction of all active statements, that must share a fingerprint."""
 LARGE_TABLE_ROWS = 100_000
 FULL_SCAN_FRACTION = 0.5
 """Minimum fraction of a table that its sequential scans must read on average."""
-MIN_IO_WAITERS = 3
-"""Minimum number of statements waiting for I/O during a checkpoint."""
 MAX_PER_KIND = 3
 
 JsonRow = Mapping[str, JsonValue]
 
 
-class SymptomKind(StrEnum):
-    """Category of a symptom, as stored in the event log."""
-
-    LOCKS = "locks"
-    LONG_QUERY = "long_query"
-    IDENTICAL_QUERIES = "identical_queries"
-    FULL_SCAN = "full_scan"
-    CHECKPOINT = "checkpoint"
-    MEMORY = "memory"
-    PENDING_RESTART = "pending_restart"
+_FORMER_CODES = {"locks": "lock_holder", "memory": "memory_low"}
+"""The codes in events that earlier versions recorded."""
 
 
-@dataclass(frozen=True, slots=True)
-class Symptom:
-    """Sign of trouble in a diagnostic snapshot."""
-
-    kind: SymptomKind
-    message: str
-
-    def to_detail(self) -> dict[str, JsonValue]:
-        return dict(asdict(self))
+def encode_symptoms(findings: Sequence[Finding]) -> JsonValue:
+    """Return findings in the form of the event log. Hints are omitted, because the PIDs in them do not last."""
+    return [
+        {"kind": f.code, "severity": f.severity.value, "subject": f.subject, "message": f.message} for f in findings
+    ]
 
 
-def parse_symptoms(detail: JsonValue) -> list[tuple[str, str]]:
-    """Return (kind, message) pairs from a list of `Symptom.to_detail` values."""
-    rows = [row for row in detail if isinstance(row, dict)] if isinstance(detail, list) else []
-    return [(str(row.get("kind")), str(row.get("message"))) for row in rows]
+def parse_symptoms(detail: JsonValue) -> list[Finding]:
+    """Return the findings in a result of `encode_symptoms` of any version."""
+    findings = []
+    for row in detail if isinstance(detail, list) else ():
+        if isinstance(row, dict) and isinstance(kind := row.get("kind"), str):
+            severity = next((s for s in Severity if s.value == row.get("severity")), Severity.WARNING)
+            subject = str(row.get("subject", ""))
+            findings.append(Finding(_FORMER_CODES.get(kind, kind), severity, str(row.get("message")), subject=subject))
+    return findings
 
 
-def detect_symptoms(snapshot: JsonRow) -> tuple[Symptom, ...]:
+def detect_symptoms(snapshot: JsonRow) -> tuple[Finding, ...]:
     server = snapshot.get("server")
     views = server if isinstance(server, dict) else {}
     activity = _get_rows(views, "activity")
     active = [row for row in activity if _is_client_backend(row) and row.get("state") == "active"]
-    detections = (
-        *_detect_lock_queues(activity, _get_rows(views, "locks")),
+    return (
+        *check_locks(_list_lock_sessions(activity, _get_rows(views, "locks")), is_failing=True),
         *_detect_long_queries(active),
         *_detect_identical_queries(active),
         *_detect_full_scans(active, views.get("tables")),
-        *_detect_checkpoint_io(activity, active),
+        *_detect_io_waits(activity, active),
         *_detect_low_memory(snapshot.get("kernel")),
         *_detect_pending_restart(_get_rows(views, "settings")),
     )
-    return tuple(Symptom(kind, message) for kind, message in detections)
-
-
-Detections = Iterator[tuple[SymptomKind, str]]
 
 
 def _get_rows(views: JsonRow, name: str) -> list[JsonRow]:
@@ -111,61 +95,56 @@ def _format_seconds(row: JsonRow, name: str) -> str:
     return format_duration(_get_number(row, name) * 1000)
 
 
-def _detect_lock_queues(activity: Sequence[JsonRow], locks: Sequence[JsonRow]) -> Detections:
-    """Report the sessions at the head of lock queues, with the number of sessions they block directly or indirectly."""
+def _format_label(row: JsonRow) -> str:
+    return f"{_format_client(row)}: {_normalize_query(row)}"
+
+
+def _list_lock_sessions(activity: Sequence[JsonRow], locks: Sequence[JsonRow]) -> list[SessionSample]:
+    """Return the blocked and blocking sessions. A statement's duration stands for its wait, which is not recorded."""
     waits_for: dict[int, list[int]] = {}
     for row in locks:
         blockers = row.get("blocked_by")
         if isinstance(blockers, list) and isinstance(pid := row.get("pid"), int):
             waits_for.setdefault(pid, []).extend(b for b in blockers if isinstance(b, int))
-    waits_for = {pid: blockers for pid, blockers in waits_for.items() if blockers}
-    blocked_counts: Counter[int] = Counter()
-    for pid in waits_for:
-        blocked_counts.update(find_root_blockers(pid, waits_for))
-    sessions = {row.get("pid"): row for row in activity}
-    for root, count in blocked_counts.most_common(MAX_PER_KIND):
-        if count >= MIN_BLOCKED_SESSIONS:
-            yield (
-                SymptomKind.LOCKS,
-                f"{pluralize(count, 'session')} blocked by session {root}{_describe_blocker(sessions.get(root))}",
-            )
-
-
-def _describe_blocker(row: JsonRow | None) -> str:
-    if row is None:
-        return " (a prepared transaction, or a session that had ended)"
-    if row.get("state") == "active":
-        return (
-            f" of {_format_client(row)}, which had run for {_format_seconds(row, 'query_s')}: {_normalize_query(row)}"
+    involved = set(waits_for).union(*waits_for.values())
+    return [
+        SessionSample(
+            pid,
+            _format_label(row),
+            "client" if str(row.get("state")).startswith("idle") else "other",
+            round(1000 * _get_number(row, "xact_s")),
+            tuple(waits_for.get(pid, ())),
+            round(1000 * _get_number(row, "query_s")),
         )
-    return (
-        f" of {_format_client(row)}, {row.get('state') or 'idle'}, in a transaction open for "
-        f"{_format_seconds(row, 'xact_s')}; last statement: {_normalize_query(row)}"
-    )
+        for row in activity
+        if isinstance(pid := row.get("pid"), int) and pid in involved
+    ]
 
 
-def _detect_long_queries(active: Sequence[JsonRow]) -> Detections:
+def _detect_long_queries(active: Sequence[JsonRow]) -> Iterator[Finding]:
     longest = sorted((row for row in active if not _waits_for_lock(row)), key=lambda row: -_get_number(row, "query_s"))
     for row in longest[:MAX_PER_KIND]:
         if _get_number(row, "query_s") >= LONG_QUERY_S:
             waits = f", waiting for {row['wait_event']}" if row.get("wait_event") else ""
             text = f"a statement of {_format_client(row)} had run for {_format_seconds(row, 'query_s')}{waits}"
-            yield SymptomKind.LONG_QUERY, f"{text}: {_normalize_query(row)}"
+            message = f"{text}: {_normalize_query(row)}"
+            yield Finding("long_query", Severity.WARNING, message)
 
 
 def _waits_for_lock(row: JsonRow) -> bool:
     return row.get("wait_event_type") == "Lock"
 
 
-def _detect_identical_queries(active: Sequence[JsonRow]) -> Detections:
+def _detect_identical_queries(active: Sequence[JsonRow]) -> Iterator[Finding]:
     if not active:
         return
     (statement, count), *_ = Counter(map(_normalize_query, active)).most_common(1)
     if count >= MIN_IDENTICAL_QUERIES and count >= MIN_IDENTICAL_FRACTION * len(active):
-        yield SymptomKind.IDENTICAL_QUERIES, f"{count} of {len(active)} active statements were identical: {statement}"
+        message = f"{count} of {len(active)} active statements were identical: {statement}"
+        yield Finding("identical_queries", Severity.WARNING, message)
 
 
-def _detect_full_scans(active: Sequence[JsonRow], tables: JsonValue) -> Detections:
+def _detect_full_scans(active: Sequence[JsonRow], tables: JsonValue) -> Iterator[Finding]:
     """Report large tables that are scanned sequentially and named in an active statement."""
     by_database = tables if isinstance(tables, dict) else {}
     identifiers: dict[str, set[str]] = {}
@@ -183,7 +162,8 @@ def _detect_full_scans(active: Sequence[JsonRow], tables: JsonValue) -> Detectio
         rows, scans, indexed = (
             format_count(round(_get_number(table, column))) for column in ("n_live_tup", "seq_scan", "idx_scan")
         )
-        yield SymptomKind.FULL_SCAN, f"{name} ({rows} rows) had {scans} sequential scans and {indexed} index scans"
+        message = f"{name} ({rows} rows) had {scans} sequential scans and {indexed} index scans"
+        yield Finding("full_scan", Severity.WARNING, message)
 
 
 def _extract_identifiers(query: JsonValue) -> set[str]:
@@ -200,27 +180,24 @@ def _is_fully_scanned(table: JsonRow) -> bool:
     return rows >= LARGE_TABLE_ROWS and scans > 0 and rows_read / scans >= FULL_SCAN_FRACTION * rows
 
 
-def _detect_checkpoint_io(activity: Sequence[JsonRow], active: Sequence[JsonRow]) -> Detections:
-    checkpointers = [
-        r for r in activity if r.get("backend_type") == "checkpointer" and r.get("wait_event_type") == "IO"
-    ]
-    waiting = [row for row in active if row.get("wait_event_type") == "IO"]
-    if checkpointers and len(waiting) >= MIN_IO_WAITERS:
-        text = f"the checkpointer was waiting for I/O ({checkpointers[0].get('wait_event')})"
-        yield SymptomKind.CHECKPOINT, f"{text}, as were {len(waiting)} of {len(active)} active statements"
+def _detect_io_waits(activity: Sequence[JsonRow], active: Sequence[JsonRow]) -> Iterator[Finding]:
+    is_checkpointing = any(
+        r.get("backend_type") == "checkpointer" and r.get("wait_event_type") == "IO" for r in activity
+    )
+    waiting = Counter(_format_label(row) for row in active if row.get("wait_event_type") == "IO")
+    running = sum(row.get("wait_event_type") is None for row in active)
+    return check_io(waiting, running, is_checkpointing=is_checkpointing)
 
 
-def _detect_low_memory(kernel: JsonValue) -> Detections:
+def _detect_low_memory(kernel: JsonValue) -> Iterator[Finding]:
     kernel_info = kernel if isinstance(kernel, dict) else {}
     counters = _parse_kernel_counters(kernel_info.get("meminfo"))
-    total = counters.get("MemTotal:", 0)
-    available = counters.get("MemAvailable:", 0)
-    if total and available * 100 < LOW_MEMORY_PERCENT * total:
-        yield SymptomKind.MEMORY, f"{available // 1024} MiB of {total // 1024} MiB of memory were available"
+    yield from check_memory(MemoryState(1024 * counters.get("MemAvailable:", 0), 1024 * counters.get("MemTotal:", 0)))
     group = kernel_info.get("cgroup")
     killed = _parse_kernel_counters(group.get("memory.events")).get("oom_kill", 0) if isinstance(group, dict) else 0
     if killed:
-        yield SymptomKind.MEMORY, f"the OOM killer had killed {format_count(killed)} of the processes in the cgroup"
+        message = f"the OOM killer had killed {format_count(killed)} of the processes in the cgroup"
+        yield Finding("memory_low", Severity.WARNING, message)
 
 
 def _parse_kernel_counters(text: JsonValue) -> dict[str, int]:
@@ -229,7 +206,8 @@ def _parse_kernel_counters(text: JsonValue) -> dict[str, int]:
     return {fields[0]: int(fields[1]) for fields in lines if len(fields) > 1 and fields[1].isdigit()}
 
 
-def _detect_pending_restart(settings: Sequence[JsonRow]) -> Detections:
+def _detect_pending_restart(settings: Sequence[JsonRow]) -> Iterator[Finding]:
     names = sorted(str(row.get("name")) for row in settings if row.get("pending_restart") is True)
     if names:
-        yield SymptomKind.PENDING_RESTART, f"changed settings were pending a restart: {', '.join(names)}"
+        message = f"changed settings were pending a restart: {', '.join(names)}"
+        yield Finding("pending_restart", Severity.WARNING, message)

@@ -354,7 +354,7 @@ class OverloadMeasurement:
 
     async def _report_throttling(self) -> None:
         restrictions = (await read_status(self.context.host_cluster)).proxy_restrictions
-        for line in [line for line in restrictions if line.startswith("THROTTLED")] or ["nothing is throttled"]:
+        for line in [f.message for f in restrictions if f.code == "expensive_query"] or ["nothing is throttled"]:
             self._report(f"status: {line}")
 
     async def _start_critical_clients(self, scenario: OverloadScenario, clients: GeneratorProcess) -> None:

@@ -76,12 +76,12 @@ class ResponseContext:
                 self.errors[error.sqlstate or "connection"] += 1
                 await asyncio.sleep(0.25)
 
-    async def expect_diagnosis(self, incident: IncidentKind, cause: str, text: str) -> None:
+    async def expect_diagnosis(self, cause: str, text: str) -> None:
         """Check that `holdfast check now` names ``cause``, with ``text`` in its message and an automatic action."""
-        problems = [p for p in (await diagnose(self.cluster)).problems if p.incident is incident]
+        _, problems = await diagnose(self.cluster)
         for problem in problems:
-            self.report(f"diagnosis of {problem.node} ({problem.cause}): {problem.message}; action: {problem.action}")
-        is_named = any(p.cause == cause and text in p.message and p.action for p in problems)
+            self.report(f"diagnosis of {problem.subject} ({problem.code}): {problem.message}; action: {problem.action}")
+        is_named = any(p.code == cause and text in p.message and p.action for p in problems)
         self.expect(is_named, f"the diagnosis does not name {cause} and its automatic action")
 
     async def has_event(self, kind: str, rule: str, timeout_s: float = _EVENT_TIMEOUT_S) -> bool:

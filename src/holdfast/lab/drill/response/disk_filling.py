@@ -85,7 +85,7 @@ async def _run_protected(context: ResponseContext) -> None:
     async with context.write(_WRITE, _INTERVAL_S):
         context.expect(await wait_until(is_rejected, _FILL_TIMEOUT_S), "no write was rejected")
         await asyncio.sleep(_REJECTION_S)
-        await context.expect_diagnosis(IncidentKind.DISK_EXHAUSTION, "slot", _SLOT)
+        await context.expect_diagnosis("slot", _SLOT)
         await fetch(cluster.write_dsn, "SELECT count(*) FROM writes; DELETE FROM writes WHERE id < 0")
         await fetch(cluster.write_dsn, "VACUUM writes")
         try:

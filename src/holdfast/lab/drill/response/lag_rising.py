@@ -83,7 +83,7 @@ async def _run(report: Callable[[str], None]) -> ResponseResult:
                     context.expect(await context.has_event("response.started", _RULE, _TIMEOUT_S), "no action began")
                     start_bytes = await measure()
                     count = len(context.acknowledged)
-                    await context.expect_diagnosis(IncidentKind.RISING_LAG, "slow_replay", "behind")
+                    await context.expect_diagnosis("slow_replay", "behind")
                     context.expect(await wait_until(has_fallen, _TIMEOUT_S, 0.5), "the lag did not fall")
                     context.expect(len(context.acknowledged) > count, "the writers made no progress")
                     peak_bytes = max(lags)

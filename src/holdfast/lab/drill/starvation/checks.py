@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from holdfast.core.model.event import Event
-from holdfast.core.model.first_response import IncidentKind
 from holdfast.ha.health_checks import HealthCondition
 
 _INTERVENTIONS: Final = ("postgres.killed", "postgres.stopped", "walsender.ended", "walsender.killed", "violation")
@@ -16,6 +15,8 @@ _FAILURES: Final = frozenset(HealthCondition) - {
     HealthCondition.WAL_RECEIVE_LAG,
 }
 """Findings that call a component failed, rather than slow or unknown."""
+
+_OUTAGES: Final = ("dead", "unreachable", "hung", "storage_stalled", "disk_full", "no_primary", "writes_blocked")
 
 Output = Mapping[str, Any]
 
@@ -44,8 +45,8 @@ def _check_status(status: Output, primary: str) -> Iterator[str]:
 
 
 def _check_diagnosis(diagnosis: Output, primary: str) -> Iterator[str]:
-    for problem in diagnosis["problems"]:
-        if problem["incident"] == IncidentKind.PRIMARY_OUTAGE or problem["cause"] in _FAILURES:
+    for problem in diagnosis["findings"]:
+        if problem["code"] in (*_OUTAGES, *_FAILURES):
             yield problem["message"]
 
 

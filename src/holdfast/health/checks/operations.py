@@ -1,0 +1,69 @@
+"""Collection of all findings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from holdfast.api.client import ClusterClient
+from holdfast.cluster.ops.status import ClusterStatus
+from holdfast.core.config.timeouts import SCHEDULED_CHECKS_WAIT_S, Timeouts
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.findings import Finding, Severity, sort_findings
+from holdfast.health.checks.rules import describe_missing_results, select_results
+from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
+from holdfast.health.response.operations import diagnose
+
+
+async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> tuple[ClusterStatus, HealthReport]:
+    """Return the status and the findings that every view shows. A check that fails is a finding, not an exception.
+
+    With ``refresh``, the primary's agent repeats the setup and tuning checks, unless writes are blocked.
+    """
+    status, current = await diagnose(cluster)  # first, because the other checks would appear in its samples
+    scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and status.wait_reason is None)
+    findings = [*current, *scheduled.findings]
+    if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):
+        findings.append(_describe_degradation(status))
+    return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s)
+
+
+def _describe_degradation(status: ClusterStatus) -> Finding:
+    message = f"the fault tolerance is reduced or unknown ({status.tolerates})"
+    hint = ""
+    if status.paused:
+        message = "automatic failover is paused"
+        hint = "Run `holdfast resume`."
+    elif not status.supervised:
+        message = "processes that exit are not restarted"
+        hint = "Start the supervisor with `holdfast up`."
+    return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(status.blockers), hint)
+
+
+async def _fetch_scheduled_results(cluster: ClusterClient, status: ClusterStatus, *, refresh: bool) -> ScheduledResults:
+    name = status.primary or status.relay
+    if name is None or status.primary_lost or not any(n.name == name and n.agent_alive for n in status.nodes):
+        return ScheduledResults((describe_missing_results("they need a primary whose agent responds"),))
+    timeout_ms = Timeouts.evidence_timeout_ms + round(1000 * SCHEDULED_CHECKS_WAIT_S * refresh)
+    query = {"refresh": "true"} if refresh else None
+    try:
+        return await cluster.agent_client(name).call(
+            "GET", SCHEDULED_CHECKS_PATH, ScheduledResults.from_json, HoldfastError, timeout_ms, query
+        )
+    except HoldfastError as error:
+        return ScheduledResults((describe_missing_results(f"the agent of {name} did not supply it ({error})"),))
+
+
+async def run_scheduled_checks(cluster: ClusterClient) -> ScheduledResults:
+    """Run the setup checks and, except in a standby region, the tuning checks. Raises `HoldfastError`."""
+    # Imported here, because `holdfast status` needs neither them nor the PostgreSQL driver.
+    from holdfast.health.doctor.operations import collect_cluster_facts
+    from holdfast.health.doctor.rules import run_checks
+    from holdfast.health.tuning.advisor.advice import advise
+
+    facts = await collect_cluster_facts(cluster, None)
+    # Every view reads the agents' own findings afresh.
+    findings = run_checks(replace(facts, agents={name: replace(a, findings=()) for name, a in facts.agents.items()}))
+    state = await cluster.read_cluster_state()
+    if state is None or state.relay is None:
+        findings += await advise(cluster, is_paced=True)
+    return select_results(findings)

@@ -1,0 +1,147 @@
+"""Agent service that runs the checks on a schedule, on the primary or on a standby region's relay.
+
+Child processes do the work. The results never enter the node's report, so they affect neither the HA loop nor any
+operation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from aiohttp import web
+
+from holdfast.api.monitoring.exposition import render_metrics
+from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
+from holdfast.core.config.timeouts import (
+    FINDINGS_INTERVAL_S,
+    SCHEDULED_CHECKS_DELAY_S,
+    SCHEDULED_CHECKS_INTERVAL_S,
+    SCHEDULED_CHECKS_TIMEOUT_S,
+    SCHEDULED_CHECKS_WAIT_S,
+)
+from holdfast.core.model.finding_codes import Area
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.checks.metrics import FINDING_METRICS
+from holdfast.health.checks.rules import describe_missing_results
+from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
+from holdfast.health.web.collector_process import Collector
+from holdfast.incident.forensics.capture.symptoms import encode_symptoms
+
+_EVENT_INTERVAL_S: Final = 600
+"""Interval at which a lasting finding is recorded again, so that the period of an incident report includes it."""
+_MAX_RECORDED: Final = 5
+_NOT_RUN: Final = "they have not run on this primary yet"
+
+
+class CheckScheduler:
+    """The schedule and its last results. ``is_paused`` defers the setup and tuning checks during a shortage."""
+
+    def __init__(
+        self,
+        agent: AgentContext,
+        get_topology: Callable[[], ClusterTopology],
+        is_responsible: Callable[[], bool],
+        is_paused: Callable[[], bool],
+    ) -> None:
+        self._agent = agent
+        self._get_topology = get_topology
+        self._is_responsible = is_responsible
+        self._is_paused = is_paused
+        self._collector = Collector(agent.settings)
+        self._checks: asyncio.Task[None] | None = None
+        self._reset()
+
+    def _reset(self) -> None:
+        if self._checks is not None:
+            self._checks.cancel()
+        self._findings: tuple[Finding, ...] = ()
+        self._results = ScheduledResults()
+        self._problem: str | None = _NOT_RUN
+        self._checked_s: float | None = None
+        self._due_s = time.monotonic() + SCHEDULED_CHECKS_DELAY_S
+        self._recorded_s: dict[str, float] = {}
+
+    def render_metrics(self) -> bytes:
+        return render_metrics(FINDING_METRICS, self._findings if self._is_responsible() else ())
+
+    async def run(self) -> None:
+        try:
+            while True:
+                await asyncio.sleep(FINDINGS_INTERVAL_S)
+                if not self._is_responsible():
+                    self._reset()
+                    continue
+                await self._collect_findings()
+                if time.monotonic() < self._due_s:
+                    continue
+                if self._is_paused():
+                    self._problem = "they are deferred while disk space or memory is short"
+                else:
+                    self._start_checks()
+        finally:
+            self._reset()
+            await self._collector.close()
+
+    async def _collect_findings(self) -> None:
+        is_ok, value = await asyncio.shield(self._collector.request("findings", self._get_topology()))
+        if not is_ok:  # the earlier findings remain, so that a failure ends no alert
+            earlier = (finding for finding in self._findings if finding.code != "not_examined")
+            self._findings = (*earlier, Finding("not_examined", Severity.UNKNOWN, json.loads(value)))
+            return
+        self._findings = HealthReport.from_json(value).findings
+        serious = [f for f in self._findings if f.is_serious and f.area is Area.NOW][:_MAX_RECORDED]
+        now_s = time.monotonic()
+        if any(now_s - self._recorded_s.get(f.code, -math.inf) >= _EVENT_INTERVAL_S for f in serious):
+            self._recorded_s |= {finding.code: now_s for finding in serious}
+            self._agent.event_log.record("health.observed", self._agent.epoch, symptoms=encode_symptoms(serious))
+
+    def _start_checks(self) -> asyncio.Task[None]:
+        if self._checks is None or self._checks.done():
+            self._checks = asyncio.create_task(self._run_checks())
+        return self._checks
+
+    async def _run_checks(self) -> None:
+        started_s = time.monotonic()
+        collector = Collector(self._agent.settings, SCHEDULED_CHECKS_TIMEOUT_S)
+        try:
+            is_ok, value = await asyncio.shield(collector.request("scheduled", self._get_topology()))
+        finally:
+            await collector.close()  # releases the memory that the facts of all databases take
+        if is_ok:
+            self._results = ScheduledResults.from_json(value)
+            self._checked_s = started_s
+        self._problem = None if is_ok else json.loads(value)
+        ended_s = time.monotonic()
+        # A long run is not repeated sooner for having failed.
+        retry_s = max(SCHEDULED_CHECKS_DELAY_S, 2 * (ended_s - started_s))
+        self._due_s = ended_s + (SCHEDULED_CHECKS_INTERVAL_S if is_ok else retry_s)
+
+    async def read_results(self, *, refresh: bool) -> ScheduledResults:
+        """Return the last results, with a finding if they are not current. Concurrent refreshes share one run."""
+        is_running = False
+        if refresh and self._is_responsible():
+            _, pending = await asyncio.wait([self._start_checks()], timeout=SCHEDULED_CHECKS_WAIT_S)
+            is_running = bool(pending)
+        problem = "they are still running, and `holdfast status` will show it" if is_running else self._problem
+        missing = () if problem is None else (describe_missing_results(problem),)
+        age_s = None if self._checked_s is None else time.monotonic() - self._checked_s
+        return replace(self._results, findings=(*self._results.findings, *missing), age_s=age_s)
+
+
+def build_route(scheduler: CheckScheduler | None) -> ServiceRoute:
+    """Return ``GET /checks``. ``scheduler`` is None on a witness."""
+
+    async def handle(request: web.Request) -> web.Response:
+        if scheduler is None:
+            return build_error_response(NotPrimaryError("a witness runs no scheduled checks"))
+        results = await scheduler.read_results(refresh=request.query.get("refresh") == "true")
+        return web.json_response(body=results.to_json())
+
+    return ServiceRoute("GET", SCHEDULED_CHECKS_PATH, handle)

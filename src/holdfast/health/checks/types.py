@@ -1,0 +1,46 @@
+"""The health of a cluster as operators see it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from holdfast.core.model.findings import Finding
+from holdfast.core.model.json_record import JsonRecord
+
+SCHEDULED_CHECKS_PATH: Final = "/checks"
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduledResults(JsonRecord):
+    """The last results of the setup and tuning checks."""
+
+    findings: tuple[Finding, ...] = ()
+    omitted: Mapping[str, int] = field(default_factory=dict)
+    """By area, the number of results that only its own command lists."""
+    age_s: float | None = None
+    """None if the checks have not run."""
+
+
+@dataclass(frozen=True, slots=True)
+class HealthReport(JsonRecord):
+    """All findings, the most probable cause first. ``ready`` is the health that operations require."""
+
+    ready: bool
+    findings: tuple[Finding, ...] = ()
+    omitted: Mapping[str, int] = field(default_factory=dict)
+    scheduled_age_s: float | None = None
+
+    @property
+    def healthy(self) -> bool:
+        return self.ready and not any(finding.is_serious for finding in self.findings)
+
+    def to_dict(self) -> dict[str, Any]:
+        return {
+            "healthy": self.healthy,
+            "ready": self.ready,
+            "findings": [finding.to_dict() for finding in self.findings],
+            "omitted": dict(self.omitted),
+            "scheduled_age_s": self.scheduled_age_s,
+        }

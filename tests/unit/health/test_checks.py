@@ -1,0 +1,95 @@
+"""The order of findings, their exchange with other versions, and the scheduled checks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner
+
+from holdfast.cli import main
+from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.core.model.findings import Finding, Severity, sort_findings
+from holdfast.core.model.json_record import get_adapter
+from holdfast.health.checks import service
+from holdfast.health.checks.rules import MAX_PER_CODE, select_results
+from holdfast.health.checks.types import HealthReport, ScheduledResults
+from holdfast.health.tuning.advisor.advice import compute_pause_s
+from holdfast.health.web.collector_process import Collector, Result
+
+LOCK = Finding("lock_holder", Severity.ERROR, "2 sessions wait")
+DEBT = Finding("vacuum_debt", Severity.WARNING, "it has dead rows")
+
+
+def test_causes_precede_symptoms_and_advice() -> None:
+    expected = (
+        LOCK,
+        Finding("slow_storage", Severity.WARNING, ""),
+        Finding("writes_blocked", Severity.ALARM, ""),
+        Finding("pool_exhausted", Severity.WARNING, ""),
+        DEBT,
+        Finding("not_examined", Severity.UNKNOWN, ""),
+    )
+    assert sort_findings(reversed(expected)) == expected
+
+
+def test_findings_of_other_versions_are_read() -> None:
+    sent = {"code": "unheard_of", "severity": "alarm", "message": "m", "detail": "", "hint": "", "added": 1}
+    assert get_adapter(Finding).validate_python(sent).to_dict()["hint"]
+    status = {"breakers": [], "quarantine": [], "reads": {"standbys": []}, "admission": {}, "pools": {}}
+    old, new = describe_restrictions({**status, "findings": ["a text", LOCK.to_dict()]})
+    assert (old.message, new.code) == ("a text", LOCK.code)
+
+
+def test_results_of_many_databases_are_bounded_and_keep_the_most_serious() -> None:
+    worst = Finding(DEBT.code, Severity.ERROR, "")
+    results = select_results([*[DEBT] * 200, worst, Finding("disk_encryption", Severity.WARNING, "")])
+    assert (results.findings[0], len(results.findings)) == (worst, MAX_PER_CODE)
+    assert results.omitted == {"setup": 1, "tuning": 201 - MAX_PER_CODE}
+
+
+def test_long_run_works_a_fifth_of_the_time() -> None:
+    assert [compute_pause_s(9, 0), compute_pause_s(11, 0), compute_pause_s(12, 4)] == [0, 4, 4]
+
+
+async def test_schedule_serves_metrics_and_reports_its_own_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = {
+        "findings": (True, json.dumps(HealthReport(True, (LOCK,)).to_dict()).encode()),
+        "scheduled": (True, ScheduledResults((DEBT,)).to_json()),
+    }
+    requests = asyncio.Queue[str]()
+
+    async def request(self: Collector, key: str, topology: object) -> Result:
+        requests.put_nowait(key)
+        return answers[key]
+
+    async def list_codes(*, refresh: bool) -> list[str]:
+        return [finding.code for finding in (await scheduler.read_results(refresh=refresh)).findings]
+
+    monkeypatch.setattr(Collector, "request", request)
+    monkeypatch.setattr(service, "FINDINGS_INTERVAL_S", 0)
+    monkeypatch.setattr(service, "SCHEDULED_CHECKS_DELAY_S", 0)
+    agent = Mock()
+    is_responsible = Mock(return_value=True)
+    scheduler = service.CheckScheduler(agent, Mock(), is_responsible, lambda: False)
+    assert await list_codes(refresh=False) == ["scheduled_checks"]
+    task = asyncio.create_task(scheduler.run())
+    try:
+        assert [await requests.get() for _ in range(10)].count("scheduled") == 1
+        assert await list_codes(refresh=False) == [DEBT.code]
+        assert b'code="lock_holder"' in scheduler.render_metrics()
+        agent.event_log.record.assert_called_once()
+        answers["scheduled"] = False, b'"timed out"'
+        assert await list_codes(refresh=True) == [DEBT.code, "scheduled_checks"]
+        is_responsible.return_value = False
+        assert b"lock_holder" not in scheduler.render_metrics()
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+def test_help_of_check_lists_its_subcommands_with_summaries() -> None:
+    text = " ".join(CliRunner().invoke(main, ["check", "--help"]).output.split())
+    assert all(line in text for line in ("--json", "now Name the cause", "setup Check versions", "tuning Check vac"))
