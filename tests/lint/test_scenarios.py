@@ -29,9 +29,9 @@ def test_table_names_every_drill_and_no_other() -> None:
 
 
 def test_named_commands_and_options_exist() -> None:
-    commands = dict(walk(main))
+    commands = dict(walk())
     for line in re.findall(r"`holdfast ([^`]+)`", _PAGE):
-        name = next((name for name in commands if f"{line} ".startswith(f"{name} ")), None)
+        name = max((name for name in commands if f"{line} ".startswith(f"{name} ")), key=len, default=None)
         assert name is not None, line
         assert set(re.findall(r"--[\w-]+", line)) <= commands[name], line
 

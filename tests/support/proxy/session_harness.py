@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 from holdfast.core.config.settings import DcsSettings, ListenerSettings, ProxySettings
@@ -21,6 +22,7 @@ from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.client import ProxyClient, ProxyContext
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
+from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.counters import ClassCounters
 from holdfast.proxy.pool.pool import PoolWaiter
@@ -132,7 +134,7 @@ class SessionHarness:
             itertools.count(1, 0),
         )
         self.sink = Sink(self._sock)
-        self.client = ProxyClient(cast(ProxyContext, None), self.endpoint)
+        self.client = ProxyClient(cast(ProxyContext, SimpleNamespace(login_throttle=LoginThrottle())), self.endpoint)
         self.client._transport = self.sink
         parameters = {"user": "app", "database": "app", "application_name": "test", "holdfast.survivable_errors": "on"}
         login = StartupMessage(0, parameters, ())

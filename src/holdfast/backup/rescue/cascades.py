@@ -105,7 +105,7 @@ def _build_command(request: RescueRequest, event: TableEvent, table: TableName, 
     if request.time_ms is not None:
         selection = ["--time", datetime.fromtimestamp(request.time_ms / 1000, UTC).isoformat()]
     name = quote_identifier(*table)
-    return shlex.join(["holdfast", "rescue", name, "--dbname", request.dbname, *selection, "--into", into])
+    return shlex.join(["holdfast", "restore", "rescue", name, "--dbname", request.dbname, *selection, "--into", into])
 
 
 def _build_find_sql(key: ForeignKey, copy: TableName, rows: str) -> str:
