@@ -113,8 +113,7 @@ async def _read_reports(source: ClusterClient) -> dict[str, MoveReport]:
 
 
 async def _wait_for_proxies(source: ClusterClient, find_problem: Callable[[MoveReport], str]) -> list[str]:
-    timeouts = ProxyTimeouts()
-    deadline_s = time.monotonic() + timeouts.move_timeout_ms / 1000
+    deadline_s = time.monotonic() + ProxyTimeouts.move_timeout_ms / 1000
     while True:
         reports, processes = await asyncio.gather(_read_reports(source), _list_processes(source))
         names = [process.process_name for process in processes if process.home_cluster is None]
@@ -122,4 +121,4 @@ async def _wait_for_proxies(source: ClusterClient, find_problem: Callable[[MoveR
         problems = [f"proxy {name} {problem}" for name, problem in found.items() if problem]
         if not problems or time.monotonic() > deadline_s:
             return problems
-        await asyncio.sleep(timeouts.move_poll_interval_ms / 1000)
+        await asyncio.sleep(ProxyTimeouts.move_poll_interval_ms / 1000)

@@ -33,7 +33,6 @@ from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
 
-_TIMEOUTS: Final = ProxyTimeouts()
 _REPLICATION_SAMPLES_MAX: Final = 4
 """More than one, because further statements may follow a commit that is replicated promptly."""
 _WAIT_SQL: Final = """
@@ -84,7 +83,7 @@ class BackendWaitSampler:
         url = build_api_url(target.api_url, BACKEND_WAITS_PATH)
         try:
             async with (
-                CpuAwareTimeout(_TIMEOUTS.cancel_sample_timeout_ms / 1000),
+                CpuAwareTimeout(ProxyTimeouts.cancel_sample_timeout_ms / 1000),
                 self._http_session.get(url, headers=token.headers) as response,
             ):
                 token.record_response(response.status)
@@ -162,14 +161,14 @@ class Cancellation:
             decision = decide_cancel(samples)
             if decision is not None:
                 return decision
-            await asyncio.sleep(_TIMEOUTS.cancel_sample_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.cancel_sample_interval_ms / 1000)
         return False
 
     async def _sample_as_client(self) -> BackendWait | None:
         """Ask the server itself, so that a failed agent does not keep a client from stopping a mistaken write."""
         server = self._server
         endpoint = self._session.endpoint
-        timeout_ms = _TIMEOUTS.interrupt_timeout_ms
+        timeout_ms = ProxyTimeouts.interrupt_timeout_ms
         try:
             if self._observer is None:
                 login = {"user": server.user, "database": server.database}

@@ -365,7 +365,7 @@ class ProxyClient(asyncio.Protocol):
     async def _run_startup(self) -> None:
         report: m.ErrorReport | None = None
         try:
-            async with asyncio.timeout(ProxyTimeouts().client_login_timeout_ms / 1000) as login_timeout:
+            async with asyncio.timeout(ProxyTimeouts.client_login_timeout_ms / 1000) as login_timeout:
                 login = await self._receive_login()
                 if login is not None:
                     self._context.pending_logins.advance(self)

@@ -50,7 +50,6 @@ _CLUSTER_SETTINGS: Final = (
     "server_tls_ca_file",
 )
 """The settings of ``[proxy]`` that concern the servers, and so come from the target cluster's file."""
-_TIMEOUTS: Final = ProxyTimeouts()
 
 
 class ClusterProxy(ProxyContext, ProxyStatusSource, Protocol):
@@ -232,7 +231,7 @@ class ClusterMover:
         while True:
             is_prepared = self._needs_guest or self.guest is not None
             with suppress(TimeoutError):
-                async with asyncio.timeout(_TIMEOUTS.move_report_interval_ms / 1000 if is_prepared else None):
+                async with asyncio.timeout(ProxyTimeouts.move_report_interval_ms / 1000 if is_prepared else None):
                     await self._changed.wait()
             self._changed.clear()
             if self.active is self._home and not self._has_moved.is_set() and self._is_guest_outdated():
@@ -275,7 +274,7 @@ class ClusterMover:
                     self._move_client(client)
                     if index % MOVE_BATCH_SIZE == 0:
                         await asyncio.sleep(0)
-                await asyncio.sleep(_TIMEOUTS.move_poll_interval_ms / 1000)
+                await asyncio.sleep(ProxyTimeouts.move_poll_interval_ms / 1000)
             for proxy in filter(None, (self._home, self.guest)):
                 for endpoint in proxy.endpoints.values() if proxy is not self.active else ():
                     endpoint.pools.close()
@@ -290,7 +289,7 @@ class ClusterMover:
         reason = f"the proxy has moved to cluster {active.settings.cluster.name}"
         if isinstance(session, ConsoleSession):
             session.terminate(m.fatal("57P01", reason, hint="Connect again."))
-        is_overdue = time.monotonic() > self._moved_at_s + _TIMEOUTS.move_timeout_ms / 1000
+        is_overdue = time.monotonic() > self._moved_at_s + ProxyTimeouts.move_timeout_ms / 1000
         client.move_to(active, reason, is_overdue=is_overdue)
 
     # The status port describes the active proxy.

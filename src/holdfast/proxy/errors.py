@@ -216,6 +216,6 @@ def build_hold_limit_error(limit: int) -> m.ErrorReport:
 
 def _build_retryable_error(sqlstate: str, text: str, advice: str = "") -> m.ErrorReport:
     """Build an error with a retry delay, which is randomized so that rejected clients do not retry together."""
-    retry_ms = round(ProxyTimeouts().retry_hint_ms * (0.5 + random.random()))
+    retry_ms = round(ProxyTimeouts.retry_hint_ms * (0.5 + random.random()))
     hint = f"Nothing was executed. Try again in {retry_ms} ms. {advice}".rstrip()
     return m.error(sqlstate, text, detail=f"retry_after_ms={retry_ms}", hint=hint)

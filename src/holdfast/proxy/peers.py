@@ -41,7 +41,6 @@ log = structlog.get_logger(__name__)
 
 PEER_HANDLER: Final = "peer"
 """Name of the `WorkerGroup` handler that answers a `PeerRequest`."""
-_TIMEOUTS: Final = ProxyTimeouts()
 _SECRET_LENGTHS_BYTES: Final = (4, 32)
 _Result = TypeVar("_Result")
 
@@ -165,7 +164,7 @@ class ProxyPeers:
                 self._start(self._look_up(peer))
         owner = await lookup.owner
         if owner is not None:
-            await self._call(owner, PeerRequest(cancel=key), _TIMEOUTS.client_login_timeout_ms)
+            await self._call(owner, PeerRequest(cancel=key), ProxyTimeouts.client_login_timeout_ms)
 
     async def _look_up(self, peer: _Peer) -> None:
         """Send the queued keys in batches, so that a flood makes the requests larger but not more frequent."""
@@ -173,10 +172,10 @@ class ProxyPeers:
             while batch := [lookup for lookup in peer.queue if not lookup.owner.done()]:
                 peer.queue.clear()
                 request = PeerRequest(lookup=tuple(lookup.key for lookup in batch))
-                reply = await self._call(peer, request, _TIMEOUTS.peer_request_timeout_ms)
+                reply = await self._call(peer, request, ProxyTimeouts.peer_request_timeout_ms)
                 for position, lookup in enumerate(batch):
                     lookup.record_answer(peer, position in reply.found)
-                await asyncio.sleep(len(self._list_peers()) * _TIMEOUTS.peer_lookup_interval_ms / 1000)
+                await asyncio.sleep(len(self._list_peers()) * ProxyTimeouts.peer_lookup_interval_ms / 1000)
         finally:
             peer.queue.clear()
             peer.is_looking_up = False
@@ -185,7 +184,7 @@ class ProxyPeers:
         """Ask every process to release connections. Return the answers to expect: whether it has done so."""
 
         async def ask(peer: _Peer) -> bool:
-            reply = await self._call(peer, PeerRequest(shortage=shortage), _TIMEOUTS.peer_request_timeout_ms)
+            reply = await self._call(peer, PeerRequest(shortage=shortage), ProxyTimeouts.peer_request_timeout_ms)
             return reply.has_released
 
         answers = {peer: self._start(ask(peer)) for peer in self._list_peers()}

@@ -371,7 +371,7 @@ class Proxy:
         while self.clients and time.monotonic() < deadline_s:
             for client in list(self.clients):
                 client.close_for_shutdown(is_overdue=False)
-            await asyncio.sleep(ProxyTimeouts().drain_poll_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.drain_poll_interval_ms / 1000)
         if self.clients:
             log.warning("proxy.drain_timed_out", clients=len(self.clients), fix="raise proxy.shutdown_timeout_s")
 
@@ -562,17 +562,16 @@ class Proxy:
 
     async def _close_idle_servers_gradually(self) -> None:
         """Close idle connections to the primary in steps, once a switchover has been announced."""
-        timeouts = ProxyTimeouts()
         self.endpoints[EndpointKind.WRITE].pools.close_idle_on_primary()
         sessions = [session for session in self._sessions.values() if session.endpoint.kind is EndpointKind.WRITE]
         for session in sessions:
             session.mark_unused()
-        await asyncio.sleep(timeouts.switchover_idle_threshold_ms / 1000)
-        steps = max(1, timeouts.release_window_ms // timeouts.release_interval_ms)
+        await asyncio.sleep(ProxyTimeouts.switchover_idle_threshold_ms / 1000)
+        steps = max(1, ProxyTimeouts.release_window_ms // ProxyTimeouts.release_interval_ms)
         for step in range(steps):
             for session in sessions[step::steps]:
                 session.close_unused_server()
-            await asyncio.sleep(timeouts.release_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.release_interval_ms / 1000)
 
     def _record_impact(
         self, counters: ImpactCounters, max_wait_ms: Mapping[str, int], traffic_series: TrafficSeries | None

@@ -19,7 +19,7 @@ log = structlog.get_logger(__name__)
 Service = Callable[[], Awaitable[object]]
 
 STABLE_PERIODS = 6
-"""A service has recovered when it has not failed for this many times ``max_retry_delay_ms`` (one minute by default)."""
+"""A service has recovered when it has not failed for this many times ``max_retry_delay_ms`` (one minute)."""
 
 
 class OptionalServices:

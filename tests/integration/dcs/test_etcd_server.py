@@ -325,15 +325,15 @@ async def test_etcd_ignoring_sigterm_is_killed_only_on_request(server: MakeServe
     path = script(public_dir / "deaf", IGNORE_SIGTERM)
     etcd = server(
         installation=EtcdInstallation(path, "3.5.9", "test"),
-        timeouts=Timeouts(etcd_stop_timeout_ms=500, etcd_start_timeout_ms=500),
+        timeouts=Timeouts().model_copy(update={"etcd_stop_timeout_ms": 500, "etcd_start_timeout_ms": 500}),
     )
     await etcd.start()
-    with pytest.raises(HostEnvironmentError, match=r"does not respond at .*timeouts\.etcd_start_timeout_ms.*etcd\.log"):
+    with pytest.raises(HostEnvironmentError, match=r"does not respond at .*after 500 ms.*etcd\.log"):
         await etcd.wait_until_ready()
     async with asyncio.timeout(TIMEOUT_S):
         while "deaf" not in etcd.log_file.read_text():  # noqa: ASYNC110  # a file can only be polled
             await asyncio.sleep(0.02)
-    with pytest.raises(HostEnvironmentError, match=r"did not exit within 500 ms \(timeouts\.etcd_stop_timeout_ms\)"):
+    with pytest.raises(HostEnvironmentError, match=r"did not exit within 500 ms"):
         await etcd.stop()
     assert etcd.pid is not None
     await etcd.stop(kill=True)

@@ -14,6 +14,7 @@ import pytest
 from aiohttp import web
 
 from holdfast.agent.backend_waits_route import build_backend_waits_route
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import (
     ClusterState,
     EpochPhase,
@@ -124,9 +125,8 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
 
 @pytest.fixture(autouse=True)
 def tolerate_slow_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    timeouts = commit_verifier._TIMEOUTS.model_copy(update={"commit_verification_timeout_ms": 30_000})
-    monkeypatch.setattr(commit_verifier, "_TIMEOUTS", timeouts)
-    monkeypatch.setattr(cancellation, "_TIMEOUTS", timeouts.model_copy(update={"cancel_sample_timeout_ms": 30_000}))
+    monkeypatch.setattr(ProxyTimeouts, "commit_verification_timeout_ms", 30_000)
+    monkeypatch.setattr(ProxyTimeouts, "cancel_sample_timeout_ms", 30_000)
 
 
 @pytest.fixture

@@ -39,7 +39,6 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.interface import Dcs
 from holdfast.lab.memory_dcs import MemoryDcs
-from holdfast.proxy import cluster_move
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
@@ -137,7 +136,8 @@ def next_primary(template: Server) -> Iterator[Server]:
 async def move(
     cluster: Cluster, shared_primary: Server, next_primary: Server, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Move]:
-    monkeypatch.setattr(cluster_move, "_TIMEOUTS", ProxyTimeouts(move_report_interval_ms=20, move_timeout_ms=600_000))
+    monkeypatch.setattr(ProxyTimeouts, "move_report_interval_ms", 20)
+    monkeypatch.setattr(ProxyTimeouts, "move_timeout_ms", 600_000)
     made = Move(cluster, shared_primary, next_primary)
     await cluster.serve(shared_primary, 1)
     record = NodeRecord(member("n1"), NodeState.PRIMARY, 1, "127.0.0.1", next_primary.port, "http://127.0.0.1:1")
@@ -245,7 +245,8 @@ async def test_shutdown_and_admin_state_continue_in_the_other_cluster(move: Move
 
 
 async def test_transaction_that_does_not_end_is_terminated(move: Move, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_move, "_TIMEOUTS", ProxyTimeouts(move_report_interval_ms=20, move_timeout_ms=100))
+    monkeypatch.setattr(ProxyTimeouts, "move_report_interval_ms", 20)
+    monkeypatch.setattr(ProxyTimeouts, "move_timeout_ms", 100)
     proxy = await move.start()
     await move.prepare()
     async with await move.cluster.connect() as connection:
@@ -353,7 +354,7 @@ async def test_proxy_without_the_setting_is_reported(move: Move, monkeypatch: py
         return bool((await move.cluster.dcs.list(KEYS.move_reports)).entries)
 
     await until(has_reported)
-    monkeypatch.setattr("holdfast.api.cluster_move.ProxyTimeouts", lambda: ProxyTimeouts(move_timeout_ms=100))
+    monkeypatch.setattr(ProxyTimeouts, "move_timeout_ms", 100)
     (problem,) = await find_unready_proxies(move.source)
     assert "set proxy.upgrade_config_file" in problem
 

@@ -16,7 +16,6 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.first_response import WriteRestriction
 from holdfast.core.model.quarantine import QuarantineState
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
-from holdfast.proxy.throttle import throttle as throttle_module
 from tests.integration.proxy.test_admission import Connection, set_policy, waiting
 from tests.integration.proxy.test_quarantine import add_to_quarantine
 from tests.support.proxy.cluster import SURVIVABLE, Cluster, fetch, until
@@ -92,7 +91,7 @@ class Psql:
 
 @pytest.fixture
 async def setup(cluster: Cluster, shared_primary: Server, pool_mode: str, monkeypatch: pytest.MonkeyPatch) -> Setup:
-    monkeypatch.setattr(throttle_module, "_TIMEOUTS", ProxyTimeouts(activity_timeout_ms=600_000))
+    monkeypatch.setattr(ProxyTimeouts, "activity_timeout_ms", 600_000)
     tables = (
         f"set role {USER}; drop table if exists kept, archived; create table archived (id int); "
         f"create table kept as select generate_series(1, {ROWS}) as id"

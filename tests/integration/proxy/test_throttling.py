@@ -18,7 +18,6 @@ from holdfast.core.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.postgres.session import ClosableConnection
 from holdfast.proxy.admission import query_limit
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.throttle import bursts
 from holdfast.proxy.throttle import throttle as throttle_module
 from holdfast.proxy.throttle.throttle import Throttle
 from tests.integration.proxy.test_admission import Connection, set_policy
@@ -94,10 +93,10 @@ async def overload(
 ) -> AsyncIterator[Overload]:
     # A slow machine must not lift a limit, and pauses would only slow down the tests.
     monkeypatch.setattr(query_limit, "UNNEEDED_MS", math.inf)
-    monkeypatch.setattr(bursts, "_TIMEOUTS", ProxyTimeouts(burst_wait_timeout_ms=600_000))
+    monkeypatch.setattr(ProxyTimeouts, "burst_wait_timeout_ms", 600_000)
     monkeypatch.setattr(Throttle, "forget_server", lambda *_: None)  # there is no agent
     monkeypatch.setattr(query_limit, "MAX_PAUSE_MS", 0.0)
-    monkeypatch.setattr(throttle_module, "_TIMEOUTS", ProxyTimeouts(activity_timeout_ms=600_000))
+    monkeypatch.setattr(ProxyTimeouts, "activity_timeout_ms", 600_000)
     monkeypatch.setattr(throttle_module, "_CONTROL_INTERVAL_MS", 200)
     monkeypatch.setattr(throttle_module, "_REQUEUE_AGE_MS", 0)
     await cluster.serve(shared_primary, 1)
@@ -343,7 +342,7 @@ async def test_burst_that_causes_no_load_is_sent_after_one_sample(overload: Over
 
 
 async def test_burst_is_sent_if_the_agent_does_not_answer(overload: Overload, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bursts, "_TIMEOUTS", ProxyTimeouts(burst_wait_timeout_ms=10))
+    monkeypatch.setattr(ProxyTimeouts, "burst_wait_timeout_ms", 10)
     overload.throttle.update(ServerActivity(1, {}))
     for _ in range(4):
         await overload.start(SLOW.format("unknown"))

@@ -113,7 +113,7 @@ async def test_login_storm_beyond_capacity_waits_and_respects_max_clients(
 
 
 async def test_login_timeout_applies_at_every_stage(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast.proxy.client.ProxyTimeouts", lambda: ProxyTimeouts(client_login_timeout_ms=1000))
+    monkeypatch.setattr(ProxyTimeouts, "client_login_timeout_ms", 1000)
     proxy = await start_with_tls(cluster)
     async with flood(cluster.write_port, STALLED.values()) as sockets:
         await asyncio.gather(*map(read_until_closed, sockets))

@@ -12,7 +12,6 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.first_response import WriteRestriction
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session import throttling
-from holdfast.proxy.throttle import throttle as throttle_module
 from tests.integration.proxy.test_admission import set_policy
 from tests.support.proxy.cluster import SURVIVABLE, Cluster, fetch, until
 from tests.support.proxy.servers import Server
@@ -27,7 +26,7 @@ REJECT = WriteRestriction("no space")
 async def restrict(
     cluster: Cluster, shared_primary: Server, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Restrict:
-    monkeypatch.setattr(throttle_module, "_TIMEOUTS", ProxyTimeouts(activity_timeout_ms=600_000))
+    monkeypatch.setattr(ProxyTimeouts, "activity_timeout_ms", 600_000)
     await cluster.serve(shared_primary, 1)
     endpoint = (await cluster.start(pool_mode=request.param, default_pool_size=1)).endpoints[EndpointKind.WRITE]
     await set_policy(cluster, commit_tracking=False, throttling="off")

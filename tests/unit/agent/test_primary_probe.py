@@ -10,7 +10,7 @@ from holdfast.agent.peers import MAX_CONCURRENT_PROBES, PrimaryProbe
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import Member, NodeRecord, NodeState
 
-TIMEOUTS = Timeouts(probe_interval_ms=100, probe_timeout_ms=50, hang_timeout_ms=500)
+TIMEOUTS = Timeouts(probe_timeout_ms=50, hang_timeout_ms=500).model_copy(update={"probe_interval_ms": 100})
 RECORD = NodeRecord(Member("n1", "0a0a0a0a"), NodeState.PRIMARY, 1, "127.0.0.1", 5432, "http://127.0.0.1:1")
 
 

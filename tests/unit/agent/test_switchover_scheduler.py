@@ -16,7 +16,7 @@ from holdfast.dcs.event_log import EventLog
 from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 
 KEYS = DcsKeys("main")
-TIMEOUTS = Timeouts(dcs_request_timeout_ms=100, loop_interval_ms=20)
+TIMEOUTS = Timeouts(dcs_request_timeout_ms=100).model_copy(update={"loop_interval_ms": 20})
 
 
 async def test_lost_dcs_response_records_missed_switchover() -> None:

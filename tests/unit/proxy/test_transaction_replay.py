@@ -19,7 +19,6 @@ from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.replay_rules import check_sql
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
-from holdfast.proxy.session import transaction_replay
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import executed, parsed, random_session
 
@@ -513,7 +512,7 @@ async def test_blocked_replay_is_rolled_back_and_canceled(monkeypatch: pytest.Mo
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT)
         await harness.crash()
-        monkeypatch.setattr(transaction_replay, "ProxyTimeouts", lambda: ProxyTimeouts(max_replay_execution_ms=0))
+        monkeypatch.setattr(ProxyTimeouts, "max_replay_execution_ms", 0)
         monkeypatch.setattr(type(harness.endpoint), "cancel", send_cancel)
         harness.alter_output = lambda output: b""
         await harness.promote()

@@ -13,7 +13,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.findings import HealthFinding
 from holdfast.system.services import OptionalServices
 
-TIMEOUTS = Timeouts(min_retry_delay_ms=4, max_retry_delay_ms=16)
+TIMEOUTS = Timeouts().model_copy(update={"min_retry_delay_ms": 4, "max_retry_delay_ms": 16})
 
 
 @pytest.mark.parametrize(

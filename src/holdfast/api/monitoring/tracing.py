@@ -163,7 +163,7 @@ class SpanWriter:
         # The interpreter would wait at exit for a thread of the default executor.
         thread = threading.Thread(target=self._provider.shutdown, name="tracing-shutdown", daemon=True)
         thread.start()
-        await asyncio.to_thread(thread.join, ProxyTimeouts().span_flush_timeout_ms / 1000)
+        await asyncio.to_thread(thread.join, ProxyTimeouts.span_flush_timeout_ms / 1000)
 
 
 class _SdkLogHandler(logging.Handler):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from pydantic import Field
 
 from holdfast.core.config.validation import Section
@@ -17,5 +19,5 @@ class Thresholds(Section):
     """Free space below which `holdfast status` and `holdfast check failover` warn."""
     disk_reserve_bytes: int = Field(512 * 1024 * 1024, ge=0)
     """Free space beyond `disk_full_bytes` that writes may not take; at most a tenth of the file system."""
-    overload_sessions_percent: int = Field(95, ge=1, le=100)
+    overload_sessions_percent: ClassVar[int] = 95
     """Percentage of client connection slots in use at which the primary is reported as overloaded."""

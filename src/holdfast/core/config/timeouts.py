@@ -157,8 +157,6 @@ class Timeouts(Section):
     """Time without a commit, while disk writes are blocked, after which the primary's storage is considered stalled."""
     confirmed_storage_stall_timeout_ms: int = Field(1500, ge=500, le=120_000)
     """Replaces `storage_stall_timeout_ms` if the agent's probe is also blocked and the device completes no write."""
-    storage_probe_interval_ms: int = Field(500, ge=100, le=60_000)
-    """Interval between the agent's fsync probes of the data file system."""
     health_stall_timeout_ms: int = Field(6000, ge=1000, le=600_000)
     """Time without progress (WAL receipt, replay, the HA loop, a peer) before a health check raises an alarm; half of
     it for etcd. Longer than the default `max_standby_streaming_delay`, so that ordinary conflicts raise none."""
@@ -175,18 +173,8 @@ class Timeouts(Section):
     archive_segment_wait_ms: int = Field(60_000, ge=1000, le=86_400_000)
     """Time that the primary waits for a node that is down and may have the only copy of an unarchived WAL segment.
     A backup waits twice as long for a failing archive."""
-    slow_connect_threshold_ms: int = Field(500, ge=10, le=60_000)
-    """Connection time above which the primary is reported as overloaded. This never causes a failover."""
-    slow_commit_threshold_ms: int = Field(500, ge=10, le=60_000)
-    """Local commit time above which the primary is reported as overloaded."""
-    loop_interval_ms: int = Field(250, ge=20, le=5000)
-    """Interval of the HA loop outside a failover; longer on an idle cluster. Events wake the agent immediately."""
-    busy_loop_interval_ms: int = Field(10, ge=1, le=1000)
-    """Interval of the HA loop during a failover or switchover."""
     peer_timeout_ms: int = Field(400, ge=20, le=10_000)
     """Timeout of one request to another agent; at most `heartbeat_interval_ms`. Retries get up to 8 times as long."""
-    walreceiver_exit_timeout_ms: int = Field(100, ge=10, le=10_000)
-    """Time after a reload at which a remaining walreceiver gets SIGTERM. It never exits while replay is paused."""
     election_grace_ms: int = Field(150, ge=0, le=5000)
     """Time that an election with enough participants waits for more, which may have more WAL."""
     leader_restart_grace_ms: int = Field(2000, ge=0, le=60_000)
@@ -199,8 +187,6 @@ class Timeouts(Section):
     """Time that a new primary waits for a synchronous standby before nodes with divergent WAL are rewound to serve as
     one.
     """
-    max_phase_backoff_ms: int = Field(60_000, ge=1000, le=600_000)
-    """Upper limit of the doubled election and promotion timeouts."""
     failover_cooldown_ms: int = Field(3000, ge=0, le=600_000)
     """Time after a failover, or after the end of a pause, in which votes start no failover."""
     standby_removal_timeout_ms: int = Field(5000, ge=500, le=600_000)
@@ -215,10 +201,6 @@ class Timeouts(Section):
     primary's host uses 1 s while etcd responds quickly."""
     leader_lease_ms: int = Field(3000, ge=500, le=MAX_LEASE_MS)
     """Duration of the primary's lease under asynchronous replication. A failover waits until it expires."""
-    quorum_reload_wait_ms: int = Field(100, ge=10, le=10_000)
-    """Time to wait for walsenders to apply new `synchronous_standby_names` before the HA loop continues."""
-    switchover_notice_ms: int = Field(500, ge=0, le=60_000)
-    """Time between announcing a switchover and holding statements, in which proxies close idle server connections."""
     switchover_drain_timeout_ms: int = Field(1000, ge=0, le=60_000)
     """Time that running transactions have to finish before the primary stops for a switchover."""
     switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
@@ -236,51 +218,71 @@ class Timeouts(Section):
     """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
     salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
     """Time without progress after which the extraction of lost rows ends as incomplete, and the node rejoins."""
-    capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
-    """Interval between attempts to upload a capture after its node has rejoined."""
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
     """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
-    probe_interval_ms: int = Field(1000, ge=100, le=60_000)
-    """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
     """Timeout of a query on each voter's persistent connection to the primary."""
-    durability_check_interval_ms: int = Field(1000, ge=100, le=600_000)
-    """Interval at which an agent checks the settings that affect durability."""
-    limit_check_interval_ms: int = Field(500, ge=100, le=60_000)
-    """Interval at which agents and proxies enforce the time and resource limits of traffic classes."""
     prewarm_timeout_ms: int = Field(300_000, ge=0, le=3_600_000)
     """Time for a new primary to load the blocks that were cached on the former one."""
-    cancel_grace_ms: int = Field(3000, ge=100, le=600_000)
-    """Time for a statement cancelled by a class limit to end before its session is terminated."""
-    slot_check_interval_ms: int = Field(2000, ge=100, le=600_000)
-    """Interval at which replication slots are checked and, on standbys, advanced."""
-    min_retry_delay_ms: int = Field(250, ge=1, le=60_000)
-    """Delay before a failed action is retried; doubled for each consecutive failure."""
-    max_retry_delay_ms: int = Field(10_000, ge=10, le=600_000)
-    """Upper limit of the retry delay."""
     stop_timeout_ms: int = Field(10_000, ge=100, le=600_000)
     """Time for a fast shutdown outside a switchover before PostgreSQL is killed. When the agent itself stops, the time
     counts only while the shutdown checkpoint makes no progress, for up to five minutes."""
-    fence_timeout_ms: int = Field(1000, ge=10, le=60_000)
-    """Time for an immediate shutdown before PostgreSQL is killed."""
     dcs_request_timeout_ms: int = Field(2000, ge=50, le=60_000)
     """Timeout of one request to an etcd endpoint. Retries get up to 4 times as long."""
     dcs_hedge_delay_ms: int = Field(300, ge=20, le=10_000)
     """Time to wait for an etcd endpoint before also sending a read to the next one."""
     dcs_watch_timeout_ms: int = Field(1500, ge=200, le=60_000)
     """Time without an event or progress notification after which an etcd watch moves to another endpoint."""
-    etcd_start_timeout_ms: int = Field(20_000, ge=500, le=600_000)
-    """Time for the etcd of a local cluster (`holdfast up`) to start."""
-    etcd_stop_timeout_ms: int = Field(10_000, ge=500, le=600_000)
-    """Time for the etcd of a local cluster to exit after SIGTERM."""
     node_lease_s: int = Field(5, ge=1, le=300)
     """TTL of a node's record in etcd. Proxies stop routing reads to the node when it expires."""
     hold_timeout_ms: int = Field(30_000, ge=0, le=600_000)
     """Time that the proxy holds a statement while no server is available; it then fails with SQLSTATE 57P03."""
+    throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)
+    """Time after which a throttled statement is rejected; the default of PgBouncer's query_wait_timeout."""
     server_connect_timeout_ms: int = Field(1000, ge=50, le=60_000)
     """Time for the first attempt of the proxy to log in to a server; doubled after each timeout, up to 16 times. A
     primary that has begun to respond gets longer."""
 
+    storage_probe_interval_ms: ClassVar[int] = 500
+    """Interval between the agent's fsync probes of the data file system."""
+    slow_connect_threshold_ms: ClassVar[int] = 500
+    """Connection time above which the primary is reported as overloaded. This never causes a failover."""
+    slow_commit_threshold_ms: ClassVar[int] = 500
+    """Local commit time above which the primary is reported as overloaded."""
+    loop_interval_ms: ClassVar[int] = 250
+    """Interval of the HA loop outside a failover; longer on an idle cluster. Events wake the agent immediately."""
+    busy_loop_interval_ms: ClassVar[int] = 10
+    """Interval of the HA loop during a failover or switchover."""
+    walreceiver_exit_timeout_ms: ClassVar[int] = 100
+    """Time after a reload at which a remaining walreceiver gets SIGTERM. It never exits while replay is paused."""
+    max_phase_backoff_ms: ClassVar[int] = 60_000
+    """Upper limit of the doubled election and promotion timeouts."""
+    quorum_reload_wait_ms: ClassVar[int] = 100
+    """Time to wait for walsenders to apply new `synchronous_standby_names` before the HA loop continues."""
+    switchover_notice_ms: ClassVar[int] = 500
+    """Time between announcing a switchover and holding statements, in which proxies close idle server connections."""
+    capture_upload_interval_ms: ClassVar[int] = 60_000
+    """Interval between attempts to upload a capture after its node has rejoined."""
+    probe_interval_ms: ClassVar[int] = 1000
+    """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
+    durability_check_interval_ms: ClassVar[int] = 1000
+    """Interval at which an agent checks the settings that affect durability."""
+    limit_check_interval_ms: ClassVar[int] = 500
+    """Interval at which agents and proxies enforce the time and resource limits of traffic classes."""
+    cancel_grace_ms: ClassVar[int] = 3000
+    """Time for a statement cancelled by a class limit to end before its session is terminated."""
+    slot_check_interval_ms: ClassVar[int] = 2000
+    """Interval at which replication slots are checked and, on standbys, advanced."""
+    min_retry_delay_ms: ClassVar[int] = 250
+    """Delay before a failed action is retried; doubled for each consecutive failure."""
+    max_retry_delay_ms: ClassVar[int] = 10_000
+    """Upper limit of the retry delay."""
+    fence_timeout_ms: ClassVar[int] = 1000
+    """Time for an immediate shutdown before PostgreSQL is killed."""
+    etcd_start_timeout_ms: ClassVar[int] = 20_000
+    """Time for the etcd of a local cluster (`holdfast up`) to start."""
+    etcd_stop_timeout_ms: ClassVar[int] = 10_000
+    """Time for the etcd of a local cluster to exit after SIGTERM."""
     short_proxy_lease_s: ClassVar[int] = 1
     """Replaces `proxy_lease_s` on the primary's host. etcd deletes a key up to 0.5 s late, so the lease of a lost proxy
     ends within `unreachable_timeout_ms`."""
@@ -525,106 +527,102 @@ class WorkerTimeouts:
     """Time for which a statement can wait for a share, even if its class allows no queueing."""
 
 
-class ProxyTimeouts(BaseModel):
+class ProxyTimeouts:
     """Internal timeouts of the proxy; not configurable."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    min_reconnect_delay_ms: int = Field(10, ge=1, le=1000)
+    min_reconnect_delay_ms: ClassVar[int] = 10
     """First delay after a refused server connection; doubled each time, and cut short by a cluster state change."""
-    span_flush_timeout_ms: int = Field(1000, ge=1, le=60_000)
+    span_flush_timeout_ms: ClassVar[int] = 1000
     """Time for which a proxy that stops waits for the OpenTelemetry collector to accept the remaining spans."""
-    first_commit_wait_ms: int = Field(10_000, ge=100, le=600_000)
+    first_commit_wait_ms: ClassVar[int] = 10_000
     """Time after a change of primary at which the outage is reported although no client has committed again."""
-    opt_out_retention_ms: int = Field(600_000, ge=1000, le=86_400_000)
+    opt_out_retention_ms: ClassVar[int] = 600_000
     """Time for which a session that lowered synchronous_commit is reported after it was last seen."""
-    commit_verification_threshold_ms: int = Field(50, ge=1, le=60_000)
+    commit_verification_threshold_ms: ClassVar[int] = 50
     """A commit that may have waited this long for its standbys is verified, in case the wait was cancelled."""
-    commit_verification_interval_ms: int = Field(10, ge=1, le=1000)
+    commit_verification_interval_ms: ClassVar[int] = 10
     """Pause between requests for the primary's replication progress; bounds the load on its agent."""
-    commit_verification_timeout_ms: int = Field(500, ge=100, le=60_000)
+    commit_verification_timeout_ms: ClassVar[int] = 500
     """Timeout of one such request, and so the longest delay that a frozen agent adds to an ordinary commit."""
-    cancel_sample_interval_ms: int = Field(50, ge=1, le=1000)
+    cancel_sample_interval_ms: ClassVar[int] = 50
     """Pause between samples of a backend whose cancel request could interrupt synchronous replication."""
-    cancel_sample_timeout_ms: int = Field(1000, ge=100, le=60_000)
+    cancel_sample_timeout_ms: ClassVar[int] = 1000
     """Time for the agent to supply such a sample, after which the proxy asks the server itself."""
-    peer_request_timeout_ms: int = Field(10_000, ge=100, le=60_000)
+    peer_request_timeout_ms: ClassVar[int] = 10_000
     """Time for another proxy process to look up cancel keys or to release server connections."""
-    peer_lookup_interval_ms: int = Field(10, ge=1, le=1000)
+    peer_lookup_interval_ms: ClassVar[int] = 10
     """Shortest average interval between the lookups of cancel keys that a process sends to all others together."""
-    reclaim_idle_ms: int = Field(200, ge=10, le=1000)
+    reclaim_idle_ms: ClassVar[int] = 200
     """Time for which a pool must not need a connection to give it up when the server is full."""
-    reclaim_timeout_ms: int = Field(2000, ge=1500, le=60_000)
+    reclaim_timeout_ms: ClassVar[int] = 2000
     """Time for which a refused login waits for pools to release connections, and a pool does not take them back."""
-    quorum_lsn_interval_ms: int = Field(3, ge=0, le=1000)
+    quorum_lsn_interval_ms: ClassVar[int] = 3
     """Shortest interval between requests for the quorum LSN; bounds the load on the primary's agent."""
-    relay_quorum_lsn_interval_ms: int = Field(20, ge=0, le=1000)
+    relay_quorum_lsn_interval_ms: ClassVar[int] = 20
     """The same for the other region's relay, where each delivery also costs a flush on every node."""
-    quorum_lsn_timeout_ms: int = Field(2000, ge=1000, le=60_000)
+    quorum_lsn_timeout_ms: ClassVar[int] = 2000
     """Timeout of one such request, which includes `QUORUM_WAIT_MS`."""
-    replication_keepalive_interval_ms: int = Field(1000, ge=10, le=60_000)
+    replication_keepalive_interval_ms: ClassVar[int] = 1000
     """Interval between the proxy's own keepalive messages to a streaming replication client."""
-    outcome_request_timeout_ms: int = Field(10_000, ge=1000, le=600_000)
+    outcome_request_timeout_ms: ClassVar[int] = 10_000
     """Timeout of a request for the outcome of tracked commits; the agent reads up to 256 MB of WAL."""
-    activity_interval_ms: int = Field(400, ge=10, le=60_000)
+    activity_interval_ms: ClassVar[int] = 400
     """Interval at which a proxy with traffic samples the load of its servers."""
-    saturated_activity_interval_ms: int = Field(150, ge=10, le=60_000)
+    saturated_activity_interval_ms: ClassVar[int] = 150
     """The same while something is throttled, or expensive statements saturate a server."""
-    burst_activity_interval_ms: int = Field(20, ge=1, le=60_000)
+    burst_activity_interval_ms: ClassVar[int] = 20
     """The same while the excess of a burst waits."""
-    burst_wait_timeout_ms: int = Field(1000, ge=0, le=600_000)
+    burst_wait_timeout_ms: ClassVar[int] = 1000
     """Time after which a burst window is reviewed. After five without a measurement, the excess is sent."""
-    activity_timeout_ms: int = Field(10_000, ge=100, le=600_000)
+    activity_timeout_ms: ClassVar[int] = 10_000
     """Time without such a sample after which the limits that depend on samples are lifted."""
-    throttle_wait_timeout_ms: int = Field(120_000, ge=1, le=86_400_000)
-    """Time after which a throttled statement is rejected; the default of PgBouncer's query_wait_timeout."""
-    throttled_idle_timeout_ms: int = Field(1000, ge=0, le=600_000)
+    throttled_idle_timeout_ms: ClassVar[int] = 1000
     """Wait after which a throttled transaction that has only begun gives up its connection in session pooling."""
-    interrupt_timeout_ms: int = Field(30_000, ge=100, le=600_000)
+    interrupt_timeout_ms: ClassVar[int] = 30_000
     """Time for a saturated server to cancel a read that is to be queued again."""
-    max_reconnect_delay_ms: int = Field(200, ge=10, le=10_000)
-    server_probe_interval_ms: int = Field(500, ge=10, le=60_000)
+    max_reconnect_delay_ms: ClassVar[int] = 200
+    server_probe_interval_ms: ClassVar[int] = 500
     """Interval between probes of failed servers that receive no client traffic."""
-    move_timeout_ms: int = Field(10_000, ge=100, le=600_000)
+    move_timeout_ms: ClassVar[int] = 10_000
     """Time for every proxy to prepare or complete a move to another cluster."""
-    move_poll_interval_ms: int = Field(10, ge=1, le=1000)
-    move_report_interval_ms: int = Field(1000, ge=10, le=60_000)
+    move_poll_interval_ms: ClassVar[int] = 10
+    move_report_interval_ms: ClassVar[int] = 1000
     """Interval at which a proxy lists its pinned sessions, or retries its preparation, while a move is prepared."""
-    client_login_timeout_ms: int = Field(60_000, ge=1000, le=600_000)
+    client_login_timeout_ms: ClassVar[int] = 60_000
     """Equivalent of PostgreSQL's authentication_timeout."""
-    session_restore_timeout_ms: int = Field(5000, ge=100, le=600_000)
+    session_restore_timeout_ms: ClassVar[int] = 5000
     """Time to restore a session's parameters and prepared statements on a standby."""
-    max_retryable_read_ms: int = Field(5000, ge=0, le=600_000)
+    max_retryable_read_ms: ClassVar[int] = 5000
     """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
-    max_replay_execution_ms: int = Field(5000, ge=0, le=600_000)
+    max_replay_execution_ms: ClassVar[int] = 5000
     """Longest execution time of a transaction that is replayed, and of its replay."""
-    tcp_connect_timeout_ms: int = Field(2000, ge=100, le=60_000)
+    tcp_connect_timeout_ms: ClassVar[int] = 2000
     """Limit of the TCP handshake with a server, if the timeout of the login is longer."""
-    dead_peer_timeout_ms: int = Field(5000, ge=500, le=600_000)
+    dead_peer_timeout_ms: ClassVar[int] = 5000
     """Time without a TCP acknowledgement after which a server's host is considered dead."""
-    catalog_check_interval_ms: int = Field(500, ge=1, le=60_000)
+    catalog_check_interval_ms: ClassVar[int] = 500
     """Interval at which a busy database is checked for new objects that change session state."""
-    switchover_idle_threshold_ms: int = Field(150, ge=0, le=10_000)
+    switchover_idle_threshold_ms: ClassVar[int] = 150
     """Idle time after which a server connection is closed once a switchover is announced."""
-    release_window_ms: int = Field(250, ge=0, le=10_000)
+    release_window_ms: ClassVar[int] = 250
     """Period over which those connections are closed, because hundreds of exits at once would stall the server."""
-    release_interval_ms: int = Field(10, ge=1, le=1000)
-    drain_poll_interval_ms: int = Field(10, ge=1, le=1000)
-    pause_poll_interval_ms: int = Field(50, ge=1, le=1000)
+    release_interval_ms: ClassVar[int] = 10
+    drain_poll_interval_ms: ClassVar[int] = 10
+    pause_poll_interval_ms: ClassVar[int] = 50
     """Interval at which PAUSE checks for running transactions."""
-    retry_hint_ms: int = Field(1000, ge=100, le=600_000)
+    retry_hint_ms: ClassVar[int] = 1000
     """Retry delay suggested to a rejected client, with a jitter of 50 %."""
-    lsn_poll_interval_ms: int = Field(250, ge=10, le=10_000)
+    lsn_poll_interval_ms: ClassVar[int] = 250
     """Interval between polls of a server's LSN when no read is waiting for it."""
-    lsn_poll_timeout_ms: int = Field(1000, ge=50, le=60_000)
+    lsn_poll_timeout_ms: ClassVar[int] = 1000
     """Timeout of such a poll. A slower standby receives no reads."""
-    min_lsn_poll_interval_ms: int = Field(2, ge=0, le=1000)
-    fast_poll_window_ms: int = Field(200, ge=0, le=10_000)
+    min_lsn_poll_interval_ms: ClassVar[int] = 2
+    fast_poll_window_ms: ClassVar[int] = 200
     """Period after a write in which a lagging standby is polled every ``fast_poll_interval_ms``."""
-    fast_poll_interval_ms: int = Field(5, ge=1, le=1000)
-    standby_transaction_wait_ms: int = Field(50, ge=0, le=10_000)
+    fast_poll_interval_ms: ClassVar[int] = 5
+    standby_transaction_wait_ms: ClassVar[int] = 50
     """Time that a read-only transaction waits for a standby connection and for the replay of its session's writes."""
-    max_concurrent_standby_connects: int = Field(4, ge=1, le=100)
+    max_concurrent_standby_connects: ClassVar[int] = 4
     """Limit per standby, for reads routed from the read-write port."""
 
 

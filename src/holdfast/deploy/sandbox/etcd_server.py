@@ -147,8 +147,8 @@ class PrivateEtcd:
                     await asyncio.sleep(self._timeouts.etcd_poll_interval_ms / 1000)
         except TimeoutError as error:
             raise HostEnvironmentError(
-                f"etcd does not respond at {self.endpoint} after {self._timeouts.etcd_start_timeout_ms} ms "
-                f"(timeouts.etcd_start_timeout_ms); see {self.log_file}"
+                f"etcd does not respond at {self.endpoint} after {self._timeouts.etcd_start_timeout_ms} ms; "
+                f"see {self.log_file}"
             ) from error
 
     async def stop(self, *, kill: bool = False) -> None:
@@ -168,8 +168,8 @@ class PrivateEtcd:
         except TimeoutError as error:
             if not kill:
                 raise HostEnvironmentError(
-                    f"etcd (process {process.pid}) did not exit within {self._timeouts.etcd_stop_timeout_ms} ms "
-                    f"(timeouts.etcd_stop_timeout_ms); see {self.log_file}"
+                    f"etcd (process {process.pid}) did not exit within {self._timeouts.etcd_stop_timeout_ms} ms; "
+                    f"see {self.log_file}"
                 ) from error
             process.kill()
             await process.wait()

@@ -99,7 +99,7 @@ async def find_result(cluster: ClusterClient, day: GameDay, now_ms: int) -> Game
         if incident is None or (history := incident.history).serving_ms is None:
             return None
         is_measured = incident.outage is not None and incident.outage.basis is OutageBasis.COMMITS
-        measured_ms = history.serving_ms + (0 if is_measured else ProxyTimeouts().first_commit_wait_ms)
+        measured_ms = history.serving_ms + (0 if is_measured else ProxyTimeouts.first_commit_wait_ms)
         if now_ms < history.began_at_ms + max(history.rejoined_ms or 0, measured_ms) + GAME_DAY_SETTLE_MS:
             return None
         if history.rejoined_ms is None and history.new_primary != history.old_primary:

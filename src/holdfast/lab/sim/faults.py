@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from holdfast.core.config.timeouts import Timeouts
 from holdfast.ha.restart_order import select_own_node
 from holdfast.ha.switchover import select_switchover_target
 from holdfast.lab.sim.dcs import DCS_HOST
@@ -295,7 +294,7 @@ def _set_timeouts(world: World, args: tuple[str, ...]) -> None:
     """Change a node's timeouts, effective when its agent restarts: ``timeouts n1 leader_lease_ms=9000``."""
     host = world.hosts[args[0]]
     changes = dict(arg.split("=", 1) for arg in args[1:])
-    timeouts = Timeouts.model_validate({**host.settings.timeouts.model_dump(), **changes})
+    timeouts = type(host.settings.timeouts).model_validate({**host.settings.timeouts.model_dump(), **changes})
     host.settings = host.settings.model_copy(update={"timeouts": timeouts})
 
 

@@ -41,7 +41,7 @@ class AdminCommands:
             polled = self._polled
             self._polled = asyncio.Event()
             polled.set()
-            await asyncio.sleep(ProxyTimeouts().pause_poll_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.pause_poll_interval_ms / 1000)
 
     def _is_draining(self) -> bool:
         is_paused = self._databases.is_paused or any(database.is_paused for database in self._databases)

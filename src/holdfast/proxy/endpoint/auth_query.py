@@ -254,7 +254,7 @@ def abort_on_reroute(endpoint: ConnectionProvider, server: ServerConnection) -> 
 
     def schedule_check() -> None:
         nonlocal timer
-        timer = asyncio.get_running_loop().call_later(ProxyTimeouts().max_reconnect_delay_ms / 1000, check)
+        timer = asyncio.get_running_loop().call_later(ProxyTimeouts.max_reconnect_delay_ms / 1000, check)
 
     def check() -> None:
         reason = endpoint.get_drop_reason(server)

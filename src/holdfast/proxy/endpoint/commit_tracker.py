@@ -85,8 +85,7 @@ class CommitTracker(TokenSource):
 
     async def _run_lookups(self) -> None:
         """Send the pending lookups in batches, with backoff, until all are resolved."""
-        timeouts = ProxyTimeouts()
-        delay_ms = timeouts.min_reconnect_delay_ms
+        delay_ms = ProxyTimeouts.min_reconnect_delay_ms
         while self._pending_lookups:
             version = self.routing.version
             target = self.routing.get_primary()
@@ -100,12 +99,12 @@ class CommitTracker(TokenSource):
                     self._pending_lookups.pop(result.token)
                     future.set_result(result.outcome)
             if self.routing.version != version or not self._pending_lookups:
-                delay_ms = timeouts.min_reconnect_delay_ms
+                delay_ms = ProxyTimeouts.min_reconnect_delay_ms
                 continue
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_ms / 1000):
                     await self.routing.wait_changed()
-            delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
+            delay_ms = min(2 * delay_ms, ProxyTimeouts.max_reconnect_delay_ms)
 
     def _resolve_discarded(self, primary: ServerTarget) -> tuple[TokenResult, ...]:
         """Resolve the tokens of a deposed region's higher epochs, which the agent would take for future ones."""
@@ -122,7 +121,7 @@ class CommitTracker(TokenSource):
     async def _post(self, target: ServerTarget) -> tuple[TokenResult, ...]:
         queries = tuple(q for q, _ in itertools.islice(self._pending_lookups.values(), MAX_TOKEN_QUERIES))
         if self._http_session is None:
-            timeout = aiohttp.ClientTimeout(total=ProxyTimeouts().outcome_request_timeout_ms / 1000)
+            timeout = aiohttp.ClientTimeout(total=ProxyTimeouts.outcome_request_timeout_ms / 1000)
             self._http_session = create_session(self.routing.agent_tls, timeout)
         url = build_api_url(target.api_url, "/outcomes")
         headers = self.routing.agent_token.headers

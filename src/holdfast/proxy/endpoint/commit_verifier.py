@@ -30,8 +30,7 @@ from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
-_TIMEOUTS: Final = ProxyTimeouts()
-SLOW_COMMIT_S: Final = _TIMEOUTS.commit_verification_threshold_ms / 1000
+SLOW_COMMIT_S: Final = ProxyTimeouts.commit_verification_threshold_ms / 1000
 UNCONFIRMED_REASON: Final = "could not confirm that the synchronous standbys have the commit"
 _SAMPLES_MAX: Final = 16
 
@@ -155,7 +154,7 @@ class CommitVerifier:
                     # A session that hides warnings is verified at every commit and would wait out every pause.
                     must_pause &= verification.requirement is CommitRequirement.BEST_EFFORT
             if must_pause:
-                await asyncio.sleep(_TIMEOUTS.commit_verification_interval_ms / 1000)
+                await asyncio.sleep(ProxyTimeouts.commit_verification_interval_ms / 1000)
             if not self._pending:
                 return
 
@@ -171,7 +170,7 @@ class CommitVerifier:
         url = build_api_url(target.api_url, "/replication")
         try:
             async with (
-                timeout_unless(lambda: self._must_wait(batch), _TIMEOUTS.commit_verification_timeout_ms / 1000),
+                timeout_unless(lambda: self._must_wait(batch), ProxyTimeouts.commit_verification_timeout_ms / 1000),
                 self._http_session.get(url, headers=token.headers) as response,
             ):
                 token.record_response(response.status)

@@ -23,7 +23,7 @@ class DurabilityOptOuts:
         self._seen[key] = epoch, time.monotonic()
 
     def list_recent(self) -> list[str]:
-        since_s = time.monotonic() - ProxyTimeouts().opt_out_retention_ms / 1000
+        since_s = time.monotonic() - ProxyTimeouts.opt_out_retention_ms / 1000
         return [_describe(*key) for key, (_, seen_s) in self._seen.items() if seen_s >= since_s]
 
 

@@ -168,6 +168,7 @@ class Endpoint:
             self.pools.has_waiters,
             lambda target, parameters, timeout_ms: log_in(self.reactor, target, parameters, self.users, timeout_ms),
         )
+        self.throttle.get_timeouts = lambda: self.settings.timeouts
         self.auth_query = AuthQueryRunner(self)
         self.login_verifier = LoginVerifier(self, self.auth_query.agents)
         self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()
@@ -254,7 +255,7 @@ class Endpoint:
 
         if node not in self._full_standbys:
             self._full_standbys.add(node)
-            asyncio.get_running_loop().call_later(ProxyTimeouts().reclaim_timeout_ms / 1000, expire)
+            asyncio.get_running_loop().call_later(ProxyTimeouts.reclaim_timeout_ms / 1000, expire)
 
     def _is_healthy(self, target: ServerTarget) -> bool:
         is_avoided = self.replicas.is_behind(target) or self.replicas.exceeds_canary_share(target)
@@ -442,7 +443,7 @@ class Endpoint:
                     raise ServerRefusedError(error.report) from None
                 if once:
                     raise
-            await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
     async def _acquire_pooled(
         self, requester: ServerRequester, pool: Pool, hold: StatementHold, once: bool, waiter: PoolWaiter | None
@@ -501,7 +502,7 @@ class Endpoint:
                     return await self._acquire(requester, hold, once)
                 except ServerFullError as error:
                     self.reclaimer.request(error, held=1)  # an established session also has a claim on busy pools
-                await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
+                await asyncio.sleep(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
     def _get_connect_slots(self, parameters: dict[str, str]) -> asyncio.Semaphore:
         """Return separate slots for LDAP, so that a directory that hangs delays no other login."""
@@ -523,8 +524,7 @@ class Endpoint:
     async def _acquire_with_retry(
         self, requester: ServerRequester, hold: StatementHold, once: bool, preconnect: Preconnect
     ) -> ServerConnection:
-        timeouts = ProxyTimeouts()
-        delay_ms = timeouts.min_reconnect_delay_ms
+        delay_ms = ProxyTimeouts.min_reconnect_delay_ms
         while True:
             version = self.routing.version
             async with self._first_attempt_latch.attempt(version if hold.is_held and self._list_targets() else None):
@@ -547,9 +547,9 @@ class Endpoint:
             try:
                 async with asyncio.timeout(pause_s):
                     await self.routing.wait_changed()
-                delay_ms = timeouts.min_reconnect_delay_ms
+                delay_ms = ProxyTimeouts.min_reconnect_delay_ms
             except TimeoutError:
-                delay_ms = min(2 * delay_ms, timeouts.max_reconnect_delay_ms)
+                delay_ms = min(2 * delay_ms, ProxyTimeouts.max_reconnect_delay_ms)
 
     async def _try_all_targets(self, requester: ServerRequester, preconnect: Preconnect) -> ServerConnection | None:
         """Return the first connection that succeeds. If none does, raise any limit or credentials error."""
@@ -672,7 +672,7 @@ class Endpoint:
     async def probe_servers(self) -> None:
         """Periodically probe servers whose circuit breaker is open, so that it closes even without client traffic."""
         while True:
-            await asyncio.sleep(ProxyTimeouts().server_probe_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.server_probe_interval_ms / 1000)
             targets = [t for t in self._list_targets() if not self.breakers.is_closed(t)]
             await asyncio.gather(*map(self._probe, targets))
 
@@ -691,7 +691,7 @@ class Endpoint:
 
     async def _replay_session_state(self, server: ServerConnection, requester: ServerRequester) -> None:
         """Run `ServerConnection.replay`, and drop the connection if it fails. A primary has until it is replaced."""
-        timeout_ms = ProxyTimeouts().session_restore_timeout_ms
+        timeout_ms = ProxyTimeouts.session_restore_timeout_ms
         if server.target.is_primary:
             timeout_ms = max(timeout_ms, self.settings.timeouts.hold_timeout_ms)
         try:

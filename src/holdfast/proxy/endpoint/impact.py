@@ -130,7 +130,7 @@ class CommitGapMonitor:
             return
         if self._commits.first_commit_s:
             self._detail["after_ms"] = round(1000 * (self._commits.first_commit_s - self._serving_s))
-        elif not is_final and 1000 * (time.monotonic() - self._serving_s) < ProxyTimeouts().first_commit_wait_ms:
+        elif not is_final and 1000 * (time.monotonic() - self._serving_s) < ProxyTimeouts.first_commit_wait_ms:
             return
         if self._detail:
             self._detail["seen_at_ms"] = round(1000 * (time.time() - (time.monotonic() - self._serving_s)))

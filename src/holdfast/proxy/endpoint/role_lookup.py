@@ -88,7 +88,7 @@ class RoleLookupClient:
                 raise RoleLookupError(f"the agents reject the token: {_HINT}")
             if not retry:
                 raise RoleLookupError(self.last_error)
-            await asyncio.sleep(ProxyTimeouts().max_reconnect_delay_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
     async def _request(self, url: str, request: AgentRequest, token: str, timeout_s: float) -> tuple[int, bytes]:
         """Ask one agent. The clients of a lost host log in just before its failover, and must not keep waiting."""

@@ -54,7 +54,7 @@ class CatalogCache(CatalogCheckSchedule):
     """The `Hazards` of one database, read through the server connections of its sessions."""
 
     def __init__(self, database: str, connections: Iterable[ServerConnection] = ()) -> None:
-        super().__init__(ProxyTimeouts().catalog_check_interval_ms / 1000)
+        super().__init__(ProxyTimeouts.catalog_check_interval_ms / 1000)
         self._database = database
         self._connections = connections
         self._standby_connections: WeakSet[ServerConnection] = WeakSet()

@@ -22,7 +22,6 @@ from holdfast.proxy.pool.server_connection import ServerConnection, ServerFullEr
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.tasks import cancel_and_wait
 
-_TIMEOUTS: Final = ProxyTimeouts()
 _IDLE_SAMPLES: Final = 4
 _LOGIN_RETRIES_MAX: Final = 5
 _Result = TypeVar("_Result")
@@ -88,19 +87,19 @@ class ConnectionReclaimer:
         own.add_done_callback(self._releases.discard)
         pending = {own, *self._ask_peers(shortage)}
         with suppress(TimeoutError):
-            async with CpuAwareTimeout(_TIMEOUTS.reclaim_timeout_ms / 1000):
+            async with CpuAwareTimeout(ProxyTimeouts.reclaim_timeout_ms / 1000):
                 while pending:
                     done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                     if any(answer.result() for answer in done):
                         del self._requests[shortage]
                         return True
         # Reusing the result keeps a storm of refused logins from becoming a storm of requests.
-        asyncio.get_running_loop().call_later(_TIMEOUTS.reclaim_idle_ms / 1000, self._requests.pop, shortage)
+        asyncio.get_running_loop().call_later(ProxyTimeouts.reclaim_idle_ms / 1000, self._requests.pop, shortage)
         return False
 
     async def release(self, shortage: ConnectionShortage) -> bool:
         """Give up the connections that can be spared. Return whether any were given up now or a moment ago."""
-        interval_s = _TIMEOUTS.reclaim_idle_ms / 1000 / _IDLE_SAMPLES
+        interval_s = ProxyTimeouts.reclaim_idle_ms / 1000 / _IDLE_SAMPLES
         # Counted rather than timed, because a read-only port uses all its connections in turn.
         unused = {pool: len(_select(pool.idle, shortage)) for pool in self._pools}
         for _ in range(_IDLE_SAMPLES):
@@ -109,7 +108,7 @@ class ConnectionReclaimer:
                 unused = {pool: min(count, len(_select(pool.idle, shortage))) for pool, count in unused.items()}
         if self._close_unused(unused, shortage) or self._shrink_largest(shortage):
             self._released_s = time.monotonic()
-        if time.monotonic() - self._released_s > _TIMEOUTS.reclaim_timeout_ms / 1000:
+        if time.monotonic() - self._released_s > ProxyTimeouts.reclaim_timeout_ms / 1000:
             return False
         await asyncio.sleep(interval_s)  # a backend keeps its slot until it has exited
         return True
@@ -134,7 +133,7 @@ class ConnectionReclaimer:
         candidates: dict[Pool, list[ServerConnection]] = {}
         for pool, state in self._pools.items():
             if len(_select(state.connections, shortage)) > shortage.held + 1:
-                state.yields_until_s = time.monotonic() + _TIMEOUTS.reclaim_timeout_ms / 1000
+                state.yields_until_s = time.monotonic() + ProxyTimeouts.reclaim_timeout_ms / 1000
                 candidates[pool] = _select(self._list_connections(pool), shortage)
         largest = max(candidates, key=lambda pool: len(candidates[pool]), default=None)
         if largest is None or len(candidates[largest]) <= shortage.held + 1:

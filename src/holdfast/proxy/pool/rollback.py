@@ -21,7 +21,7 @@ def roll_back_and_release(server: ServerConnection, pool: Pool) -> None:
 
 
 async def _roll_back(server: ServerConnection) -> None:
-    async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
+    async with asyncio.timeout(ProxyTimeouts.session_restore_timeout_ms / 1000):
         await server.finish_rollback()
 
 

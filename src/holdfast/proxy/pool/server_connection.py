@@ -63,7 +63,7 @@ _USES_RESERVE_SQL: Final = (
     "from pg_stat_get_activity(null) where backend_type = 'client backend'; commit"
 )
 
-DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts().dead_peer_timeout_ms
+DEAD_PEER_TIMEOUT_MS: Final = ProxyTimeouts.dead_peer_timeout_ms
 _KEEPALIVE_OPTIONS: Final = (
     f"-c tcp_keepalives_idle={SERVER_KEEPALIVE_IDLE_S} -c tcp_keepalives_interval=1 "
     f"-c tcp_keepalives_count={SERVER_KEEPALIVE_COUNT}"
@@ -583,7 +583,7 @@ async def _open_socket(target: ServerTarget) -> socket.socket:
     if target.socket_dir and (sock := connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")) is not None:
         return sock
     # The kernel accepts a connection however busy the server is, and a new attempt avoids TCP's growing backoff.
-    async with CpuAwareTimeout(ProxyTimeouts().tcp_connect_timeout_ms / 1000):
+    async with CpuAwareTimeout(ProxyTimeouts.tcp_connect_timeout_ms / 1000):
         return await connect(target.host, target.port)
 
 

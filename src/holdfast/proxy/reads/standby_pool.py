@@ -109,7 +109,7 @@ class StandbyPools:
     def _grow_pool(self, pool: Pool, application_name: str) -> None:
         """Start opening a connection if the limits and the backoff allow it."""
         backoff = self._backoffs.get(pool.key)
-        if len(self._open_tasks) >= ProxyTimeouts().max_concurrent_standby_connects or (
+        if len(self._open_tasks) >= ProxyTimeouts.max_concurrent_standby_connects or (
             backoff and self._clock() < backoff.until_s
         ):
             return

@@ -103,7 +103,7 @@ class _LsnSampler:
 
     def start_fast_polling(self) -> None:
         """Sample now, then at short intervals until the standby catches up or the polling window ends."""
-        self._fast_poll_until_s = time.monotonic() + ProxyTimeouts().fast_poll_window_ms / 1000
+        self._fast_poll_until_s = time.monotonic() + ProxyTimeouts.fast_poll_window_ms / 1000
         self._sample_requested.set()
 
     def close(self) -> None:
@@ -111,16 +111,15 @@ class _LsnSampler:
 
     async def _run(self) -> None:
         replicas = self.replicas
-        timeouts = ProxyTimeouts()
         while True:
             connection: ServerConnection | None = None
             try:
                 connection = await replicas.connect(self.target, await replicas.wait_for_login_parameters())
                 self.connected_tick = next(replicas.ticks)
                 while True:
-                    async with asyncio.timeout(timeouts.lsn_poll_timeout_ms / 1000):
+                    async with asyncio.timeout(ProxyTimeouts.lsn_poll_timeout_ms / 1000):
                         await self._sample(connection)
-                    await asyncio.sleep(timeouts.min_lsn_poll_interval_ms / 1000)
+                    await asyncio.sleep(ProxyTimeouts.min_lsn_poll_interval_ms / 1000)
                     await self._wait_for_next_sample()
             except (ServerUnavailableError, ServerRefusedError, TimeoutError, ValueError, IndexError) as error:
                 self.is_down = (
@@ -134,7 +133,7 @@ class _LsnSampler:
                 self.connected_tick = 0
             self.failures += 1
             replicas.on_sample_failure(self)
-            await asyncio.sleep(timeouts.lsn_poll_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.lsn_poll_interval_ms / 1000)
 
     async def _sample(self, connection: ServerConnection) -> None:
         replicas = self.replicas
@@ -163,12 +162,11 @@ class _LsnSampler:
 
     async def _wait_for_next_sample(self) -> None:
         newest = self.replicas.primary.latest
-        timeouts = ProxyTimeouts()
         is_behind = newest is not None and self.position is not None and self.position < newest
         is_fast_polling = is_behind and time.monotonic() < self._fast_poll_until_s
         with suppress(TimeoutError):
             async with asyncio.timeout(
-                (timeouts.fast_poll_interval_ms if is_fast_polling else timeouts.lsn_poll_interval_ms) / 1000
+                (ProxyTimeouts.fast_poll_interval_ms if is_fast_polling else ProxyTimeouts.lsn_poll_interval_ms) / 1000
             ):
                 await self._sample_requested.wait()
 

@@ -17,7 +17,6 @@ from holdfast.proxy.routing.router import Routing
 from holdfast.system.progress import timeout_unless
 from holdfast.system.security.http_client import create_session
 
-_TIMEOUTS: Final = ProxyTimeouts()
 _MIN_PAUSE_S: Final = 0.0005
 """A walsender writes each message separately. The pause lets one request cover a whole transaction."""
 _AGENT_HINT: Final = "Check that the primary's agent is running, and that the proxy can reach its API."
@@ -82,7 +81,7 @@ class QuorumLsnSampler:
         self._socket = None
         try:
             async with timeout_unless(
-                lambda: self._routing.get_primary() == primary, _TIMEOUTS.quorum_lsn_timeout_ms / 1000
+                lambda: self._routing.get_primary() == primary, ProxyTimeouts.quorum_lsn_timeout_ms / 1000
             ):
                 if socket is None or self._url != primary.api_url:
                     socket = await self._connect(primary.api_url)

@@ -37,7 +37,6 @@ from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
 
-_TIMEOUTS: Final = ProxyTimeouts()
 _RESUME_HINT: Final = "Connect again, and resume from the last stored position."
 _ASYNCHRONOUS_WARNING: Final = m.ErrorReport(
     "WARNING",
@@ -124,7 +123,7 @@ class ReplicationSessions:
         """
         first: QuorumProgress | None = None
         last: QuorumProgress | None = None
-        delay_ms = _TIMEOUTS.min_reconnect_delay_ms
+        delay_ms = ProxyTimeouts.min_reconnect_delay_ms
         while True:
             try:
                 progress = await self.sample(server)
@@ -144,7 +143,7 @@ class ReplicationSessions:
             if time.monotonic() - since_s >= self.endpoint.settings.timeouts.hold_timeout_ms / 1000:
                 raise ServerRefusedError(refusal)
             await asyncio.sleep(delay_ms / 1000)
-            delay_ms = min(2 * delay_ms, _TIMEOUTS.max_reconnect_delay_ms)
+            delay_ms = min(2 * delay_ms, ProxyTimeouts.max_reconnect_delay_ms)
             if not self._is_current(server):
                 return False
 
@@ -345,8 +344,8 @@ class ReplicationSession:
     def _choose_interval_ms(self, backlog_bytes: int) -> int:
         """Return the interval between samples. A long one must neither limit throughput nor delay a switchover."""
         if self._is_relay and not self.is_demoting and backlog_bytes < REPLICATION_HELD_BYTES_MAX // 8:
-            return _TIMEOUTS.relay_quorum_lsn_interval_ms
-        return _TIMEOUTS.quorum_lsn_interval_ms
+            return ProxyTimeouts.relay_quorum_lsn_interval_ms
+        return ProxyTimeouts.quorum_lsn_interval_ms
 
     async def _run(self) -> None:
         keepalives = asyncio.create_task(self._send_keepalives())
@@ -376,7 +375,7 @@ class ReplicationSession:
     async def _sample(self) -> QuorumProgress:
         """Return a sample of this connection's server. Raises `QuorumLsnError` after ``hold_timeout_ms``."""
         deadline_s = time.monotonic() + self._endpoint.settings.timeouts.hold_timeout_ms / 1000
-        delay_ms = _TIMEOUTS.min_reconnect_delay_ms
+        delay_ms = ProxyTimeouts.min_reconnect_delay_ms
         while True:
             try:
                 return await self._sessions.sample(self.server)
@@ -384,7 +383,7 @@ class ReplicationSession:
                 if error.is_permanent or time.monotonic() >= deadline_s:
                     raise
             await asyncio.sleep(delay_ms / 1000)
-            delay_ms = min(2 * delay_ms, _TIMEOUTS.max_reconnect_delay_ms)
+            delay_ms = min(2 * delay_ms, ProxyTimeouts.max_reconnect_delay_ms)
 
     def _check_start(self, flush_lsn: int) -> None:
         """Forward START_REPLICATION, unless the server would silently skip the commits up to its position."""
@@ -402,7 +401,7 @@ class ReplicationSession:
     async def _send_keepalives(self) -> None:
         """Request replies, which keep both ends from timing out during a hold and show that the client is reading."""
         while True:
-            await asyncio.sleep(_TIMEOUTS.replication_keepalive_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.replication_keepalive_interval_ms / 1000)
             state = self.queue.delivered
             if state.is_streaming and not (self.queue.is_inside_message or self._is_client_backlogged):
                 self._client.write(build_keepalive(state.keepalive_lsn, time.time()))

@@ -121,7 +121,7 @@ class Placement:
         assert token is not None
         can_move = plan_move(self._session) is not None
         wait_ms = endpoint.routing.policy.read_wait_timeout_ms
-        poll_ms = ProxyTimeouts().fast_poll_window_ms
+        poll_ms = ProxyTimeouts.fast_poll_window_ms
         limit_ms = max(wait_ms, endpoint.settings.timeouts.hold_timeout_ms) if can_move else wait_ms
         began_s = time.monotonic()
         may_stay = endpoint.replicas.has_replayed(server.target, token, server.opened_tick)

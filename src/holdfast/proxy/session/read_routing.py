@@ -294,7 +294,7 @@ class ReadRouter:
         needs_token = bool(readable) and not self._is_token_replayed(readable)
         limit_ms = replicas.policy.read_wait_timeout_ms
         if not needs_token:
-            limit_ms = min(limit_ms, ProxyTimeouts().standby_transaction_wait_ms)
+            limit_ms = min(limit_ms, ProxyTimeouts.standby_transaction_wait_ms)
         replicas.counters.waited += needs_token
         with suppress(TimeoutError):
             async with asyncio.timeout(limit_ms / 1000):
@@ -314,7 +314,7 @@ class ReadRouter:
         is_prepared = False
         try:
             with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
-                async with asyncio.timeout(ProxyTimeouts().session_restore_timeout_ms / 1000):
+                async with asyncio.timeout(ProxyTimeouts.session_restore_timeout_ms / 1000):
                     await self._apply_settings(work)
                     is_prepared = await _refresh_catalog(work)
         finally:

@@ -306,7 +306,7 @@ def _may_have_crashed(session: SessionView, server: ServerConnection) -> bool:
     # Other connections to the first lost node fail with it, whatever they are sent.
     if earlier is not None and (server.target.node != earlier.node or server.connected_at_s >= earlier.lost_at_s):
         return True
-    if (time.monotonic() - session.sent_s) * 1000 > ProxyTimeouts().max_retryable_read_ms:
+    if (time.monotonic() - session.sent_s) * 1000 > ProxyTimeouts.max_retryable_read_ms:
         return True
     return any(map(session.endpoint.quarantine.is_quarantined, list_batch_statements(session) or ()))
 
@@ -340,7 +340,7 @@ def _plan_replay(
         return IneligibleReason.SESSION_STATE
     if may_write_remotely(session):
         return IneligibleReason.STATEMENT
-    if record.execution_s * 1000 > ProxyTimeouts().max_replay_execution_ms:
+    if record.execution_s * 1000 > ProxyTimeouts.max_replay_execution_ms:
         return IneligibleReason.DURATION
     prepared, _ = session.state.get_previous_prepared()
     return plan_replay(

@@ -222,7 +222,7 @@ class SessionThrottling:
             # Any message stops idle_in_transaction_session_timeout, as the statement itself would have.
             session.server.write(_FLUSH)
             if session.pool_handle is None:
-                await asyncio.wait((waiter,), timeout=ProxyTimeouts().throttled_idle_timeout_ms / 1000)
+                await asyncio.wait((waiter,), timeout=ProxyTimeouts.throttled_idle_timeout_ms / 1000)
             if not waiter.done() and (move := self._plan_move()) is not None:
                 return move
         return await self._await_turn()

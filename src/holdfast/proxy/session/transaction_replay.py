@@ -122,7 +122,7 @@ class TransactionReplay:
     async def _repeat_exchanges(self, plan: ReplayPlan) -> None:
         """Send one batch at a time, because the statements after a failed BEGIN would commit on their own."""
         loop = asyncio.get_running_loop()
-        remaining_s = ProxyTimeouts().max_replay_execution_ms / 1000
+        remaining_s = ProxyTimeouts.max_replay_execution_ms / 1000
         for exchange in plan.exchanges:
             later_count = len(self._expected) - len(exchange.responses)
             await self._send(exchange.request)

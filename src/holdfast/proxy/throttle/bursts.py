@@ -19,7 +19,6 @@ from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admission.query_cost import EXPENSIVE_MS, MODERATE_MS
 from holdfast.proxy.throttle.admission_base import SHARED_BUCKET, UNLIMITED, SessionUsage, StatementCounter
 
-_TIMEOUTS: Final = ProxyTimeouts()
 _OBSERVATIONS_MIN: Final = 3
 _EXTENSIONS_MAX: Final = 4
 _UNSATURATED_SAMPLES_MIN: Final = 3
@@ -169,14 +168,16 @@ class BurstLimiter:
             self._wake(bucket, self._count_free(bucket))
 
     def _start_timer(self, bucket: int) -> asyncio.TimerHandle:
-        return asyncio.get_running_loop().call_later(_TIMEOUTS.burst_wait_timeout_ms / 1000, self._on_timeout, bucket)
+        return asyncio.get_running_loop().call_later(
+            ProxyTimeouts.burst_wait_timeout_ms / 1000, self._on_timeout, bucket
+        )
 
     def _on_timeout(self, bucket: int) -> None:
         """Keep the window only if more concurrency would gain nothing, and a wait costs little beside an execution."""
         burst = self.waiting[bucket]
         evidence = burst.evidence
         is_unmeasured = evidence.completed < self.counter.min_window and self.counter.running[bucket] > 0
-        completed_max = self._cpus * _TIMEOUTS.burst_wait_timeout_ms / MODERATE_MS
+        completed_max = self._cpus * ProxyTimeouts.burst_wait_timeout_ms / MODERATE_MS
         if evidence.has_saturated and self.counter.min_window <= evidence.completed <= completed_max:
             burst.is_confirmed = True
             burst.evidence = _Evidence()

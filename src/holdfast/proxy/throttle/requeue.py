@@ -55,7 +55,7 @@ async def cancel_excess(executions: Iterable[RunningExecution], log_in: LogIn) -
         if (server := execution.find_interruptible()) is not None:
             by_login[server.target, server.user, server.database].append((execution, server))
     count = 0
-    timeout_ms = ProxyTimeouts().interrupt_timeout_ms
+    timeout_ms = ProxyTimeouts.interrupt_timeout_ms
     for (target, user, database), candidates in by_login.items():
         try:
             connection = await log_in(target, {"user": user, "database": database}, timeout_ms)
@@ -75,7 +75,7 @@ async def _cancel(connection: ServerConnection, executions: list[tuple[RunningEx
     pids = ",".join(str(server.process_id) for _, server in executions)
     writing_pids = ",".join(str(server.process_id) for execution, server in executions if execution.keeps_deadlocking)
     try:
-        async with asyncio.timeout(ProxyTimeouts().interrupt_timeout_ms / 1000):
+        async with asyncio.timeout(ProxyTimeouts.interrupt_timeout_ms / 1000):
             await connection.query(_CANCEL_SQL, f"{{{pids}}}", f"{{{writing_pids}}}")
         is_settled = True
     except (ServerUnavailableError, ProtocolViolationError, TimeoutError) as error:

@@ -24,7 +24,6 @@ from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
 
-_TIMEOUTS: Final = ProxyTimeouts()
 POLL_INTERVAL_S: Final = 0.5
 """Equal to the interval at which agents sample their servers."""
 
@@ -102,16 +101,16 @@ def _find_agents(throttle: Throttle, routing: Routing, *, is_write_port: bool) -
 async def _pause(throttle: Throttle) -> None:
     """Wait until the next sample is due. Most bursts end by themselves before they would be sampled."""
     bursts = throttle.bursts
-    pause_ms = _TIMEOUTS.activity_interval_ms
+    pause_ms = ProxyTimeouts.activity_interval_ms
     if throttle.needs_frequent_samples:
-        pause_ms = _TIMEOUTS.saturated_activity_interval_ms
+        pause_ms = ProxyTimeouts.saturated_activity_interval_ms
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(pause_ms / 1000):
             while True:
                 if not bursts.needs_sample:
                     bursts.started.clear()
                     await bursts.started.wait()
-                await asyncio.sleep(_TIMEOUTS.burst_activity_interval_ms / 1000)
+                await asyncio.sleep(ProxyTimeouts.burst_activity_interval_ms / 1000)
                 if bursts.needs_sample:
                     return
 
@@ -122,7 +121,7 @@ async def _fetch_activity(
     if not url or not routing.agent_token.headers:
         return None
     client = AgentClient(session, url, routing.agent_token.headers)
-    timeout_ms = _TIMEOUTS.activity_timeout_ms // 2
+    timeout_ms = ProxyTimeouts.activity_timeout_ms // 2
     try:
         return await client.call(
             "POST", ACTIVITY_PATH, ServerActivity.from_json, HoldfastError, timeout_ms, body=asdict(throttle.report)

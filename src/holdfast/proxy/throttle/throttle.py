@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from holdfast.core.config.policy import Policy, ThrottlingMode
-from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
 from holdfast.core.model.first_response import IncidentKind, WriteRestriction
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport, ThrottleRule
@@ -55,7 +55,6 @@ from holdfast.system.tasks import cancel_and_wait
 LIMITS_MAX: Final = 64
 PRIMARY: Final = ""
 """The name of the primary among the servers. Standbys have the names of their nodes."""
-_TIMEOUTS: Final = ProxyTimeouts()
 _CONTROL_INTERVAL_MS: Final = 1000
 _COUNTING_MS: Final = 10_000
 """Time over which deadlocks are counted, and in which unused burst windows halve."""
@@ -155,6 +154,7 @@ class Throttle:
     ) -> None:
         admission.on_promotion = self.on_promotion
         admission.is_throttling = lambda: self.has_limits
+        self.get_timeouts: Callable[[], Timeouts] = Timeouts
         self.bursts = BurstLimiter()
         self.counter = self.bursts.counter
         self.routed_sessions: dict[ThrottledSession, None] = {}
@@ -222,7 +222,7 @@ class Throttle:
     @property
     def write_restriction(self) -> WriteRestriction | None:
         """The restriction that the current primary's agent asks for. It lapses if the agent stops responding."""
-        is_recent = _now_ms() - self._restriction_ms <= _TIMEOUTS.activity_timeout_ms
+        is_recent = _now_ms() - self._restriction_ms <= ProxyTimeouts.activity_timeout_ms
         return self._restriction if is_recent and self._restriction_epoch == self._admission.epoch else None
 
     def restrict_writes(self, restriction: WriteRestriction | None, epoch: int) -> None:
@@ -574,7 +574,7 @@ class Throttle:
                 minimum = 1.0  # the others wait for locks or connections, which waiting transactions may hold
             self._share_budget(reports, weight, ratio, minimum)
             self._limit_classes(samples, weight, ratio, len(reports))
-        is_blind = now_ms - self._sampled_ms > _TIMEOUTS.activity_timeout_ms
+        is_blind = now_ms - self._sampled_ms > ProxyTimeouts.activity_timeout_ms
         for limit, query in list(self._queries.items()):
             self._expire_waiting(query, now_ms)
             if limit.is_obsolete(now_ms) or (is_blind and limit.rule is not ThrottleRule.DEADLOCKS):
@@ -599,7 +599,7 @@ class Throttle:
         return max(by_server, key=lambda samples: sum(a.load / a.cpus for a, _ in samples) / len(samples), default=[])
 
     def _list_other_reports(self, now_ms: float) -> list[ThrottleReport]:
-        servers = [s for s in self._servers.values() if now_ms - s.sampled_ms < _TIMEOUTS.activity_timeout_ms]
+        servers = [s for s in self._servers.values() if now_ms - s.sampled_ms < ProxyTimeouts.activity_timeout_ms]
         reports = {report.proxy: report for server in servers for report in server.activity.reports}
         reports.pop(self.report.proxy, None)
         return list(reports.values())
@@ -713,7 +713,7 @@ class Throttle:
 
     def _expire_waiting(self, query: _ThrottledQuery, now_ms: float) -> None:
         limit = query.limit
-        timeout_ms = _TIMEOUTS.throttle_wait_timeout_ms
+        timeout_ms = self.get_timeouts().throttle_wait_timeout_ms
         for permit in [p for p in (*limit.waiting_with_locks, *limit.waiting) if now_ms - p.since_ms >= timeout_ms]:
             limit.remove(permit, now_ms)
             reason = f"the statement has waited for {timeout_ms} ms"
