@@ -1,4 +1,14 @@
-"""The agent's HA loop: observe, decide, execute, record. It runs after each relevant event and on a timer."""
+"""The agent's HA loop: observe, decide, execute, record. It runs after each relevant event and on a timer.
+
+These invariants hold:
+
+- Every decision of an iteration is made by the pure package `ha`, from one `Observation`. An iteration that has changed
+  something is followed by another at once, which observes the result.
+- The observation may be outdated. The cluster state therefore changes only by compare-and-swap.
+- An agent may be killed between any two actions. Its successor derives the next step from the server, the DCS and the
+  state file.
+- A state for which there is no rule fences the server.
+"""
 
 from __future__ import annotations
 
@@ -276,6 +286,17 @@ class Agent:
         except errors.ProtocolViolationError as violation:
             await self._fence(o, violation)
             return
+        await self._announce_decision(decision, o)
+        acted = await self._execute_decision(decision, o)
+        if coordination is not None:
+            acted |= await self._execute_coordination(coordination, o)
+        acted |= await self._maintain_cluster(decision, o, has_acted=acted)
+        if acted:
+            self._wake.set()
+        await self._publish_state(decision, o)
+
+    async def _announce_decision(self, decision: NodeDecision, o: Observation) -> None:
+        """Record the decision, and pass the observation to the components that follow it."""
         self._decision = decision
         if o.cluster_state is not None and o.cluster_state.region is not None:
             self._health_monitor.start_first_heartbeats()
@@ -291,19 +312,28 @@ class Agent:
         self._fencing.observe(o)
         self._update_role(o)
         systemd.set_status(f"PostgreSQL: {o.server.status.value}; epoch {self.epoch}; {decision.rule.id}")
+
+    async def _execute_decision(self, decision: NodeDecision, o: Observation) -> bool:
+        """Act on the local server, and return whether anything changed."""
         if o.state_problem is None:
             self._executor.alarm = None
         self._executor.observe(o)
         self._executor.begin_iteration()
         if o.region is not None:  # the other region's slot must reserve WAL before a promotion starts a checkpoint
             await self._slot_manager.ensure(o)
-        acted = await self._execute_actions(decision.actions, decision.rule.id, o)
-        if coordination is not None:
-            opened = await self._execute_actions(coordination.actions, coordination.rule.id, o)
-            acted |= opened
-            self._log_coordination(coordination)
-            if opened and any(isinstance(action, a.OpenEpoch) for action in coordination.actions):
-                self._fencing.on_epoch_opened(o)
+        return await self._execute_actions(decision.actions, decision.rule.id, o)
+
+    async def _execute_coordination(self, coordination: CoordinationDecision, o: Observation) -> bool:
+        """Act as a voter, and return whether anything changed."""
+        acted = await self._execute_actions(coordination.actions, coordination.rule.id, o)
+        self._log_coordination(coordination)
+        if acted and any(isinstance(action, a.OpenEpoch) for action in coordination.actions):
+            self._fencing.on_epoch_opened(o)
+        return acted
+
+    async def _maintain_cluster(self, decision: NodeDecision, o: Observation, *, has_acted: bool) -> bool:
+        """Maintain the quorum, the lease and the members, and return whether this iteration has changed anything."""
+        acted = has_acted
         has_barrier = decision.observed_state in (ObservedState.WRITABLE, ObservedState.BARRIER_WRITTEN)
         is_leader = decision.goal_state is GoalState.LEAD and has_barrier
         if is_leader and o.cluster_state is not None:
@@ -313,8 +343,10 @@ class Agent:
         self._manage_lease(decision, o)  # before a node is admitted, so that it is asked for lease grants
         if (is_leader or decision.goal_state is GoalState.RELAY) and o.cluster_state is not None and not acted:
             acted = await self._execute_actions(plan_completion(o, o.cluster_state), COMPLETION_RULE, o)
-        if acted:
-            self._wake.set()
+        return acted
+
+    async def _publish_state(self, decision: NodeDecision, o: Observation) -> None:
+        """Publish the node's record, then update its slots and stored state."""
         epoch = self.epoch if o.cluster_state is None or not o.cluster_state.relay else o.cluster_state.committed.epoch
         epoch = epoch if self.serves_writes() or self.serves_reads() else 0
         self._publisher.publish(build_node_record(self.settings, o, epoch), is_member=not o.is_outside_cluster)

@@ -1,4 +1,9 @@
-"""The state that an agent must keep across restarts and power failures (docs/internals/protocol.md)."""
+"""The state that an agent must keep across restarts and power failures (docs/internals/protocol.md).
+
+The promised epoch is on disk before the node publishes its end of WAL in an election. Otherwise, after a restart, its
+standby could confirm commits of the former primary that the new one lacks. A node that has lost this state becomes a
+new incarnation, on which no earlier commit relies.
+"""
 
 from __future__ import annotations
 

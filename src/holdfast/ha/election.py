@@ -1,4 +1,13 @@
-"""Decisions that any voter may take: start an election, choose a candidate (docs/internals/protocol.md)."""
+"""Decisions that any voter may take: start an election, choose a candidate (docs/internals/protocol.md).
+
+Several voters decide at once, and a compare-and-swap of the cluster state admits one of them. These invariants hold:
+
+- The epoch only increases, and each epoch has at most one candidate.
+- Opening an epoch cannot be undone, so a voter first checks that the reachable nodes could complete the failover.
+- With synchronous replication, a candidate is chosen only when the former primary can acknowledge no more commits, and
+  only if it has every acknowledged one. Timeouts decide when to try, and never whether that is so.
+- The previous quorum remains in force until the candidate has passed its barrier.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Quorum arithmetic, and the safe order of changes to the synchronous standbys (docs/internals/protocol.md)."""
+"""Quorum arithmetic, and the safe order of changes to the synchronous standbys (docs/internals/protocol.md).
+
+Elections rely on the quorum in the DCS, but commits wait for the one in PostgreSQL, and the two cannot change together.
+Every step therefore keeps this invariant: each acknowledged commit is on enough standbys to satisfy the quorum in the
+DCS. A stronger quorum reaches the DCS last, once its standbys have the earlier WAL; a weaker one reaches it first.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Repair of a diverged or missing data directory with pg_rewind or pg_basebackup."""
+"""Repair of a diverged or missing data directory with pg_rewind or pg_basebackup.
+
+The caller has decided that no election needs the local WAL. These invariants hold:
+
+- The data directory of another cluster is never changed.
+- `BeforeRewind` sees the divergent WAL before pg_rewind changes any file.
+- A marker identifies the data directory as incomplete until the repair is on disk, so that it is not started after a
+  crash. The repaired directory is a new incarnation.
+"""
 
 from __future__ import annotations
 

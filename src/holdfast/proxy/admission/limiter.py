@@ -3,6 +3,9 @@
 A free slot goes to the traffic class with the fewest running statements relative to its weight (max-min fairness;
 Bertsekas and Gallager, Data Networks, 6.5.2). Ties are broken by stride scheduling (Waldspurger and Weihl, 1995), so no
 class starves. Each class is first in, first out. Times are milliseconds of a monotonic clock.
+
+A statement that may hold locks is admitted even beyond the limit, because the running statements may be waiting for it.
+The limiter never ends a running statement, so a lower limit takes effect only as statements complete.
 """
 
 from __future__ import annotations
