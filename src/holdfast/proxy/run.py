@@ -27,7 +27,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
-from holdfast.core.model.findings import HealthFinding
+from holdfast.core.model.findings import Finding
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
@@ -200,7 +200,7 @@ class Proxy:
             self.ports: ListenPorts = ListenPorts(
                 self._reactor, self._accept_client, self.mover, self.pending_logins, route
             )
-            self._reload_findings: list[HealthFinding] = []
+            self._reload_findings: list[Finding] = []
             self._failed_tasks: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
         else:
             self.clients = home.clients
@@ -375,7 +375,7 @@ class Proxy:
         while self.clients and time.monotonic() < deadline_s:
             for client in list(self.clients):
                 client.close_for_shutdown(is_overdue=False)
-            await asyncio.sleep(ProxyTimeouts().drain_poll_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.drain_poll_interval_ms / 1000)
         if self.clients:
             log.warning("proxy.drain_timed_out", clients=len(self.clients), fix="raise proxy.shutdown_timeout_s")
 
@@ -566,17 +566,16 @@ class Proxy:
 
     async def _close_idle_servers_gradually(self) -> None:
         """Close idle connections to the primary in steps, once a switchover has been announced."""
-        timeouts = ProxyTimeouts()
         self.endpoints[EndpointKind.WRITE].pools.close_idle_on_primary()
         sessions = [session for session in self._sessions.values() if session.endpoint.kind is EndpointKind.WRITE]
         for session in sessions:
             session.mark_unused()
-        await asyncio.sleep(timeouts.switchover_idle_threshold_ms / 1000)
-        steps = max(1, timeouts.release_window_ms // timeouts.release_interval_ms)
+        await asyncio.sleep(ProxyTimeouts.switchover_idle_threshold_ms / 1000)
+        steps = max(1, ProxyTimeouts.release_window_ms // ProxyTimeouts.release_interval_ms)
         for step in range(steps):
             for session in sessions[step::steps]:
                 session.close_unused_server()
-            await asyncio.sleep(timeouts.release_interval_ms / 1000)
+            await asyncio.sleep(ProxyTimeouts.release_interval_ms / 1000)
 
     def _record_impact(
         self, counters: ImpactCounters, max_wait_ms: Mapping[str, int], traffic_series: TrafficSeries | None
@@ -821,7 +820,7 @@ class Proxy:
             "epoch": self.routing.epoch,
             "primary": primary.node if primary is not None else None,
             "switchover_target": cluster_state.switchover_target if cluster_state is not None else None,
-            "findings": [str(finding) for finding in findings],
+            "findings": [finding.to_dict() for finding in findings],
             "clients": len(self.clients),
             "unauthenticated": {"connections": len(self.pending_logins), "evicted": self.pending_logins.evicted},
             "login_storm_waiters": self.login_throttle.storm_waiters,

@@ -17,7 +17,7 @@ from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS, GAME_DAY
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.findings import UNLOGGED_TABLES, WEAKENING_CODES, HealthFinding, Severity
+from holdfast.core.model.findings import UNLOGGED_TABLES, WEAKENING_CODES, Finding, Severity
 from holdfast.ha.durability import is_async
 from holdfast.health.slo.operations import read_slo_report
 from holdfast.health.slo.rules import evaluate_game_day
@@ -34,7 +34,8 @@ async def list_refusals(cluster: ClusterClient, fault: GameDayFault) -> list[str
         return ["the cluster is paused: run `holdfast resume`"]
     if state is None or not status.healthy:
         alarms = [f"{name}: {f.message}" for name, f in _list_findings(status) if f.severity is Severity.ALARM]
-        detail = next(iter((*alarms, *status.problems)), status.wait_reason or status.tolerates)
+        alarms += (f"{problem.subject}: {problem.message}" for problem in status.problems)
+        detail = next(iter(alarms), status.wait_reason or status.tolerates)
         return [f"the cluster is not healthy ({detail}): see `holdfast status`"]
     reasons = [
         f"the {objective.name} error budget is spent: see `holdfast status slo`"
@@ -76,7 +77,7 @@ def _list_risks(status: ClusterStatus, state: ClusterState, policy: Policy) -> I
         yield "the failover would wait for `holdfast failover approve`"
 
 
-def _list_findings(status: ClusterStatus) -> list[tuple[str, HealthFinding]]:
+def _list_findings(status: ClusterStatus) -> list[tuple[str, Finding]]:
     by_name = {node.name: node.findings for node in status.nodes} | status.findings
     return [(name, finding) for name, findings in by_name.items() for finding in findings]
 
@@ -99,7 +100,7 @@ async def find_result(cluster: ClusterClient, day: GameDay, now_ms: int) -> Game
         if incident is None or (history := incident.history).serving_ms is None:
             return None
         is_measured = incident.outage is not None and incident.outage.basis is OutageBasis.COMMITS
-        measured_ms = history.serving_ms + (0 if is_measured else ProxyTimeouts().first_commit_wait_ms)
+        measured_ms = history.serving_ms + (0 if is_measured else ProxyTimeouts.first_commit_wait_ms)
         if now_ms < history.began_at_ms + max(history.rejoined_ms or 0, measured_ms) + GAME_DAY_SETTLE_MS:
             return None
         if history.rejoined_ms is None and history.new_primary != history.old_primary:
