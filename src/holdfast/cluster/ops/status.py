@@ -20,10 +20,12 @@ from holdfast.cluster.ops.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.model.archive import DelayedStandbyReport
+from holdfast.core.model.client_errors import ClientErrors
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.json_record import get_adapter
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.node_report import CacheReport, EvidenceItem, HealthState, NodeReport
 from holdfast.core.model.region_health import RegionHealth, RegionRole
@@ -161,6 +163,8 @@ class ClusterStatus:
     """In a standby region, the node that streams from the other region."""
     connection_strings: ConnectionStrings | None = None
     """For the read-write port; None if no proxy is known."""
+    client_errors: tuple[ClientErrors, ...] = ()
+    """The counts of each proxy that responds."""
 
     def list_findings(self) -> list[Finding]:
         """Return everything that the agents and the proxies report, each with its subject."""
@@ -263,6 +267,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         zones=forecast_zone_losses(snapshot) if snapshot else (),
         policy_changes=policy.get_non_default_values(),
         backups=await read_backup_status(cluster, leader_report) if cluster_state and reachable else None,
+        client_errors=_parse_client_errors(responses),
         procedures=await _read_procedures(cluster) if running and reachable else (),
         last_canary=await _read_last_canary(cluster) if running and reachable else None,
         metrics=_build_metrics_urls(topology) if running else {},
@@ -335,6 +340,11 @@ def _build_metrics_urls(topology: ClusterTopology) -> dict[str, str]:
     urls = {f"proxy {proxy.name}": proxy.api_url for proxy in topology.proxies}
     urls |= {name: address.api_url for name, address in topology.addresses.items()}
     return {name: f"{url}/metrics" for name, url in urls.items() if url is not None}
+
+
+def _parse_client_errors(responses: Sequence[ProxyResponse]) -> tuple[ClientErrors, ...]:
+    parse = get_adapter(ClientErrors).validate_python
+    return tuple(parse(response.status.get("client_errors", {})) for response in responses if response.status)
 
 
 async def _read_throttled(cluster: ClusterClient, responses: Sequence[ProxyResponse]) -> dict[str, str]:

@@ -57,6 +57,12 @@ GROUPS: Final = (
         "Run `holdfast region status` in both regions.",
     ),
     CodeGroup(
+        "prepared_transaction",
+        Area.NOW,
+        "runbooks/client-errors.md",
+        "Ask its transaction manager first: if the other participants committed, use COMMIT PREPARED instead.",
+    ),
+    CodeGroup(
         "lock_holder",
         Area.NOW,
         "runbooks/high-latency.md",
@@ -67,6 +73,18 @@ GROUPS: Final = (
         Area.NOW,
         "runbooks/memory-and-connections.md",
         "Reduce the number of connections, or the memory that their statements use.",
+    ),
+    CodeGroup(
+        "xid_wraparound multixact_wraparound sequence_limit",
+        Area.TUNING,
+        "admin/advice.md",
+        "Remove the cause, and run `holdfast check tuning` again.",
+    ),
+    CodeGroup(
+        "logins_failing statements_failing procedure_interrupted",
+        Area.NOW,
+        "runbooks/client-errors.md",
+        "Look for the last release, migration, or change of a privilege or setting.",
     ),
     CodeGroup(
         "replay_paused replay_delayed replay_conflict wal_receive_stalled replay_stalled write_burst slow_receive "
@@ -80,6 +98,12 @@ GROUPS: Final = (
         Area.NOW,
         "runbooks/disk-exhaustion.md",
         "Check the volume's IOPS limit and the kernel log.",
+    ),
+    CodeGroup(
+        "temp_file_spill",
+        Area.NOW,
+        "runbooks/high-latency.md",
+        "Add an index that avoids the sort or hash, or raise work_mem for that statement's role.",
     ),
     CodeGroup(
         "expensive_query slow_synchronous_standby long_query identical_queries full_scan",
@@ -125,6 +149,13 @@ GROUPS: Final = (
         "pool_exhausted login_storm",
         Area.NOW,
         "runbooks/memory-and-connections.md",
+        "Look for a lock or a slow query first.",
+        is_symptom=True,
+    ),
+    CodeGroup(
+        "clients_interrupted",
+        Area.NOW,
+        "runbooks/client-errors.md",
         "Look for a lock or a slow query first.",
         is_symptom=True,
     ),
@@ -196,7 +227,7 @@ GROUPS: Final = (
         "Correct the host, and run `holdfast check setup` again.",
     ),
     CodeGroup(
-        "xid_wraparound multixact_wraparound sequence_limit xmin_horizon autovacuum_disabled vacuum_debt "
+        "xmin_horizon autovacuum_disabled vacuum_debt "
         "stale_statistics table_bloat index_bloat invalid_index duplicate_index unused_index missing_index "
         "shared_buffers hot_rows checkpoints write_headroom partitioning sharding scheduled_checks",
         Area.TUNING,

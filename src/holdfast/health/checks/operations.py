@@ -11,6 +11,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.health.checks.rules import describe_missing_results, select_results
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
+from holdfast.health.response.error_rules import escalate_overflows
 from holdfast.health.response.operations import diagnose
 
 
@@ -21,7 +22,7 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
     """
     status, current = await diagnose(cluster)  # first, because the other checks would appear in its samples
     scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and status.wait_reason is None)
-    findings = [*current, *scheduled.findings]
+    findings = escalate_overflows([*current, *scheduled.findings])
     if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):
         findings.append(_describe_degradation(status))
     return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s)

@@ -99,6 +99,15 @@ def diagnose_errors(proxies: Sequence[ClientErrors], written_rows: Mapping[str, 
     return sorted(findings, key=lambda finding: not finding.is_serious)[:FINDINGS_MAX]
 
 
+def escalate_overflows(findings: Sequence[Finding]) -> list[Finding]:
+    """Make a key near its limit serious, and thus the first finding, while values overflow in its database."""
+    databases = {finding.database for finding in findings if finding.subject in ("SQLSTATE 2200H", "SQLSTATE 22003")}
+    return [
+        replace(f, severity=Severity.ERROR) if f.code == "sequence_limit" and f.database in databases else f
+        for f in findings
+    ]
+
+
 def _add_errors(proxies: Sequence[ClientErrors]) -> Iterator[ErrorCount]:
     groups = defaultdict(list)
     for proxy in proxies:

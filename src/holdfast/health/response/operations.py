@@ -14,6 +14,7 @@ from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.health.response.rules import ClusterFacts, NodeFacts, find_problems
 from holdfast.health.response.types import EVIDENCE_PATH, NodeEvidence
+from holdfast.health.response.work_rules import diagnose_procedures
 from holdfast.system.tasks import cancel_and_wait
 
 
@@ -49,9 +50,18 @@ async def diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, tuple[Finding
         unchecked.append(("", "the primary is unknown: there is no response from the nodes that could be the primary"))
     wait_reason = status.wait_reason if status.running else "the cluster is stopped: start it with `holdfast up`"
     findings = status.list_findings()
+    findings += diagnose_procedures(status.procedures)
     findings += (Finding("not_examined", Severity.UNKNOWN, text, subject=name) for name, text in unchecked)
     cluster_facts = ClusterFacts(
-        primary, nodes, lag_ms, _find_failure(status), wait_reason, status.region, findings, is_primary_unknown
+        primary,
+        nodes,
+        lag_ms,
+        _find_failure(status),
+        wait_reason,
+        status.region,
+        findings,
+        is_primary_unknown,
+        status.client_errors,
     )
     return status, find_problems(cluster_facts)
 

@@ -10,7 +10,15 @@ from typing import Final
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.server_rules import MemoryState, SessionSample
-from holdfast.health.response.types import ServerEvidence, SlotUsage, SpaceUsage, StandbyProgress, VolumeState
+from holdfast.health.response.types import (
+    PreparedTransaction,
+    ServerEvidence,
+    SlotUsage,
+    SpaceUsage,
+    StandbyProgress,
+    VolumeState,
+)
+from holdfast.health.response.usage import UsageHistory
 from holdfast.health.tuning.workload.activity import count_cpus
 from holdfast.health.tuning.workload.session_labels import describe_session
 from holdfast.postgres.config import REPLICATION_ROLE
@@ -70,6 +78,10 @@ SELECT split_part(application_name, '_', 1), sync_state <> 'async',
        greatest(0, pg_current_wal_lsn() - flush_lsn)::bigint, greatest(0, flush_lsn - replay_lsn)::bigint
   FROM pg_stat_replication WHERE usename = %s AND state <> 'backup' AND NOT pg_is_in_recovery() ORDER BY 1
 """
+_PREPARED_QUERY: Final = """
+SELECT transaction::text, gid, database, coalesce(owner, ''), extract(epoch FROM now() - prepared)::float8
+  FROM pg_prepared_xacts WHERE NOT pg_is_in_recovery() ORDER BY prepared LIMIT 5
+"""
 
 
 def read_volumes(layout: InstanceLayout) -> list[VolumeState]:
@@ -102,7 +114,7 @@ async def read_space_usage(session: SuperuserSession, temp_bytes: int) -> SpaceU
     return SpaceUsage(wal_bytes, past_bytes, keep_bytes, unarchived_bytes, temp_bytes, usages)
 
 
-async def sample_server(instance: Instance, temp_bytes: int) -> ServerEvidence:
+async def sample_server(instance: Instance, temp_bytes: int, usage: UsageHistory) -> ServerEvidence:
     """Sample the server for about a second on a connection of its own. Raises `PostgresError`."""
     session = instance.new_session(is_probe=True)
     cpus = 1.0
@@ -134,6 +146,8 @@ async def sample_server(instance: Instance, temp_bytes: int) -> ServerEvidence:
             tuple(StandbyProgress(*row) for row in await session.fetch(_STANDBYS_QUERY, (REPLICATION_ROLE,))),
             (await sample_health(instance)).recovery,
             await read_space_usage(session, temp_bytes),
+            await usage.measure(session),
+            tuple(PreparedTransaction(*row) for row in await session.fetch(_PREPARED_QUERY)),
         )
     finally:
         await session.close()

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.client_errors import ClientErrors
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.formatting import format_bytes, format_duration
@@ -16,7 +17,9 @@ from holdfast.core.model.region_health import RegionHealth, RegionRole
 from holdfast.core.model.server_rules import check_io, check_locks, check_memory, describe_backend
 from holdfast.ha.health_checks import STALE_DATA, HealthCondition
 from holdfast.health.response.disk_rules import LOW, VOLUME_CAUSES, WARNING_S, diagnose_volume
+from holdfast.health.response.error_rules import diagnose_errors
 from holdfast.health.response.types import NodeEvidence, ServerEvidence, StandbyProgress
+from holdfast.health.response.work_rules import diagnose_prepared, diagnose_spills
 
 _OUTAGE, _DISK, _MEMORY, _LAG, _LATENCY = IncidentKind
 _C = HealthCondition
@@ -65,6 +68,7 @@ class ClusterFacts:
     """The findings that the agents and the proxies report."""
     is_primary_unknown: bool = False
     """True if ``primary`` is None for lack of responses."""
+    client_errors: Sequence[ClientErrors] = ()
 
     @property
     def expects_primary(self) -> bool:
@@ -84,12 +88,23 @@ def find_problems(facts: ClusterFacts) -> tuple[Finding, ...]:
         if server is not None:
             found += [*_diagnose_connections(server), *check_locks(server.sessions)]
             found += [*_diagnose_load(server, node.health), *_diagnose_commits(server, node.health)]
+            problems += [*diagnose_spills(name, server), *diagnose_prepared(server)]
         if facts.primary not in (None, name):
             found += _diagnose_lag(name, node, facts)
         elif facts.region is not None and facts.region.role is RegionRole.STANDBY and node.is_streaming is False:
             found.append(_DISCONNECTED)
         problems += (replace(p, subject=name, action=_describe_actions(p, name, facts)) for p in found)
+    problems += diagnose_errors(facts.client_errors, _count_written_rows(facts))
     return sort_findings(_merge(problems, facts.findings))
+
+
+def _count_written_rows(facts: ClusterFacts) -> Counter[str]:
+    """Add up all nodes, because another may have been the primary within the last minute."""
+    rows = Counter[str]()
+    if (primary := facts.primary_evidence.server) is not None and primary.usage:
+        for server in filter(None, (node.evidence.server for node in facts.nodes.values())):
+            rows.update({usage.database: usage.written_rows for usage in server.usage})
+    return rows
 
 
 def _merge(diagnosed: Sequence[Finding], reported: Sequence[Finding]) -> Iterator[Finding]:

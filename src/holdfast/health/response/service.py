@@ -32,6 +32,7 @@ from holdfast.health.response import disk_rules, queries
 from holdfast.health.response.lag_rules import TOO_SLOW, LagController, StandbyPosition
 from holdfast.health.response.metrics import RESPONSE_METRICS
 from holdfast.health.response.types import EVIDENCE_PATH, NodeEvidence, SpaceUsage
+from holdfast.health.response.usage import UsageHistory
 from holdfast.health.tuning.workload.queries import list_client_sessions, stop_statement
 from holdfast.health.tuning.workload.resource_usage import measure_temp_files
 from holdfast.health.tuning.workload.session_labels import describe_session
@@ -51,7 +52,7 @@ _LONG_WRITE_MS: Final = 1000
 
 
 class FirstResponder:
-    """The first response on one node. It uses no SQL while the volumes and the memory suffice."""
+    """The first response on one node. Its actions need no SQL while the volumes and the memory suffice."""
 
     def __init__(
         self,
@@ -74,6 +75,7 @@ class FirstResponder:
         self._actions: dict[str, str] = {}
         """The reason for each action in effect, by rule."""
         self._restriction: WriteRestriction | None = None
+        self._usage = UsageHistory(instance)
         self._collection: asyncio.Task[NodeEvidence] | None = None
 
     def get_write_restriction(self) -> WriteRestriction | None:
@@ -90,6 +92,7 @@ class FirstResponder:
             async with asyncio.TaskGroup() as group:  # a slow server must not delay the restriction of writes
                 group.create_task(self._examine_server())
                 group.create_task(self._free_wal())
+                group.create_task(self._usage.run())
                 while True:
                     await self._check()
                     await asyncio.sleep(self._choose_interval_s())
@@ -289,7 +292,8 @@ class FirstResponder:
 
     async def _collect(self) -> NodeEvidence:
         try:
-            server = await queries.sample_server(self._instance, sum((await self._measure_temp_files()).values()))
+            temp_bytes = sum((await self._measure_temp_files()).values())
+            server = await queries.sample_server(self._instance, temp_bytes, self._usage)
         except (PostgresError, OSError) as error:
             return replace(self._summarize(), server_error=str(error))
         return replace(self._summarize(), server=server)

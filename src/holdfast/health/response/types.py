@@ -65,6 +65,30 @@ class StandbyProgress:
 
 
 @dataclass(frozen=True, slots=True)
+class DatabaseUsage:
+    """The work of one database in the last ``period_s``, which is about a minute, from pg_stat_database."""
+
+    database: str
+    period_s: float
+    written_rows: int
+    """Includes rows that were rolled back and, in an agent's first minute, all earlier rows."""
+    temp_bytes: int
+    spilling_statement: str = ""
+    """The statement that wrote most temporary data, without values; empty if it is unknown or there is little."""
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedTransaction:
+    """A row of pg_prepared_xacts."""
+
+    xid: str
+    gid: str
+    database: str
+    owner: str
+    age_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class ServerEvidence:
     """Samples of a running server, taken within about a second."""
 
@@ -81,6 +105,9 @@ class ServerEvidence:
     standbys: tuple[StandbyProgress, ...] = ()
     recovery: RecoveryState | None = None
     space: SpaceUsage = SpaceUsage()
+    usage: tuple[DatabaseUsage, ...] = ()
+    prepared: tuple[PreparedTransaction, ...] = ()
+    """The oldest ones; empty on a standby."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,7 +88,7 @@ def check_sequences(facts: ClusterFacts) -> Iterator[Finding]:
                 evidence += f"; too narrow: {', '.join(format_name(*column[:3]) for column in narrow)}"
                 hint = (
                     "ALTER TABLE rewrites the table and blocks all access to it meanwhile; for a large table, fill a "
-                    "new bigint column in batches instead. Also widen the columns that reference it."
+                    "new bigint column in batches instead. Also widen columns that store it without a foreign key."
                 )
             subject = format_name(sequence.schema, sequence.name)
             yield Check.SEQUENCE_LIMIT.describe(database.name, subject, evidence, hint, (LOCK_TIMEOUT_SQL, *sql))
