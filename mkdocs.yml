@@ -73,6 +73,7 @@ nav:
       - admin/pgbouncer.md
   - Runbooks:
       - runbooks/alerts.md
+      - runbooks/findings.md
       - runbooks/primary-outage.md
       - runbooks/high-latency.md
       - runbooks/rising-lag.md
@@ -122,6 +123,7 @@ nav:
       - internals/archiving.md
       - internals/regions.md
       - internals/procedures.md
+      - internals/health-checks.md
       - internals/simulator.md
       - internals/generated-sessions.md
       - internals/drills.md

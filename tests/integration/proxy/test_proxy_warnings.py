@@ -64,5 +64,6 @@ async def test_recent_rejections_are_reported(cluster: Cluster, shared_primary: 
                 await second.execute("select 1")
         await until(lambda: bool(warning_text(proxy)))
     assert warning_text(proxy) == (
-        "the write port admits at most 1 statement at once; 1 refused in the last minute (`holdfast traffic ramp show`)"
+        "the write port admits at most 1 statement at once; 1 refused in the last minute. "
+        "HINT: See `holdfast traffic ramp show`."
     )

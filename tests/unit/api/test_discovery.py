@@ -85,7 +85,7 @@ async def test_agents_are_asked_if_cluster_state_is_unreadable(
         await cluster.discover()
 
 
-async def test_unresponsive_proxy_is_an_alarm_and_one_out_of_reach_a_warning(cluster: ClusterClient) -> None:
+async def test_unresponsive_proxy_is_an_alarm_and_one_out_of_reach_unknown(cluster: ClusterClient) -> None:
     proxies = (
         ProxyRecord("dead:1", "dead:1", "dead:2", NOWHERE),
         ProxyRecord.build("another host", "127.0.0.1", 1, 2, 3),
@@ -95,8 +95,8 @@ async def test_unresponsive_proxy_is_an_alarm_and_one_out_of_reach_a_warning(clu
     findings = check_proxies(await query_proxies(cluster), serving=True)
     assert {name: finding.severity for name, (finding,) in findings.items()} == {
         "proxy dead:1": Severity.ALARM,
-        "proxy another host:1": Severity.WARNING,
-        "proxy plain:1": Severity.WARNING,
+        "proxy another host:1": Severity.UNKNOWN,
+        "proxy plain:1": Severity.UNKNOWN,
     }
 
 

@@ -53,7 +53,7 @@ GROUPS: Final = (
         "region_fenced region_promotion_pending region_diverged region_unpaired region_unreachable region_slot_lost "
         "region_not_streaming region_lag",
         Area.NOW,
-        "runbooks/disaster-recovery.md",
+        "runbooks/findings.md",
         "Run `holdfast region status` in both regions.",
     ),
     CodeGroup(
@@ -82,9 +82,15 @@ GROUPS: Final = (
         "Check the volume's IOPS limit and the kernel log.",
     ),
     CodeGroup(
-        "expensive_query slow_synchronous_standby long_query identical_queries full_scan",
+        "expensive_query slow_synchronous_standby",
         Area.NOW,
         "runbooks/high-latency.md",
+        "Tune the query, or check the standby that the finding names.",
+    ),
+    CodeGroup(
+        "long_query identical_queries full_scan",
+        Area.NOW,
+        "runbooks/findings.md",
         "Find the statements with `holdfast traffic queries`, and examine them with EXPLAIN.",
     ),
     CodeGroup(
@@ -144,7 +150,7 @@ GROUPS: Final = (
     CodeGroup(
         "game_day switchover_requested region_promoted primary_degraded policy_changed",
         Area.NOW,
-        "admin/incidents.md",
+        "runbooks/findings.md",
         "See `holdfast incident events` for that time.",
     ),
     CodeGroup(
@@ -171,13 +177,13 @@ GROUPS: Final = (
         "repository_unusable wal_retention_failed configuration_not_stored backup_job_failed "
         "backup_verification_failed backup_overdue backup_restore_too_slow",
         Area.SETUP,
-        "admin/backup.md",
+        "runbooks/findings.md",
         "See `holdfast backup list` and the agent's log.",
     ),
     CodeGroup(
         "delayed_standby_stalled",
         Area.SETUP,
-        "admin/rescue.md",
+        "runbooks/findings.md",
         "See the log of the delayed standby.",
     ),
     CodeGroup(

@@ -231,9 +231,9 @@ async def test_diagnostic_snapshot_shows_lock_queue_and_sequential_scan(lab: Lab
         await asyncio.gather(*tasks, return_exceptions=True)
         await scanning.close()
     queue, scan = symptoms
-    head = f"2 sessions blocked by session {holder.info.backend_pid} of postgres (till) in postgres, idle in "
-    assert queue.message.startswith(f"{head}transaction, in a transaction open for ")
-    assert queue.message.endswith("; last statement: update accounts set name = ? where id = ?")
+    assert queue.message.startswith("2 sessions waited up to ")
+    assert f" for backend {holder.info.backend_pid}, idle in a transaction that began " in queue.message
+    assert queue.message.endswith("(postgres (till) in postgres: update accounts set name = ? where id = ?)")
     assert scan.message.startswith("shop.public.orders (150,000 rows) had ")
 
 
