@@ -49,7 +49,7 @@ async def test_lock_holder_and_paused_standby_are_named(cluster: LocalCluster) -
     assert "secret" not in message
 
 
-async def test_status_and_check_agree_and_an_error_blocks_no_operation(cluster: LocalCluster) -> None:
+async def test_status_shows_current_and_scheduled_findings_that_block_no_operation(cluster: LocalCluster) -> None:
     async def run(command: str) -> set[str]:
         done = await asyncio.to_thread(runner.holdfast, command, "--dir", cluster.layout.root, "--json")
         report = json.loads(done.stdout)
@@ -61,12 +61,12 @@ async def test_status_and_check_agree_and_an_error_blocks_no_operation(cluster: 
     async with AsyncExitStack() as stack:
         holder, *waiters = [await stack.enter_async_context(await connect(cluster.write_dsn)) for _ in range(3)]
         await holder.execute("CREATE TABLE twice (id int PRIMARY KEY); CREATE INDEX ON twice (id)")
+        _, report = await collect_findings(cluster, refresh=True)
         await holder.execute("BEGIN")
         await holder.execute(lock)
         waiting = asyncio.gather(*(waiter.execute(lock) for waiter in waiters))
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                _, report = await collect_findings(cluster, refresh=True)
                 while report.healthy or not report.ready or "duplicate_index" not in str(report):
                     _, report = await collect_findings(cluster)
             assert report.findings[0].code == "lock_holder"

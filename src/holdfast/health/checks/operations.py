@@ -13,14 +13,18 @@ from holdfast.health.checks.rules import describe_missing_results, select_result
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
 from holdfast.health.response.operations import diagnose
 
+_INCIDENTS = ("lock_holder", "memory_low", "large_backend", "connections_exhausted")
+"""Causes that the operator must learn at once, and that further processes and sessions would aggravate."""
+
 
 async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> tuple[ClusterStatus, HealthReport]:
     """Return the status and the findings that every view shows. A check that fails is a finding, not an exception.
 
-    With ``refresh``, the primary's agent repeats the setup and tuning checks, unless writes are blocked.
+    With ``refresh``, the primary's agent repeats the setup and tuning checks, unless an incident is under way.
     """
     status, current = await diagnose(cluster)  # first, because the other checks would appear in its samples
-    scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and status.wait_reason is None)
+    has_incident = status.wait_reason is not None or any(f.is_serious and f.code in _INCIDENTS for f in current)
+    scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and not has_incident)
     findings = [*current, *scheduled.findings]
     if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):
         findings.append(_describe_degradation(status))
