@@ -73,6 +73,7 @@ nav:
       - admin/pgbouncer.md
   - Runbooks:
       - runbooks/alerts.md
+      - runbooks/findings.md
       - runbooks/primary-outage.md
       - runbooks/high-latency.md
       - runbooks/rising-lag.md
@@ -124,6 +125,7 @@ nav:
       - internals/regions.md
       - internals/procedures.md
       - internals/first-response.md
+      - internals/health-checks.md
       - internals/simulator.md
       - internals/generated-sessions.md
       - internals/drills.md

@@ -60,7 +60,9 @@ async def check(cluster: LocalCluster) -> list[dict[str, Any]]:
     done = await asyncio.to_thread(holdfast, "check", "--json", "--dir", cluster.layout.root)
     assert done.stdout, done.stderr
     assert VALUE not in done.stdout
-    return list(json.loads(done.stdout)["findings"])
+    findings = list(json.loads(done.stdout)["findings"])
+    print(time.strftime("%X"), [f"{finding['code']}: {finding['message']}" for finding in findings])
+    return findings
 
 
 async def check_until(cluster: LocalCluster, code: str, *, is_present: bool) -> list[dict[str, Any]]:
@@ -263,6 +265,5 @@ async def test_cause_is_named_first_and_clears_after_the_repair(cluster: LocalCl
                 await expect(first).to_contain_text(text)
             findings = await check(cluster)
             assert findings[0]["code"] == code, "an effect has displaced the cause"
-            print(name, [(finding["code"], finding["severity"], finding["message"]) for finding in findings])
         await check_until(cluster, code, is_present=False)
         await check_until(cluster, "statements_failing", is_present=False)
