@@ -6,6 +6,7 @@ import asyncio
 import json
 from contextlib import AsyncExitStack
 
+import psycopg
 import pytest
 
 from holdfast.core.model.findings import Finding
@@ -76,3 +77,19 @@ async def test_status_shows_current_and_scheduled_findings_that_block_no_operati
             await holder.execute("ROLLBACK")
             await waiting
             await holder.execute("DROP TABLE twice")
+
+
+async def test_failing_logins_and_a_spill_are_named_without_values(cluster: LocalCluster) -> None:
+    for _ in range(10):
+        with pytest.raises(psycopg.OperationalError):
+            await connect(psycopg.conninfo.make_conninfo(cluster.write_dsn, user="secret"))
+    async with await connect(cluster.write_dsn) as connection:
+        await connection.execute(
+            "SELECT repeat('secret', 200), i FROM generate_series(1, 1e5) i ORDER BY -i OFFSET 1e5"
+        )
+    problems: dict[str, Finding] = {}
+    async with asyncio.timeout(TIMEOUT_S):
+        while not {"logins_failing", "temp_file_spill"} <= problems.keys():
+            problems |= {problem.code: problem for problem in (await diagnose(cluster))[1]}
+    assert "from generate_series" in problems["temp_file_spill"].detail
+    assert "secret" not in str(problems)
