@@ -14,6 +14,7 @@ from typing import Any
 import psycopg
 import pytest
 from playwright.async_api import expect
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.core.model.finding_codes import Area, get_group
@@ -150,7 +151,7 @@ def sort_on_disk(cluster: LocalCluster) -> AbstractAsyncContextManager[None]:
 
 @asynccontextmanager
 async def leak_connections(cluster: LocalCluster) -> AsyncIterator[None]:
-    dsn = cluster.superuser_dsn(await current_leader(cluster), "app") + " application_name=leaking_job"
+    dsn = make_conninfo(cluster.superuser_dsn(await current_leader(cluster), "app"), application_name="leaking_job")
     query = """SELECT FROM pg_stat_activity WHERE backend_type = 'client backend'
                HAVING count(*) < 0.92 * current_setting('max_connections')::int"""
     async with contextlib.AsyncExitStack() as stack:
@@ -246,9 +247,9 @@ async def test_pgbench_with_constraint_violations_gives_no_finding(
     cluster: LocalCluster, installation: Installation
 ) -> None:
     pgbench = installation.get_program_path("pgbench")
-    login = psycopg.conninfo.conninfo_to_dict(cluster.write_dsn)
+    login = conninfo_to_dict(cluster.write_dsn)
     environment = {"PGPASSWORD": str(login.pop("password"))}
-    dsn = psycopg.conninfo.make_conninfo("", **login)
+    dsn = make_conninfo("", **login)
     assert await (await asyncio.create_subprocess_exec(pgbench, "-iq", "-s5", dsn, env=environment)).wait() == 0
     # pgbench itself stops at a constraint violation.
     async with await connect(cluster.write_dsn) as connection:
