@@ -83,7 +83,7 @@ class Running:
 
         def healthy() -> bool:
             result.append(self.status())
-            return bool(result[-1]["healthy"])
+            return bool(result[-1]["ready"])
 
         until(healthy, "the cluster is healthy", deadline_s=DEADLINE_S)
         return result[-1]

@@ -15,21 +15,22 @@ from holdfast.core.model.cluster_config import ClusterConfig, ConfigChange
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.web import service
 from holdfast.health.web.collector import SECTIONS
+from holdfast.health.web.collector_process import Collector, Result
 from holdfast.incident import operations
 from holdfast.incident.report import render_incident_html
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
 
 async def test_data_of_an_earlier_viewing_period_is_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    results: list[service.Result] = [(True, b'"old"')]
+    results: list[Result] = [(True, b'"old"')]
 
-    def request(*_: object) -> asyncio.Future[service.Result]:
-        future: asyncio.Future[service.Result] = asyncio.get_running_loop().create_future()
+    def request(*_: object) -> asyncio.Future[Result]:
+        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         for result in results:
             future.set_result(result)
         return future
 
-    monkeypatch.setattr(service.Collector, "request", request)
+    monkeypatch.setattr(Collector, "request", request)
     monkeypatch.setattr(service, "CONSOLE_WAIT_S", 0.001)
     monkeypatch.setattr(service, "time", clock := Mock())
     console = service.ConsoleService(Mock(), lambda: ClusterTopology("main", (), (), {}))

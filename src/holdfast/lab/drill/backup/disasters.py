@@ -18,6 +18,7 @@ from holdfast.backup.archived_wal import read_archive
 from holdfast.backup.repository import list_clusters, open_repository
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.change.migrate.types import MigrationState
+from holdfast.cluster.ops.status import read_status
 from holdfast.core.config.settings import BackupSettings
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.deploy.sandbox.layout import remove_cluster
@@ -261,7 +262,7 @@ async def _check_new_cluster(context: BackupDrillContext, cluster_id: str) -> No
         await context.run_command("switchover")
         await load.wait_for_commits()
     await context.wait_until_archived(await context.wait_for_primary())
-    await context.run_command("status")  # fails unless the cluster is healthy
+    context.expect("health of the new cluster", (await read_status(context.cluster)).healthy, True)
     records = await list_clusters(BackupSettings(repository=str(context.cluster.layout.backups)))
     context.expect("ID of the new cluster's archive", [record.cluster.cluster_id for record in records], [cluster_id])
     restored = {commit.id for commit in await context.restore(source=context.cluster.layout.root)}
