@@ -16,8 +16,8 @@ from holdfast.core.model.json_record import get_adapter
 from holdfast.health.checks import service
 from holdfast.health.checks.rules import MAX_PER_CODE, select_results
 from holdfast.health.checks.types import HealthReport, ScheduledResults
+from holdfast.health.collector_process import Collector, Result
 from holdfast.health.tuning.advisor.advice import compute_pause_s
-from holdfast.health.web.collector_process import Collector, Result
 
 LOCK = Finding("lock_holder", Severity.ERROR, "2 sessions wait")
 DEBT = Finding("vacuum_debt", Severity.WARNING, "it has dead rows")

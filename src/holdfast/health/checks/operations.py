@@ -65,7 +65,7 @@ async def run_scheduled_checks(cluster: ClusterClient) -> ScheduledResults:
     from holdfast.health.tuning.advisor.advice import advise
 
     facts = await collect_cluster_facts(cluster, None)
-    # Every view reads the agents' own findings afresh.
+    # Every view reads the agents' current findings itself.
     findings = run_checks(replace(facts, agents={name: replace(a, findings=()) for name, a in facts.agents.items()}))
     state = await cluster.read_cluster_state()
     if state is None or state.relay is None:

@@ -31,7 +31,7 @@ from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.metrics import FINDING_METRICS
 from holdfast.health.checks.rules import describe_missing_results
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
-from holdfast.health.web.collector_process import Collector
+from holdfast.health.collector_process import Collector
 from holdfast.incident.forensics.capture.symptoms import encode_symptoms
 
 _EVENT_INTERVAL_S: Final = 600

@@ -26,7 +26,7 @@ from holdfast.core.config.timeouts import (
 )
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.health.web.collector_process import Collector, Result
+from holdfast.health.collector_process import Collector, Result
 from holdfast.health.web.site import list_member_origins
 
 MAX_PENDING: Final = 16

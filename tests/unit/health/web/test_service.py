@@ -13,9 +13,9 @@ from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.config.timeouts import CONSOLE_VIEWING_GAP_S
 from holdfast.core.model.cluster_config import ClusterConfig, ConfigChange
 from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.collector_process import Collector, Result
 from holdfast.health.web import service
 from holdfast.health.web.collector import SECTIONS
-from holdfast.health.web.collector_process import Collector, Result
 from holdfast.incident import operations
 from holdfast.incident.report import render_incident_html
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
