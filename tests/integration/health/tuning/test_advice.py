@@ -59,7 +59,7 @@ class Site:
             pid = connection.info.backend_pid
         await self.lab.until_rows(node, f"SELECT FROM pg_stat_activity WHERE pid = {pid}", present=False)
 
-    async def advise(self) -> tuple[Finding, ...]:
+    async def advise(self, *, is_paced: bool = False) -> tuple[Finding, ...]:
         facts = ClusterFacts("a", tuple(self.lab.settings))
         async with contextlib.AsyncExitStack() as stack:
             for node, server in self.servers.items():
@@ -68,7 +68,7 @@ class Site:
                 async def open_reader(database: str, login: str = login) -> FactReader:
                     return await stack.enter_async_context(FactReader.open(make_conninfo(login, dbname=database)))
 
-                await collect_facts(facts, node, open_reader)
+                await collect_facts(facts, node, open_reader, is_paced=is_paced)
         return evaluate(facts)
 
     async def until(self, predicate: Callable[[set[tuple[str, str]]], bool]) -> list[Finding]:
@@ -344,3 +344,12 @@ async def test_large_table_gets_advice_to_partition(site: Site) -> None:
         os.truncate(path, 1024**3)  # sparse
     await site.run("ANALYZE t")
     await site.apply(await site.find(Check.PARTITIONING))
+
+
+@pytest.mark.extended
+async def test_paced_run_reaches_the_last_database(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast.health.tuning.advisor.advice.ADVICE_UNPACED_S", 0)
+    await site.start()
+    await site.run("CREATE DATABASE z")
+    await site.run("CREATE TABLE t (id int PRIMARY KEY); CREATE INDEX ON t (id)", database="z")
+    assert [(f.code, f.database) for f in await site.advise(is_paced=True)] == [(Check.DUPLICATE_INDEX, "z")]
