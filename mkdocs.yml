@@ -32,45 +32,55 @@ nav:
       - tutorial/first-failover.md
       - tutorial/three-hosts.md
   - Administration:
-      - admin/setup.md
-      - admin/one-address.md
-      - admin/sizing.md
-      - admin/adoption.md
-      - admin/operations.md
-      - admin/configuration.md
-      - admin/canary.md
-      - admin/switchover.md
-      - admin/membership.md
-      - admin/migrations.md
-      - admin/migration-frameworks.md
-      - admin/major-upgrade.md
-      - admin/regions.md
-      - admin/cdc.md
-      - admin/subscriptions.md
-      - admin/backup.md
-      - admin/restore.md
-      - admin/rescue.md
-      - admin/security.md
-      - admin/authentication.md
-      - admin/doctor.md
-      - admin/advice.md
-      - admin/monitoring.md
-      - admin/tracing.md
-      - admin/first-response.md
-      - admin/console.md
-      - admin/slo.md
-      - admin/alerting.md
-      - admin/http-api.md
-      - admin/pooling.md
-      - admin/proxy-workers.md
-      - admin/overload.md
-      - admin/incidents.md
-      - admin/capture.md
-      - admin/isolation.md
-      - admin/rejoin.md
-      - admin/consistency.md
-      - admin/patroni.md
-      - admin/pgbouncer.md
+      - admin/index.md
+      - Set up:
+          - admin/setup.md
+          - admin/one-address.md
+          - admin/sizing.md
+          - admin/adoption.md
+          - admin/patroni.md
+          - admin/pgbouncer.md
+      - Observe:
+          - admin/first-response.md
+          - admin/doctor.md
+          - admin/advice.md
+          - admin/console.md
+          - admin/monitoring.md
+          - admin/alerting.md
+          - admin/slo.md
+          - admin/tracing.md
+      - Operate:
+          - admin/operations.md
+          - admin/configuration.md
+          - admin/canary.md
+          - admin/switchover.md
+          - admin/membership.md
+          - admin/http-api.md
+      - Manage traffic:
+          - admin/pooling.md
+          - admin/proxy-workers.md
+          - admin/overload.md
+      - Secure:
+          - admin/security.md
+          - admin/authentication.md
+      - Protect:
+          - admin/backup.md
+          - admin/restore.md
+          - admin/rescue.md
+          - admin/regions.md
+      - After a failure:
+          - admin/incidents.md
+          - admin/capture.md
+          - admin/isolation.md
+          - admin/rejoin.md
+          - admin/consistency.md
+      - Change:
+          - admin/migrations.md
+          - admin/migration-frameworks.md
+          - admin/major-upgrade.md
+      - Replicate:
+          - admin/cdc.md
+          - admin/subscriptions.md
   - Runbooks:
       - runbooks/alerts.md
       - runbooks/primary-outage.md
@@ -117,7 +127,9 @@ nav:
       - reference/http-routes.md
   - Internals:
       - internals/protocol.md
+      - internals/rejoin.md
       - internals/proxy.md
+      - internals/overload.md
       - internals/replication-connections.md
       - internals/archiving.md
       - internals/regions.md

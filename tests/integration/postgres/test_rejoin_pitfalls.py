@@ -1,4 +1,4 @@
-"""Rejoin pitfalls from docs/admin/rejoin.md. Each is reproduced on PostgreSQL, then shown to be avoided."""
+"""Rejoin pitfalls from docs/internals/rejoin.md. Each is reproduced on PostgreSQL, then shown to be avoided."""
 
 from __future__ import annotations
 

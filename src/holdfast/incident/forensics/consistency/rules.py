@@ -1,4 +1,4 @@
-"""Lock-free comparison of a standby's row versions with the primary's (docs/admin/consistency.md).
+"""Lock-free comparison of a standby's row versions with the primary's (docs/internals/protocol.md).
 
 A physical standby has the same row versions, with the same ctid and xmin. Each chunk is read three times: on the
 primary (*before*), on the standby after it has replayed that far, and on the primary again (*after*). A version in both
