@@ -124,6 +124,7 @@ nav:
       - reference/commands.md
       - reference/settings.md
       - reference/metrics.md
+      - reference/events.md
       - reference/http-routes.md
   - Internals:
       - internals/protocol.md
