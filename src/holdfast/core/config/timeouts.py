@@ -218,6 +218,8 @@ class Timeouts(Section):
     """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
     salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
     """Time without progress after which the extraction of lost rows ends as incomplete, and the node rejoins."""
+    capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
+    """Interval between attempts to upload a capture after its node has rejoined."""
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
     """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
@@ -261,8 +263,6 @@ class Timeouts(Section):
     """Time to wait for walsenders to apply new `synchronous_standby_names` before the HA loop continues."""
     switchover_notice_ms: ClassVar[int] = 500
     """Time between announcing a switchover and holding statements, in which proxies close idle server connections."""
-    capture_upload_interval_ms: ClassVar[int] = 60_000
-    """Interval between attempts to upload a capture after its node has rejoined."""
     probe_interval_ms: ClassVar[int] = 1000
     """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
     durability_check_interval_ms: ClassVar[int] = 1000
