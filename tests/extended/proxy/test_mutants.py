@@ -92,13 +92,13 @@ FOUND_BY_GENERATOR = {
 
 FOUND_BY_TEST = {
     "only-standard-syntax": Mutant(
-        "sql/script.py",
+        "core/sql/script.py",
         "in list_syntaxes(self.sql)",
         "in [STANDARD]",
         "tests/integration/proxy/test_sql_syntax.py::test_commit_inside_a_lost_query_is_neither_denied_nor_repeated",
     ),
     "comment-hides-setting": Mutant(
-        "sql/commit_settings.py",
+        "core/sql/commit_settings.py",
         'parts.append(b" ")',
         "parts.append(sql[span.start : span.end])",
         "tests/unit/core/sql/test_commit_settings.py",
