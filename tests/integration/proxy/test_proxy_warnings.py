@@ -17,7 +17,7 @@ pytestmark = pytest.mark.live
 
 
 def warning_text(proxy: Proxy) -> str:
-    return "\n".join(describe_restrictions(proxy.status()))
+    return "\n".join(map(str, describe_restrictions(proxy.status())))
 
 
 @pytest.mark.extended
@@ -34,7 +34,8 @@ async def test_nearly_full_pool_is_reported_until_it_recovers(cluster: Cluster, 
         assert not warning_text(proxy)
         (full_event,) = await cluster.wait_for_events("pool.")
         assert f"POOL of {USER} in app (class normal, write port): 100 % " in warning_text(proxy)
-        assert "over 10 s, 1 session waiting; raise proxy.default_pool_size" in warning_text(proxy)
+        assert "over 10 s, 1 session waiting. HINT: " in warning_text(proxy)
+        assert "raise proxy.default_pool_size" in warning_text(proxy)
     labels = {"port": "write", "user": USER, "database": "app", "class": "normal"}
     assert (full_event.kind, full_event.detail) == (
         "pool.nearly-full",
@@ -63,5 +64,6 @@ async def test_recent_rejections_are_reported(cluster: Cluster, shared_primary: 
                 await second.execute("select 1")
         await until(lambda: bool(warning_text(proxy)))
     assert warning_text(proxy) == (
-        "the write port admits at most 1 statement at once; 1 refused in the last minute (`holdfast traffic ramp show`)"
+        "the write port admits at most 1 statement at once; 1 refused in the last minute. "
+        "HINT: See `holdfast traffic ramp show`."
     )

@@ -10,9 +10,10 @@ from statistics import median
 from typing import Final
 
 from holdfast.core.config.thresholds import Thresholds
-from holdfast.core.model.first_response import IncidentKind, WriteRestriction
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.first_response import WriteRestriction
 from holdfast.core.model.formatting import format_bytes
-from holdfast.health.response.types import Problem, SlotUsage, SpaceUsage, VolumeState
+from holdfast.health.response.types import SlotUsage, SpaceUsage, VolumeState
 
 WARNING_S: Final = 6 * 3600
 """Forecast below which a volume is reported."""
@@ -21,6 +22,16 @@ REJECTING = 1.0
 RESUMING = 1.25
 STOPPING = 0.5
 """Free space, in reserves, at which the stages begin, and at which rejected writes resume."""
+VOLUME_CAUSES: Final = (
+    "inodes",
+    "temp_files",
+    "archiver",
+    "region_slot",
+    "standby_slot",
+    "slot",
+    "wal_size",
+    "data_growth",
+)
 
 _WINDOWS_S: Final = (10, 100, 1000, 10_000)
 _INTERVALS: Final = 5
@@ -175,7 +186,7 @@ def count_removable_bytes(space: SpaceUsage) -> int:
     return max(0, space.past_wal_bytes - max(retained))
 
 
-def diagnose_volume(node: str, volume: VolumeState, space: SpaceUsage | None, *, has_wal: bool) -> Problem:
+def diagnose_volume(node: str, volume: VolumeState, space: SpaceUsage | None, *, has_wal: bool) -> Finding:
     """Name the cause of a shortage. ``space`` is None if the server has not responded."""
     if space is not None and not has_wal:
         space = SpaceUsage(temp_bytes=space.temp_bytes)
@@ -185,14 +196,15 @@ def diagnose_volume(node: str, volume: VolumeState, space: SpaceUsage | None, *,
         amount = volume.full_in_s
         state += f" and will be full in about {f'{amount:.0f} s' if amount < 120 else f'{amount / 60:.0f} min'}"
     cause, text, hint = _find_cause(volume, space)
-    return Problem(IncidentKind.DISK_EXHAUSTION, node, cause, f"{state}: {text}", hint)
+    severity = Severity.ERROR if volume.reserves < REJECTING else Severity.WARNING
+    return Finding(cause, severity, f"{state}: {text}", hint=hint, subject=node)
 
 
 def _find_cause(volume: VolumeState, space: SpaceUsage | None) -> tuple[str, str, str]:
     if volume.lacks_inodes:
         return "inodes", "it has too many files", "Find them with `du --inodes`; each table and index needs several."
     if space is None:
-        return "unknown", "the cause is not known yet", "Enlarge the volume. Do not remove files from pg_wal."
+        return "disk_filling", "the cause is not known yet", "Enlarge the volume. Do not remove files from pg_wal."
     # A user of space is responsible if the free space would grow noticeably without it.
     significant_bytes = max(volume.free_bytes // 20, volume.total_bytes // 100)
     slot = max(_list_lasting_slots(space), key=lambda s: s.retained_bytes, default=SlotUsage("", False, 0))
