@@ -39,12 +39,12 @@ LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> mod
     },
 }
 FINDERS = (
-    "sandbox/inventory.py",
+    "deploy/sandbox/inventory.py",
     "backup/engines/programs.py",
-    "model/errors.py",
+    "core/model/errors.py",
     "system/account.py",
     "postgres/installation.py",
-    "sandbox/etcd_installation.py",
+    "deploy/sandbox/etcd_installation.py",
     "dcs/etcd_version.py",
 )
 """Modules that the launcher uses to discover servers."""
