@@ -24,11 +24,15 @@ TRACKED_DATABASES_MAX: Final = 1000
 class DatabaseState:
     """The proxy's state for one database name."""
 
-    __slots__ = ("catalogs", "connection_limit_errors", "is_disabled", "is_paused", "is_used", "name", "stats")
+    __slots__ = (
+        "catalogs", "connection_limit_errors", "is_disabled", "is_paused", "is_used", "name", "routed_count", "stats",
+    )  # fmt: skip
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.stats = DatabaseStats()
+        self.routed_count = 0
+        """Transactions that read routing has sent to standbys. They bypass admission, and thus `stats`."""
         self.catalogs: dict[str, CatalogCache] = {}
         self.connection_limit_errors: dict[str, str] = {}
         """By user: the message with which a server refused the last connection for a limit on their number."""
@@ -69,6 +73,9 @@ class DatabaseRegistry:
                 self._by_name = {existing.name: existing for existing in self}
             database = self._by_name[name] = DatabaseState(name)
         return database
+
+    def is_known(self, name: str) -> bool:
+        return name in self._by_name and self._by_name[name].is_known
 
     def get_catalog(self, name: str, source: str) -> CatalogCache:
         """Return a database's catalog as seen from ``source``, a port or a standby: standbys may lag."""
