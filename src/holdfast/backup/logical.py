@@ -106,7 +106,10 @@ async def dump_databases(
     label = f"{datetime.fromtimestamp(started_ms / 1000, UTC):%Y%m%d-%H%M%S}-{secrets.token_hex(2)}{DUMP_LABEL_SUFFIX}"
     store = store.descend(_DIRECTORY).descend(label)
     server = {f"PG{k.upper()}": str(v) for k, v in conninfo_to_dict(conninfo).items()}
-    server |= {"PGAPPNAME": APPLICATION_NAME, "PGOPTIONS": "-c role=none -c idle_session_timeout=0"}
+    server |= {
+        "PGAPPNAME": APPLICATION_NAME,
+        "PGOPTIONS": "-c role=none -c idle_session_timeout=0 -c pg_stat_statements.track=none",
+    }
     locate = instance.installation.get_program_path
     files = [await _dump(store, GLOBALS_FILE, None, [locate("pg_dumpall"), "--globals-only"], server)]
     for number, database in enumerate(databases):

@@ -54,3 +54,9 @@ def format_bytes(size_bytes: int) -> str:
     """Return text such as ``512 B`` or ``1.5 GiB``."""
     exponent = min(4, max(0, size_bytes.bit_length() - 1) // 10)
     return f"{size_bytes / 1024**exponent:.1f} {'KMGT'[exponent - 1]}iB" if exponent else f"{size_bytes} B"
+
+
+def fold_statement(text: str, length_max: int = 100) -> str:
+    """Shorten a long statement in the middle, which keeps its command and usually its tables and conditions."""
+    head = length_max // 2
+    return text if len(text) <= length_max else f"{text[:head]} … {text[head + 3 - length_max :]}"

@@ -21,10 +21,17 @@ RATIO_MIN: Final = 2.0
 ADDED_MS_MIN: Final = 1000.0
 """Time that the recent calls must have lost in total, so that jitter in trivial statements is not reported."""
 
-_PROXY_STATEMENT: Final = re.compile(
-    r"select (case when |\(\$\d+ operator\(pg_catalog\.\|\|\) pg_catalog\.left\()?pg_catalog\."
+_OWN_STATEMENT: Final = re.compile(
+    r"select (case when |\(\S+ operator\(pg_catalog\.\|\|\) pg_catalog\.left\()?pg_catalog\."
     r"pg_(current_wal_insert_lsn|current_xact_id_if_assigned|last_wal_replay_lsn|is_in_recovery|walfile_name|"
     r"logical_emit_message|cancel_backend)\(|"
+    r"select pg_catalog\.inet_client_addr\(\)$|"
+    r"select count\(\*\) > current_setting\(.* from pg_stat_get_activity\(|"
+    r"select backend_type, wait_event_type, wait_event from pg_catalog\.pg_stat_get_activity\(|"
+    r"select rolname, rolpassword, extract\(\S+ from rolvaliduntil\) from pg_catalog\.pg_authid |"
+    r"begin isolation level read committed; set local statement_timeout = \?; set local (jit|search_path) |"
+    r"select a\.pid, w\.relation::regclass::text, coalesce\(|"
+    r"(savepoint|rollback to) holdfast$|"
     r"with (objects \(oid, name\) as not materialized|builtin as \( select oid, prosrc)|"
     r"select pg_catalog\.convert_to\(kind, encoding\)",
     re.IGNORECASE,
@@ -74,9 +81,9 @@ class Slowdown(NamedTuple):
 _Ranked = TypeVar("_Ranked", Counters, StatementStats)
 
 
-def is_proxy_statement(text: str) -> bool:
-    """Return whether a normalized statement is one that the proxy sends as a client's role."""
-    return _PROXY_STATEMENT.match(text) is not None
+def is_own_statement(text: str) -> bool:
+    """Return whether a normalized statement is one that Holdfast sends as a client's role."""
+    return _OWN_STATEMENT.match(text) is not None
 
 
 def rank(statements: Iterable[_Ranked], order: StatementOrder) -> list[_Ranked]:

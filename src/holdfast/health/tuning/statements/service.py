@@ -16,7 +16,7 @@ from holdfast.core.config.timeouts import STATEMENT_CACHE_S, STATEMENT_SNAPSHOT_
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.health.tuning.statements.queries import TEXT_LENGTH_MAX, find_extension, read_counters, read_texts
-from holdfast.health.tuning.statements.rules import Counters, StatementHistory, is_proxy_statement, rank
+from holdfast.health.tuning.statements.rules import Counters, StatementHistory, is_own_statement, rank
 from holdfast.health.tuning.statements.types import (
     LIMIT_MAX,
     STATEMENTS_PATH,
@@ -99,7 +99,7 @@ class StatementMonitor:
         for index, key in enumerate(ids):
             if key not in self._texts and is_readable:
                 is_readable = await self._load_texts(session, ids[index : index + LIMIT_MAX])
-            if not is_proxy_statement(text := self._texts.get(key, NO_TEXT)):
+            if not is_own_statement(text := self._texts.get(key, NO_TEXT)):
                 described.append((key, text))
             if len(described) == limit:
                 break
