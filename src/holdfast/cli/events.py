@@ -23,17 +23,21 @@ _UNITS_S = {"s": 1, "min": 60, "h": 3600, "d": 86_400}
 
 
 def parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
-    """Parse an age or an ISO 8601 time (UTC by default) into Unix milliseconds."""
+    """Parse an age, a time of day in the last 24 hours or an ISO 8601 time (UTC by default) into Unix milliseconds."""
     if value is None:
         return None
     if (ago := re.fullmatch(r"(\d+)\s*(s|min|h|d)", value)) is not None:
         return (time.time() - int(ago[1]) * _UNITS_S[ago[2]]) * 1000
+    clock = re.fullmatch(r"(\d\d?)(:.+)", value)
     try:
-        parsed = datetime.fromisoformat(value)
+        parsed = datetime.fromisoformat(f"2000-01-01T{clock[1]:0>2}{clock[2]}" if clock else value)
     except ValueError:
-        expected = "a time such as 10min (ago) or 2026-11-30T12:00"
+        expected = "a time such as 10min (ago), 03:10 or 2026-11-30T12:00"
         raise click.BadParameter(f"{value!r} is not {expected}.", ctx, param) from None
-    return (parsed if parsed.tzinfo is not None else parsed.replace(tzinfo=UTC)).timestamp() * 1000
+    at_s = (parsed if parsed.tzinfo is not None else parsed.replace(tzinfo=UTC)).timestamp()
+    if clock:
+        at_s += (time.time() - at_s) // _UNITS_S["d"] * _UNITS_S["d"]
+    return at_s * 1000
 
 
 @click.command("events")

@@ -163,6 +163,7 @@ def report(
 
     NUMBER defaults to the latest incident, and --output to incident-NUMBER.html.
     """
+    from holdfast.incident.activity.operations import read_activity_before
     from holdfast.incident.html.page import write_report_file
     from holdfast.incident.report import render_incident_html, render_incident_markdown
 
@@ -173,10 +174,11 @@ def report(
     selected = log.get_incident(number)
     objectives = _resolve_objectives(log, rto_ms, rpo_ms, availability)
     lost_reports = log.get_lost_reports(selected)
+    activity = run_with_cluster(lambda cluster: read_activity_before(cluster, selected.history))
     written = {}
     for kind, path in (by_format or {"html": Path(f"incident-{selected.number}.html")}).items():
         render = render_incident_html if kind == "html" else render_incident_markdown
-        write_report_file(path, render(selected, log.cluster, lost_reports, objectives))
+        write_report_file(path, render(selected, log.cluster, lost_reports, objectives, activity))
         written[kind] = str(path.absolute())
     run_with_cluster(lambda cluster: _record_report(cluster, selected.number, list(written.values())))
     if as_json:

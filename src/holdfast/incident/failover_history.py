@@ -340,6 +340,8 @@ _FAILOVER_TEMPLATES = {
     "{blocked_sessions}",
     "session.ended": "terminated a session of {user} in {database} after {elapsed_ms} ms; last statement: {statement}"
     "{blocked_sessions}",
+    "session.stop-requested": "was asked{requested_by} to {action} session {session} of {user} in {database} "
+    "({outcome}); statement: {statement}",
     "session.timed-out": "closed a session of {user} in {database} after {elapsed_ms} ms because the server had not "
     "stopped it; statement: {statement}",
     "index.suggested": "suggested an index on {index}, which would make {statement_id} of {user} in {database} "

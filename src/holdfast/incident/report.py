@@ -13,6 +13,8 @@ from holdfast.core.model.client_identity import ClientIdentity, InterruptedOutco
 from holdfast.core.model.findings import render_finding
 from holdfast.core.model.formatting import format_count, format_duration
 from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCounts
+from holdfast.incident.activity.report import render_activity_html, render_activity_markdown
+from holdfast.incident.activity.types import ActivityReport
 from holdfast.incident.analysis import Incident, compute_incident_slo_impact, describe_against_objectives
 from holdfast.incident.changes import CHANGES_PERIOD_H
 from holdfast.incident.forensics.lost.attribution import Attribution
@@ -86,6 +88,7 @@ def render_incident_html(
     cluster: str,
     lost_reports: Sequence[LostTransactionReport] = (),
     objectives: ServiceObjectives | None = None,
+    activity: ActivityReport | None = None,
 ) -> str:
     """Render a self-contained HTML page. ``lost_reports`` must belong to this incident."""
     phases = [_PhaseRow(i, p.name, p.ms, p.description) for i, p in enumerate(incident.phases, 1)]
@@ -106,6 +109,7 @@ def render_incident_html(
         script=script,
         script_hash=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
         uplot_css=read_uplot_stylesheet(),
+        activity=render_activity_html(activity),
         changes_head=_CHANGES_HEADER,
         changes=_build_change_rows(incident),
         changes_period_h=CHANGES_PERIOD_H,
@@ -126,6 +130,7 @@ def render_incident_markdown(
     cluster: str,
     lost_reports: Sequence[LostTransactionReport] = (),
     objectives: ServiceObjectives | None = None,
+    activity: ActivityReport | None = None,
 ) -> str:
     """Render the same content as `render_incident_html` in Markdown."""
     began = to_datetime(incident.history.began_at_ms)
@@ -158,6 +163,7 @@ def render_incident_markdown(
         "",
         *_render_causes(incident),
         "",
+        *render_activity_markdown(activity),
         "## Recent configuration changes",
         "",
         *(_render_table(_CHANGES_HEADER, _build_change_rows(incident)) if incident.changes else [_NO_CHANGES_TEXT]),

@@ -49,6 +49,7 @@ WORKER_KEEPALIVE_S = 5.0
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
 CONSOLE_INTERVALS_S = {
+    "sessions": 3.0,
     "status": 1,
     "traffic": 1,
     "readiness": 3,
@@ -123,6 +124,13 @@ STATEMENT_CACHE_S = 5
 REHEARSAL_PLANNING_TIMEOUT_MS = 60_000
 """Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
 STATEMENTS_REQUEST_TIMEOUT_MS = 3000
+ACTIVITY_SAMPLE_INTERVAL_MS = 1000
+ACTIVITY_LOCK_INTERVAL_S = 5
+"""Shortest interval between two blocking trees in the activity history, because reading one locks the lock table."""
+ACTIVITY_SAVE_INTERVAL_MS = 5000
+"""Interval at which the activity history is stored, and copied from the primary."""
+ACTIVITY_DISK_TIMEOUT_MS = 2000
+ACTIVITY_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
 FINAL_ERROR_DELAY_S = 1.0

@@ -9,6 +9,7 @@ import structlog
 
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.incident.activity.operations import read_activity_before
 from holdfast.incident.html.page import write_report_file
 from holdfast.incident.operations import IncidentLog, read_incident_log
 from holdfast.incident.outage import Outage, OutageBasis
@@ -41,18 +42,22 @@ async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, r
         return ()
     try:
         record = await read_incident_log(cluster)
-        return await asyncio.to_thread(_write, record, epoch_before, report_path)
+        return await _write(cluster, record, epoch_before, report_path)
     except (HoldfastError, HostEnvironmentError) as error:
         log.warning("could not write the incident reports", error=str(error))
         return ()
 
 
-def _write(record: IncidentLog, epoch_before: int, report_path: Path) -> tuple[str, ...]:
+async def _write(
+    cluster: LocalCluster | HostCluster, record: IncidentLog, epoch_before: int, report_path: Path
+) -> tuple[str, ...]:
     written: list[str] = []
     for incident in record.incidents:
         if incident.number <= epoch_before:
             continue
         path = report_path.with_name(f"{report_path.stem}-incident-{incident.number}.html")
-        write_report_file(path, render_incident_html(incident, record.cluster, record.get_lost_reports(incident)))
+        activity = await read_activity_before(cluster, incident.history)
+        page = render_incident_html(incident, record.cluster, record.get_lost_reports(incident), activity=activity)
+        await asyncio.to_thread(write_report_file, path, page)
         written.append(str(path))
     return tuple(written)
