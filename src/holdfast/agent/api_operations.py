@@ -32,6 +32,7 @@ from holdfast.health.checks.types import ScheduledResults
 from holdfast.health.doctor.types import HostFacts
 from holdfast.health.response.types import NodeEvidence
 from holdfast.health.tuning.statements.types import ClusterStatements
+from holdfast.incident.activity.types import CurrentSessions, StopRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +118,17 @@ OPERATIONS: Final = {
     "GET /console/state": Operation("Return the data that the web console shows. Internal to the console."),
     "GET /console/report": Operation(
         "Return an incident report as `html`. Internal to the console.", {"incident": "Number of the incident."}
+    ),
+    "GET /console/activity": Operation("Return the `report` on the activity of a period. Internal to the console."),
+    "GET /activity/history": Operation(
+        "Return a part of the stored activity history. Internal to the commands.", media_type="application/octet-stream"
+    ),
+    "GET /activity/recent": Operation("Return the last minute of the activity history. Internal to the agents."),
+    "GET /activity/sessions": Operation(
+        "Return the node's lock queues and oldest transactions.", response=CurrentSessions
+    ),
+    "POST /activity/stop": Operation(
+        "Cancel a statement or terminate a session of this node.", request=StopRequest, response=RequestResult
     ),
     "GET /hot": Operation("Return the list of blocks that standbys prewarm.", media_type="text/plain"),
     "GET /slots": Operation("Return the logical slots. Only the primary's agent answers.", response=SlotsReport),

@@ -23,7 +23,7 @@ from holdfast.api.monitoring.exposition import HEADERS, render_metrics
 from holdfast.api.monitoring.policy_metrics import POLICY_METRICS
 from holdfast.api.monitoring.tls_metrics import TLS_METRICS
 from holdfast.api.openapi import add_openapi_page
-from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
+from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response, identify_requester
 from holdfast.core.config.settings import ApiSettings
 from holdfast.core.config.timeouts import MAX_LEASE_MS
 from holdfast.core.model.cluster_state import Member
@@ -31,13 +31,12 @@ from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEn
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.replication_progress import ReplicationProgress
-from holdfast.core.model.requester import CLOCK_HEADER, EPOCH_HEADER, ORIGIN_HEADER, USER_HEADER, Requester
+from holdfast.core.model.requester import CLOCK_HEADER, EPOCH_HEADER
 from holdfast.core.model.role_lookup import LOGIN_PATHS
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.ha.health_checks import STALE_DATA, HealthCondition, find_finding, measure_replay_lag_bytes
 from holdfast.ha.observation import Observation
 from holdfast.system.http_server import (
-    CLIENT_NAME,
     Handler,
     HttpRoute,
     HttpServer,
@@ -81,9 +80,6 @@ class ApiBackend(Protocol):
     @property
     def control(self) -> ClusterControl: ...
 
-
-MAX_USER_LENGTH = 100
-"""Length to which the requester's name and origin are truncated."""
 
 _UNIT_BYTES = {"": 1, "B": 1, "kB": 1024, "MB": 1024**2, "GB": 1024**3, "TB": 1024**4}
 _SIZE = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]+)?) ?({'|'.join(_UNIT_BYTES)})")
@@ -257,7 +253,7 @@ class AgentApi:
             epoch = str(self._backend.control.epoch)
             if request.headers.get(EPOCH_HEADER, epoch) != epoch:
                 return web.json_response({"ok": False, "message": CONCURRENT_CHANGE_MESSAGE}, status=409)
-            context_token = CURRENT_REQUESTER.set(_identify_requester(request))
+            context_token = CURRENT_REQUESTER.set(identify_requester(request))
             try:
                 ok, message = await operation(body)
             except ConfigurationError as error:
@@ -307,20 +303,3 @@ class AgentApi:
 
 async def _confirm_operator_right(request: web.Request) -> web.Response:
     return web.json_response({"ok": True, "message": "the token has the operator right"})
-
-
-def _identify_requester(request: web.Request) -> Requester:
-    return Requester(
-        _sanitize_header(request, USER_HEADER) or "an unknown user",
-        request.remote or "an unknown address",
-        _sanitize_header(request, ORIGIN_HEADER) or None,
-        _sanitize(CLIENT_NAME.get() or "") or None,
-    )
-
-
-def _sanitize_header(request: web.Request, header: str) -> str:
-    return _sanitize(request.headers.get(header, ""))
-
-
-def _sanitize(text: str) -> str:
-    return "".join(c for c in text if c.isprintable())[:MAX_USER_LENGTH]

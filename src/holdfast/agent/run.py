@@ -60,6 +60,7 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
+from holdfast.health.activity import service as activity_history
 from holdfast.health.checks import service as checks
 from holdfast.health.doctor import service as doctor
 from holdfast.health.response import service as response
@@ -130,6 +131,7 @@ async def run_node(
         (statement_monitor := statements.StatementMonitor(instance)),
         DeadlockMonitor(agent, instance),
         (scheduler := _create_check_scheduler(agent, responder)),
+        (history := activity_history.ActivityService(agent, instance, token)),
         RoleRepairService(agent, server),
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
         CertificateMonitor(settings, agent.findings, instance),
@@ -148,7 +150,7 @@ async def run_node(
     )
     routes = build_service_routes(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
-        statistics=statement_monitor, responder=responder, trials=trials, scheduler=scheduler,
+        statistics=statement_monitor, responder=responder, trials=trials, scheduler=scheduler, history=history,
     )  # fmt: skip
     try:
         metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
@@ -326,6 +328,7 @@ def build_service_routes(
     scheduler: checks.CheckScheduler | None = None,
     responder: response.FirstResponder | None = None,
     trials: canary.TrialService | None = None,
+    history: activity_history.ActivityService | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
@@ -357,6 +360,7 @@ def build_service_routes(
         response.build_route(responder),
         *ConsoleService(settings, get_topology).routes,
         statements.build_route(statistics),
+        *activity_history.build_routes(history),
         *cdc.build_routes(slots),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),

@@ -22,10 +22,14 @@ from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.cluster_state import NodeRecord
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.requester import ORIGIN_HEADER, USER_HEADER, Requester
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.system.http_server import Handler
+from holdfast.system.http_server import CLIENT_NAME, Handler
 from holdfast.system.services import OptionalServices
+
+MAX_USER_LENGTH = 100
+"""Length to which the requester's name and origin are truncated."""
 
 
 class AgentContext(Protocol):
@@ -121,3 +125,20 @@ def _open_below(root: Path, name: str) -> BinaryIO:
         return link.open("rb")
     finally:
         os.close(descriptor)
+
+
+def identify_requester(request: web.Request) -> Requester:
+    return Requester(
+        _sanitize_header(request, USER_HEADER) or "an unknown user",
+        request.remote or "an unknown address",
+        _sanitize_header(request, ORIGIN_HEADER) or None,
+        _sanitize(CLIENT_NAME.get() or "") or None,
+    )
+
+
+def _sanitize_header(request: web.Request, header: str) -> str:
+    return _sanitize(request.headers.get(header, ""))
+
+
+def _sanitize(text: str) -> str:
+    return "".join(c for c in text if c.isprintable())[:MAX_USER_LENGTH]

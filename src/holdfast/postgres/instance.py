@@ -552,7 +552,14 @@ class Instance:
         self._load_password()
         host = self._get_session_host()
         port = self.settings.port
-        return make_conninfo(host=host, port=port, user="postgres", password=self.password, gssencmode="disable")
+        return make_conninfo(
+            host=host,
+            port=port,
+            user="postgres",
+            password=self.password,
+            gssencmode="disable",
+            fallback_application_name="holdfast_worker",
+        )
 
     def _load_password(self) -> None:
         self.password = self.password or read_secret(

@@ -18,6 +18,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier
+from holdfast.health.activity.sampler import ActivitySampler
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.index_rules import build_migration
 from holdfast.health.tuning.advisor.queries import suggest_index
@@ -314,6 +315,8 @@ async def test_agent_is_not_misled_by_session_names_queries_or_log_messages(setu
     sleep = asyncio.create_task(setup.owner.execute("SELECT pg_sleep(60)"))
     await lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
     assert {session.database for session in await list_client_sessions(instance)} >= {DATABASE, "walreceiver"}
+    await bytes_session.execute(b"SELECT 1 /* %b */" % (b"\xf0" * 6000))
+    assert [query.database for query in (await ActivitySampler(instance).sample(0, 1)).queries] == [DATABASE]
     snapshot: Any = await take_diagnostic_snapshot(instance, "test", kernel_log=False, secrets=False)
     assert isinstance(snapshot["server"]["activity"], list)
     assert isinstance(snapshot["server"]["tables"][DATABASE], list)

@@ -1,0 +1,141 @@
+"""Samples of one server's sessions. No literal of a statement leaves this module."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final
+
+from holdfast.core.config.timeouts import ACTIVITY_LOCK_INTERVAL_S
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.sql.lexer import remove_literals
+from holdfast.health.activity import queries, rules
+from holdfast.health.activity.rules import BackendRow
+from holdfast.health.tuning.statements.queries import TEXT_LENGTH_MAX
+from holdfast.health.tuning.statements.rules import is_own_statement
+from holdfast.incident.activity.rules import REPORT_ROWS_MAX
+from holdfast.incident.activity.types import (
+    FINE_STEP_S,
+    ActivityInterval,
+    CurrentSessions,
+    LockQueue,
+    QueryTime,
+    SampledSession,
+    StopRequest,
+)
+from holdfast.incident.forensics.redaction import redact_text
+from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.session import APPLICATION_NAME
+
+NEW_TEXT_LENGTH_MAX: Final = 2000
+"""Characters of unknown statements that one sample tokenizes. Further sessions count only for their wait event."""
+_TEXTS_MAX: Final = 2000
+_VALUE_LIST: Final = re.compile(r"(?:\?|\$\d+)(?: ?, ?(?:\?|\$\d+)){3,}")
+_SESSION_ID: Final = re.compile(r"([^:]+):([0-9]{1,9}):\w+")
+_MOVED_ON: Final = "its transaction has ended or changed. `holdfast traffic activity` shows the current sessions"
+
+
+class StopRefusedError(HoldfastError):
+    """A session was not stopped."""
+
+    def __init__(self, request: StopRequest, reason: str) -> None:
+        super().__init__(f"cannot {request.action} session {request.session}: {reason}")
+
+
+class ActivitySampler:
+    """The sessions of one server. The methods raise `PostgresError`."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self._node = instance.node
+        self._texts: dict[object, str] = {}
+        self._locks_sampled_s = 0
+
+    async def sample(self, now_s: int, weight_s: int) -> ActivityInterval:
+        """Take a sample that stands for ``weight_s`` seconds."""
+        rows = await queries.list_backends(self._instance)
+        queues: tuple[LockQueue, ...] = ()
+        if _has_lock_waits(rows) and abs(now_s - self._locks_sampled_s) >= ACTIVITY_LOCK_INTERVAL_S:
+            self._locks_sampled_s = now_s
+            queues = await self._read_queues(now_s)
+        if len(self._texts) > _TEXTS_MAX:
+            self._texts.clear()
+        waits_s = Counter[str]()
+        by_query: dict[tuple[str, str, str], dict[str, int]] = defaultdict(dict)
+        budget = NEW_TEXT_LENGTH_MAX
+        for row in sorted(rows.values(), key=lambda row: -row.transaction_ms):
+            if not row.wait or _is_monitoring(row):
+                continue
+            waits_s[row.wait] += weight_s
+            # With several statements in one text, the ID is only that of the current one.
+            has_id = row.query_id and ";" not in row.query.rstrip("; \n")
+            key = (row.database, row.query_id) if has_id else row.query[:TEXT_LENGTH_MAX]
+            if key not in self._texts and budget > 0:
+                budget -= min(len(row.query), TEXT_LENGTH_MAX)
+                self._texts[key] = _get_text(row)
+            if (text := self._texts.get(key)) and not row.is_own and not is_own_statement(text):
+                times = by_query[row.database, row.user, text]
+                times[row.wait] = times.get(row.wait, 0) + weight_s
+        statements = tuple(QueryTime(*key, times) for key, times in by_query.items())
+        return ActivityInterval(self._node, now_s - now_s % FINE_STEP_S, weight_s, dict(waits_s), statements, queues)
+
+    async def read_current(self, now_s: int) -> CurrentSessions:
+        rows = await queries.list_backends(self._instance)
+        queues = await self._read_queues(now_s) if _has_lock_waits(rows) else ()
+        blockers = {queue.tree[0].pid for queue in queues}
+        oldest = [
+            row
+            for row in sorted(rows.values(), key=lambda row: -row.transaction_ms)
+            if row.backend_type == rules.CLIENT and not row.is_own and row.transaction_ms >= rules.NOTABLE_AGE_MS
+            if row.pid not in blockers and not (queues and row.wait.startswith("Lock:"))
+        ]
+        return CurrentSessions(queues, tuple(map(self.describe, oldest[:REPORT_ROWS_MAX])))
+
+    async def find_stoppable(self, request: StopRequest) -> BackendRow:
+        """Return the backend that the request names. Raises `StopRefusedError`."""
+        match = _SESSION_ID.fullmatch(request.session)
+        if match is None or match[1] != self._node:
+            raise StopRefusedError(request, f"it is not a session of {self._node}. Ask the agent of its node")
+        pid = int(match[2])
+        if pid == 0:
+            raise StopRefusedError(request, "it is a prepared transaction. Run COMMIT PREPARED or ROLLBACK PREPARED")
+        row = (await queries.list_backends(self._instance, [pid])).get(pid)
+        if row is None or rules.identify(self._node, row) != request.session:
+            raise StopRefusedError(request, _MOVED_ON)
+        if reason := rules.find_refusal(row, request.action):
+            raise StopRefusedError(request, reason)
+        return row
+
+    async def stop(self, request: StopRequest, row: BackendRow) -> None:
+        """Signal a result of `find_stoppable`. Raises `StopRefusedError`."""
+        if not await queries.signal_backend(self._instance, row, request.action):
+            raise StopRefusedError(request, _MOVED_ON)
+
+    def describe(self, row: BackendRow) -> SampledSession:
+        return rules.build_session(self._node, row, _get_text(row))
+
+    async def _read_queues(self, now_s: int) -> tuple[LockQueue, ...]:
+        rows, waits = await queries.list_lock_waits(self._instance)
+        return rules.build_queues(self._node, now_s, rows, waits, lambda pid: _get_text(rows[pid]))
+
+
+def _has_lock_waits(rows: Mapping[int, BackendRow]) -> bool:
+    return any(row.wait.startswith("Lock:") for row in rows.values())
+
+
+def _is_monitoring(row: BackendRow) -> bool:
+    """Return whether a session is an agent's. Holdfast's other work, such as a consistency check, is real load."""
+    return row.is_own and (row.application == APPLICATION_NAME or row.user == REPLICATION_ROLE)
+
+
+def _get_text(row: BackendRow) -> str:
+    return row.query if row.pid < 0 else _normalize(row.query[:TEXT_LENGTH_MAX])
+
+
+@lru_cache(maxsize=128)
+def _normalize(query: str) -> str:
+    text = _VALUE_LIST.sub("?, …", redact_text(remove_literals(query)))
+    return text + "…" if len(query) == TEXT_LENGTH_MAX else text
