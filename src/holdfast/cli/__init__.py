@@ -27,7 +27,7 @@ SUMMARIES = {
     "Observe": {
         "status": "Show the nodes, the logical slots or the error budget.",
         "check": "Find problems in the service, the setup, tuning or failover.",
-        "traffic": "Show the top queries, and control the ramp and quarantine.",
+        "traffic": "Show load, locks and top queries; cancel, ramp or quarantine.",
         "incident": "Examine failovers, events, captures and lost transactions.",
     },
     "Operate": {
@@ -101,6 +101,8 @@ _COMMANDS = {
     "status slots": ".slots:slots",
     "supervise": ".daemons:supervise",
     "switchover": ".switchover:switchover",
+    "traffic activity": ".activity:activity",
+    "traffic cancel": ".activity:cancel",
     "traffic quarantine": ".quarantine:quarantine",
     "traffic queries": ".queries:queries",
     "traffic ramp": ".ramp:ramp",

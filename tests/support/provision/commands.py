@@ -37,6 +37,8 @@ ROUTINE = (
     ("! incident lost reconcile --ledger ledger.csv --key id", "no rows were lost"),
     ("incident outcome $(cat xid) --epoch $(cat epoch)", "committed"),
     ("check tuning", "0 warnings"),
+    ("traffic activity --at 03:10", "Activity from"),
+    ("! traffic cancel pg-prod-01:1:0123456789ab --yes", "has ended or changed"),
     ("traffic queries", "recently slower"),
     ("check index list", ""),
     ("! check index migration 0123456789abcdef", "no index is suggested"),

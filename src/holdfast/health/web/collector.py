@@ -28,6 +28,7 @@ from holdfast.health.checks.operations import collect_findings, run_scheduled_ch
 from holdfast.health.slo.operations import read_slo_report
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import StatementOrder
+from holdfast.incident.activity.operations import read_activity, read_activity_before, read_current_sessions
 from holdfast.incident.failover_history import find_last_failover
 from holdfast.incident.operations import read_incident_log
 from holdfast.system.cpu_wait import CpuAwareTimeout
@@ -98,7 +99,16 @@ async def _render_report(cluster: ClusterClient, number: int) -> object:
 
     log = await read_incident_log(cluster, with_config=False)  # `GET /config` needs the operator right
     incident = log.get_incident(number)
-    return render_incident_html(incident, log.cluster, log.get_lost_reports(incident), log.objectives)
+    activity = await read_activity_before(cluster, incident.history)
+    return render_incident_html(incident, log.cluster, log.get_lost_reports(incident), log.objectives, activity)
+
+
+async def _read_activity(cluster: ClusterClient, since_s: int, until_s: int) -> object:
+    return asdict(await read_activity(cluster, since_s, until_s))
+
+
+async def _read_sessions(cluster: ClusterClient) -> object:
+    return asdict(await read_current_sessions(cluster))
 
 
 SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
@@ -111,6 +121,8 @@ SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
     "slo": _read_slo,
     "incidents": _read_incidents,
     "report": _render_report,
+    "activity": _read_activity,
+    "sessions": _read_sessions,
 }
 
 

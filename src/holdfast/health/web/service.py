@@ -76,6 +76,7 @@ class ConsoleService:
         self.routes = (
             ServiceRoute("GET", "/console/state", self._handle_state),
             ServiceRoute("GET", "/console/report", self._handle_report),
+            ServiceRoute("GET", "/console/activity", self._handle_activity),
         )
 
     async def _handle_state(self, request: web.Request) -> web.Response:
@@ -102,14 +103,27 @@ class ConsoleService:
 
     async def _handle_report(self, request: web.Request) -> web.Response:
         number = request.query.get("incident", "")
-        if not (number.isascii() and number.isdigit() and len(number) < 19):
+        if not _is_number(number):
             return build_error_response(ConfigurationError("the parameter incident must be an incident's number"))
+        return await self._relay(f"report/{number}", b"html")
+
+    async def _handle_activity(self, request: web.Request) -> web.Response:
+        period = [request.query.get(name, "") for name in ("since_s", "until_s")]
+        if not all(map(_is_number, period)):
+            return build_error_response(ConfigurationError("the parameters since_s and until_s must be Unix times"))
+        return await self._relay("/".join(["activity", *period]), b"report")
+
+    async def _relay(self, key: str, field: bytes) -> web.Response:
         if len(self._collector.pending) < MAX_PENDING:
-            result = self._collector.request(f"report/{number}", self._get_topology())
+            result = self._collector.request(key, self._get_topology())
             await asyncio.wait([result], timeout=CONSOLE_SECTION_TIMEOUT_S)
             if result.done():
                 is_ok, value = result.result()
                 if is_ok:
-                    return web.json_response(body=b'{"html": %s}' % value, headers=_NO_STORE)
+                    return web.json_response(body=b'{"%s": %s}' % (field, value), headers=_NO_STORE)
                 return build_error_response(HoldfastError(json.loads(value)))
         return build_error_response(HoldfastError("the agent is too busy to render the report: try again"))
+
+
+def _is_number(text: str) -> bool:
+    return text.isascii() and text.isdigit() and len(text) < 19

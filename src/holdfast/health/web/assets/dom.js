@@ -23,6 +23,7 @@ export function patch(parent, ...children) {
   const present = [...parent.childNodes];
   wanted.forEach((node, i) => {
     const old = present[i];
+    if (old?.open && old.textContent === node.textContent) return; // an unfolded statement stays open
     if (!old) parent.append(node);
     else if (old.isEqualNode(node)) return;
     else if (old.cloneNode().isEqualNode(node.cloneNode())) patch(old, ...node.childNodes);
@@ -39,6 +40,12 @@ export const badge = (tone, text) => el(`span.badge.${tone}`, icon(tone), text);
 export const prose = (text) =>
   (text ?? "").replace(/^[a-z]+(?= )/, (word) => (word === "etcd" ? word : word[0].toUpperCase() + word.slice(1)))
     .split(/`([^`]+)`/).map((part, i) => (i % 2 ? el("code", part) : part));
+
+const FOLDED_LENGTH = 100;
+/** Show a statement. A long one is folded until it is clicked. */
+export const sql = (text) =>
+  text.length <= FOLDED_LENGTH ? el("code.sql", text)
+    : el("details.folded", el("summary", el("code.sql", text.slice(0, FOLDED_LENGTH), el("span.rest", text.slice(FOLDED_LENGTH)))));
 
 export const number = (value, digits = 0) => value.toLocaleString("en-US", { maximumFractionDigits: digits });
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;

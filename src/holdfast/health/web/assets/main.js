@@ -1,6 +1,7 @@
 // Sign-in, polling, and the rendering of each card, which fails independently of the others.
 
 import { Actions } from "./actions.js";
+import { Activity, confirmStop, renderSessions } from "./activity.js";
 import { History } from "./charts.js";
 import { Client } from "./client.js";
 import { badge, byId, duration, el, patch, prose } from "./dom.js";
@@ -21,6 +22,7 @@ const CARDS = {
   slo: ["Objectives", "error budget", "slo", views.renderSlo],
   backups: ["Backups", "", "status", views.renderBackups],
   throttled: ["Throttled queries and limits", "", "status", views.renderThrottled],
+  sessions: ["Sessions now", "lock queues and oldest transactions", "sessions", renderSessions],
   queries: ["Top queries", "by total time", "queries", views.renderQueries],
   incidents: ["Incidents", "", "incidents", views.renderIncidents],
 };
@@ -78,10 +80,12 @@ function openReport(client, incident) {
 async function run(client) {
   const actions = new Actions(client);
   [byId("login").hidden, byId("console").hidden] = [true, false];
+  new Activity(client);
   addEventListener("click", ({ target }) => {
-    const { action, report, signOut: isLeaving } = target.closest("button")?.dataset ?? {};
+    const { action, report, stop, session, signOut: isLeaving } = target.closest("button")?.dataset ?? {};
     if (action) actions.open(action);
     if (report) openReport(client, report);
+    if (stop) confirmStop(client, session, stop);
     if (isLeaving !== undefined) signOut();
   });
   const isSignedIn = () => byId("console") !== null;

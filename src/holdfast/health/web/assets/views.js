@@ -1,6 +1,6 @@
 // The headline and the cards. Each function takes the data of a section, and returns elements.
 
-import { badge, bytes, clock, count, duration, el, icon, number, prose, timestamp } from "./dom.js";
+import { badge, bytes, clock, count, duration, el, icon, number, prose, sql, timestamp } from "./dom.js";
 
 /** Replaces a reassuring status in a stale section. */
 const UNKNOWN = "Unknown until the data is current.";
@@ -181,7 +181,7 @@ const table = (columns, rows) =>
     el("tbody", rows.map((row) => el("tr", row.map((cell, i) => el(`td.${columns[i][1]}`, { "data-label": columns[i][0] }, cell))))));
 
 export function renderQueries({ top, slower, problems }) {
-  const statement = (q) => [el("code.sql", q.text), soft(`role ${q.user} · database ${q.database} · ${q.nodes?.join(", ") ?? q.node}`)];
+  const statement = (q) => [sql(q.text), soft(`role ${q.user} · database ${q.database} · ${q.nodes?.join(", ") ?? q.node}`)];
   const figures = (...titles) => [["Statement", "text"], ...titles.map((title) => [title, "n"])];
   return [
     Object.entries(problems).map(([node, text]) => soft(`${node} is not included: `, prose(text))),
