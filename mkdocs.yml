@@ -45,6 +45,7 @@ nav:
           - admin/doctor.md
           - admin/advice.md
           - admin/console.md
+          - admin/activity.md
           - admin/monitoring.md
           - admin/alerting.md
           - admin/slo.md
@@ -139,6 +140,7 @@ nav:
       - internals/procedures.md
       - internals/first-response.md
       - internals/health-checks.md
+      - internals/incident-analysis.md
       - internals/simulator.md
       - internals/generated-sessions.md
       - internals/drills.md
