@@ -81,7 +81,7 @@ async def measure_recording(name: str, instance: Instance, seconds: range, *, is
     agent_ms = 1000 * (agent_s + time.process_time()) / len(seconds)
     server_ms = 1000 * (server_s + sum(backend.cpu_times()[:2])) / len(seconds)
     percent = (agent_ms + server_ms) / 10
-    print(f"{name}: {agent_ms:.1f} ms per sample in the agent, {server_ms:.1f} ms in the server, {percent:.2f} %")
+    print(f"{name}: {agent_ms:.1f} ms per second in the agent, {server_ms:.1f} ms in the server, {percent:.2f} %")
     return percent
 
 
