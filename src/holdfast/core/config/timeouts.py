@@ -49,6 +49,7 @@ WORKER_KEEPALIVE_S = 5.0
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
 CONSOLE_INTERVALS_S = {
+    "sessions": 3.0,
     "status": 1,
     "traffic": 1,
     "readiness": 3,
@@ -123,6 +124,13 @@ STATEMENT_CACHE_S = 5
 REHEARSAL_PLANNING_TIMEOUT_MS = 60_000
 """Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
 STATEMENTS_REQUEST_TIMEOUT_MS = 3000
+ACTIVITY_SAMPLE_INTERVAL_MS = 1000
+ACTIVITY_LOCK_INTERVAL_S = 5
+"""Shortest interval between two blocking trees in the activity history, because reading one locks the lock table."""
+ACTIVITY_SAVE_INTERVAL_MS = 5000
+"""Interval at which the activity history is stored, and copied from the primary."""
+ACTIVITY_DISK_TIMEOUT_MS = 2000
+ACTIVITY_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
 FINAL_ERROR_DELAY_S = 1.0
@@ -228,6 +236,8 @@ class Timeouts(Section):
     """Time for the source server of `pg_rewind` to complete a fast checkpoint."""
     salvage_timeout_ms: int = Field(60_000, ge=1000, le=86_400_000)
     """Time without progress after which the extraction of lost rows ends as incomplete, and the node rejoins."""
+    capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
+    """Interval between attempts to upload a capture after its node has rejoined."""
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
     """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
@@ -271,8 +281,6 @@ class Timeouts(Section):
     """Time to wait for walsenders to apply new `synchronous_standby_names` before the HA loop continues."""
     switchover_notice_ms: ClassVar[int] = 500
     """Time between announcing a switchover and holding statements, in which proxies close idle server connections."""
-    capture_upload_interval_ms: ClassVar[int] = 60_000
-    """Interval between attempts to upload a capture after its node has rejoined."""
     probe_interval_ms: ClassVar[int] = 1000
     """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
     durability_check_interval_ms: ClassVar[int] = 1000
