@@ -75,6 +75,7 @@ def build(env: str) -> None:
             raise LauncherError(result.stdout.decode(errors="replace"))
         if find_build_dir(env) == directory:  # otherwise the sources changed during the build
             os.rename(scratch, directory)
+            os.utime(directory)  # the copy has the time of the source directory, and could count as the oldest build
             _remove_old_builds(cache)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
