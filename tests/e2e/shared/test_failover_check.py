@@ -75,7 +75,9 @@ async def test_status_shows_health_status_and_evidence_of_each_voter(cluster: Lo
     evidence = {"agent", "new connection", "persistent connection"}
     async with asyncio.timeout(TIMEOUT_S):
         while True:  # the persistent connection appears only with a voter's second poll
-            status = await run_json(cluster, "status")
+            done = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.root, "--json")
+            status = json.loads(done.stdout)
+            assert status["ready"], status  # the exit status also reflects the client errors of earlier tests
             seen = {v["name"]: {r["source"] for r in v["readings"]} for v in status["voters"]}
             states = {v["health_status"] for v in status["voters"]}
             if all(evidence <= seen[name] for name in set(cluster.nodes) - {leader}) and states == {"healthy"}:
