@@ -48,7 +48,7 @@ from holdfast.proxy.admin.commands import ConsoleError
 from holdfast.proxy.admin.session import SERVER_PARAMETERS, AdminConsole
 from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
-from holdfast.proxy.endpoint.error_counter import ErrorCounter
+from holdfast.proxy.endpoint.error_counter import ErrorCounter, LoginSource
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.login_throttle import LoginSteps, LoginThrottle
 from holdfast.proxy.endpoint.login_verifier import LoginRefusedError, LoginVerifier
@@ -404,9 +404,10 @@ class ProxyClient(asyncio.Protocol):
             login_timeout.reschedule(None)
             is_authenticated = True
             await self._run_restartable(partial(self._start_session, login))
+            self._context.errors.record_login(self._identify_source(login))
         except (_LoginRejectedError, HoldFailedError, ServerRefusedError) as error:
             is_failure = is_service_error(error.report.sqlstate)
-            self._count_failed_login(login, error.report.sqlstate)
+            self._count_failed_login(login, error.report.sqlstate, is_authenticated=is_authenticated)
             raise
         except asyncio.CancelledError:  # the client has given up
             is_failure = is_authenticated and not self._endpoint.can_serve()
@@ -418,11 +419,16 @@ class ProxyClient(asyncio.Protocol):
                 histogram.add(time.monotonic() - started_s)
                 histogram.failed_service += 1
 
-    def _count_failed_login(self, login: StartupMessage, sqlstate: str) -> None:
+    def _count_failed_login(self, login: StartupMessage, sqlstate: str, *, is_authenticated: bool) -> None:
         """Keep only names that are known to exist: a client can send any text, even a misplaced password."""
-        database = login.database if self._endpoint.databases.is_known(login.database) else OTHER
-        user = login.user if self._context.users.find_valid_user(login.user) else ""
-        self._context.errors.record(database, sqlstate, user)
+        if is_authenticated:
+            database = login.database if self._endpoint.databases.is_known(login.database) else OTHER
+            self._context.errors.record(database, sqlstate, login.user)
+        else:
+            self._context.errors.record_unauthenticated(self._identify_source(login), sqlstate)
+
+    def _identify_source(self, login: StartupMessage) -> LoginSource:
+        return LoginSource(self._address.rpartition(":")[0], login.user, login.database)
 
     async def _receive_login(self) -> StartupMessage | None:
         """Process startup packets up to the startup message; return None after a cancel request."""
@@ -438,7 +444,7 @@ class ProxyClient(asyncio.Protocol):
                 case StartupMessage():
                     if self._context.requires_tls and not self._is_encrypted():
                         hint = "Connect with sslmode=require or a stricter mode."
-                        self._count_failed_login(packet, "28000")
+                        self._count_failed_login(packet, "28000", is_authenticated=False)
                         raise _LoginRejectedError(
                             m.fatal("28000", "connections to this proxy must be encrypted", hint=hint)
                         )

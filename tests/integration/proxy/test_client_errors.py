@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import psycopg
 import pytest
+from structlog.testing import capture_logs
 
 from holdfast.core.model.client_errors import OTHER
+from holdfast.core.sql.fingerprint import fingerprint
 from tests.support.metrics import parsed
 from tests.support.proxy.cluster import Cluster, Pair
 from tests.support.proxy.servers import Server
@@ -36,10 +38,10 @@ async def test_each_failure_is_counted_once_without_values(
         with pytest.raises(psycopg.OperationalError):
             await cluster.connect(read=False, **login)
     status = proxy.errors.status()
-    assert {(e["database"], e["sqlstate"], e["recent"], e["example"]) for e in status["errors"]} == {
-        ("app", "22012", 3, "user app: select ? / ?"),
+    assert {(e["database"], e["sqlstate"], e["recent"], e["example"].split(" (")[0]) for e in status["errors"]} == {
+        ("app", "22012", 3, f"user app, query {fingerprint(b'select 1 / $1').id}"),
         ("app", "42601", 1, "user app"),
-        ("app", "22P02", 1, "user app: select ?::int"),
+        ("app", "22P02", 1, f"user app, query {fingerprint(b'select 1::int').id}"),
         ("app", "28P01", 1, "user app"),
         (OTHER, "28P01", 1, ""),
     }
@@ -54,3 +56,22 @@ async def test_reads_on_standbys_count_as_transactions(pair: Pair) -> None:
         for _ in range(20):
             await wait_for_standby_read(pair, session)
     assert pair.proxy.errors.status()["transactions"]["app"]["recent"] >= before + 20
+
+
+async def test_public_status_reveals_neither_roles_nor_statements(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start()
+    for user in ("app", "missing"):
+        with pytest.raises(psycopg.OperationalError):
+            await cluster.connect(user=user, password="wrong")
+    assert [(e["database"], e["recent"], e["example"]) for e in proxy.errors.status()["errors"]] == [(OTHER, 2, "")]
+    async with await cluster.connect() as session:
+        with capture_logs() as logs:
+            for _ in range(2):
+                with pytest.raises(psycopg.errors.UndefinedTable):
+                    await session.execute("select 'private' from layoffs")
+                proxy.errors.advance()
+    (line,) = (line for line in logs if line["event"] == "statement.failed")
+    assert line["query"] == "select ? from layoffs"
+    assert line["query_id"] in str(proxy.status())
+    assert "layoffs" not in str(proxy.status())

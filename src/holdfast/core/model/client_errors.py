@@ -47,7 +47,7 @@ class ErrorCount:
     baseline: float = 0.0
     """Failures among `TransactionCount.baseline`."""
     example: str = ""
-    """The user and the statement of a recent failure, without values. Error messages are never kept."""
+    """The user and the query ID of a recent failure. Empty for clients that have never authenticated."""
     is_write: bool = False
     """True if that statement changes rows."""
 

@@ -129,7 +129,7 @@ def _judge(errors: ErrorCount, transactions: TransactionCount, written_rows: int
     is_frequent = errors.recent >= FAILURES_MIN
     evidence = [f"{errors.recent + errors.earlier:,} failed in the last {LONG_WINDOW_S // 60} minutes."]
     if errors.is_login:
-        # Any host that reaches the port can fail to log in, so a guessed name must not make the cluster unhealthy.
+        # Any host that reaches the port can fail to log in, so an unknown client must not make the cluster unhealthy.
         return _describe(errors, evidence, is_serious=is_frequent and bool(errors.example))
 
     total = max(transactions.recent, errors.recent)

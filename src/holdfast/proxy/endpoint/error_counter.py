@@ -1,6 +1,7 @@
 """Counts of the errors that one process has sent to clients, by database and SQLSTATE.
 
 Successful requests never reach this module: their number is read from the databases' statistics once per interval.
+The status needs no token, so it contains no statement, and nothing that tells a stranger whether a role exists.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+import structlog
 
 from holdfast.core.model.client_errors import (
     BASELINE_FACTOR,
@@ -22,8 +25,11 @@ from holdfast.core.model.client_errors import (
     get_tolerated_share,
 )
 
+log = structlog.get_logger(__name__)
+
 INTERVAL_S: Final = 5
 SERIES_MAX: Final = 200
+KNOWN_LOGINS_MAX: Final = 10_000
 LEARNING_S: Final = 3600
 """Time with traffic after which a database has a baseline."""
 _DECAY: Final = 0.5 ** (INTERVAL_S / 86_400)
@@ -32,6 +38,17 @@ _ISOLATED_MAX: Final = 2
 """Failures per window that always enter the baseline, which could otherwise never rise from zero."""
 _SQLSTATE: Final = re.compile(r"[0-9A-Z]{5}")
 _WRITE: Final = re.compile(r"(insert|update|delete|merge)\b|with\b.*\b(insert into|delete from|update \S+ set)\b")
+
+ReadStatement = Callable[[], tuple[str, str]]
+"""Return a statement's query ID and its text without values. The text is empty if it is unknown."""
+
+
+class LoginSource(NamedTuple):
+    """A client's IP address, and the names that it has sent."""
+
+    host: str
+    user: str
+    database: str
 
 
 class _Series:
@@ -74,11 +91,31 @@ class ErrorCounter:
         self._transactions: dict[str, _Transactions] = defaultdict(_Transactions)
         self._errors: dict[tuple[str, str, bool], _Errors] = {}
         self._totals = Counter[tuple[str, str]]()
+        self._known_logins: dict[LoginSource, None] = {}
+        self._logged: set[tuple[str, str, str]] = set()
+        self._elapsed_s = 0
 
-    def record(self, database: str, sqlstate: str, user: str, read_statement: Callable[[], str] | None = None) -> None:
+    def record_login(self, source: LoginSource) -> None:
+        """Remember a successful login, in place of the least recent one if there are `KNOWN_LOGINS_MAX`."""
+        self._known_logins.pop(source, None)
+        self._known_logins[source] = None
+        if len(self._known_logins) > KNOWN_LOGINS_MAX:
+            del self._known_logins[next(iter(self._known_logins))]
+
+    def record_unauthenticated(self, source: LoginSource, sqlstate: str) -> None:
+        """Count a login that failed before authentication. Its names are kept only if it has succeeded before.
+
+        All others share one series per SQLSTATE, so that they neither displace nor alter those of applications.
+        """
+        if source in self._known_logins:
+            self.record(source.database, sqlstate, source.user)
+        else:
+            self.record(OTHER, sqlstate, "")
+
+    def record(self, database: str, sqlstate: str, user: str, read_statement: ReadStatement | None = None) -> None:
         """Count a failed transaction or, without ``read_statement``, a failed login.
 
-        ``read_statement`` returns the normalized text, and is called at most once per interval and series.
+        ``read_statement`` is called at most once per interval and series.
         """
         if not _SQLSTATE.fullmatch(sqlstate):
             sqlstate = OTHER
@@ -91,10 +128,20 @@ class ErrorCounter:
             self._errors[key] = _Errors()
         series = self._errors[key]
         if not series.counts[0]:
-            statement = read_statement() if read_statement else ""
-            series.example = ": ".join(filter(None, (user and f"user {user}", statement)))
-            series.is_write = _WRITE.match(statement) is not None
+            query_id, text = read_statement() if read_statement else ("", "")
+            series.example = user and f"user {user}"
+            series.is_write = _WRITE.match(text) is not None
+            if text:
+                series.example += f", query {query_id} (see statement.failed in the proxy's log)"
+                self._log_statement(database, sqlstate, user, query_id, text)
         series.add(1)
+
+    def _log_statement(self, database: str, sqlstate: str, user: str, query_id: str, text: str) -> None:
+        """Log each example once per `LONG_WINDOW_S`."""
+        key = database, sqlstate, query_id
+        if key not in self._logged and len(self._logged) < SERIES_MAX:
+            self._logged.add(key)
+            log.info("statement.failed", database=database, sqlstate=sqlstate, user=user, query_id=query_id, query=text)
 
     async def run(self) -> None:
         while True:
@@ -103,6 +150,9 @@ class ErrorCounter:
 
     def advance(self) -> None:
         """End the current interval, and add it to the baselines."""
+        self._elapsed_s += INTERVAL_S
+        if self._elapsed_s % LONG_WINDOW_S == 0:
+            self._logged.clear()
         self._update_transactions()
         for (database, sqlstate, is_login), errors in self._errors.items():
             transactions = self._transactions.get(database)

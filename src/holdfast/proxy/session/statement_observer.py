@@ -87,7 +87,7 @@ class StatementObserver(RequestObserver):
     def observe_error(self, timer: RequestTimer, sqlstate: str) -> None:
         if sqlstate != _IDLE_SESSION_TIMEOUT:
             login = timer.session.login
-            self._errors.record(login.database, sqlstate, login.user, partial(_read_failed_text, timer, sqlstate))
+            self._errors.record(login.database, sqlstate, login.user, partial(_read_failed_query, timer, sqlstate))
 
     def _try_sample(self, parent: TraceParent | None, is_slow: bool, now_s: float) -> bool:
         is_due = now_s >= self.next_sample_s
@@ -111,8 +111,8 @@ def find_text(timer: RequestTimer) -> bytes:
     return next(filterfalse(is_lone_begin, texts), texts[0] if texts else b"")
 
 
-def _read_failed_text(timer: RequestTimer, sqlstate: str) -> str:
-    return "" if sqlstate in _MALFORMED else _normalize(find_text(timer))[1]
+def _read_failed_query(timer: RequestTimer, sqlstate: str) -> tuple[str, str]:
+    return ("", "") if sqlstate in _MALFORMED else _normalize(find_text(timer))
 
 
 def _normalize(sql: bytes) -> tuple[str, str]:

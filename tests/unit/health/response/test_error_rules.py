@@ -8,7 +8,7 @@ from holdfast.core.model.client_errors import ClientErrors
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.json_record import get_adapter
 from holdfast.health.response.error_rules import diagnose_errors
-from holdfast.proxy.endpoint.error_counter import INTERVAL_S, LEARNING_S, SERIES_MAX, ErrorCounter
+from holdfast.proxy.endpoint.error_counter import INTERVAL_S, LEARNING_S, SERIES_MAX, ErrorCounter, LoginSource
 from holdfast.proxy.workers.status_merge import merge_status
 
 
@@ -22,7 +22,7 @@ class Worker:
         for _ in range(duration_s // INTERVAL_S):
             self.transactions += transactions
             for _ in range(failures):
-                self.counter.record("app", sqlstate, "shop", lambda: "insert into t values (?)")
+                self.counter.record("app", sqlstate, "shop", lambda: ("1f", "insert into t values (?)"))
             self.counter.advance()
         return self
 
@@ -78,21 +78,33 @@ def test_infrequent_but_lasting_failures_are_a_warning() -> None:
     assert [finding.severity for finding in diagnose(worker)] == [Severity.WARNING]
 
 
-@pytest.mark.parametrize(("user", "severity"), [("shop", Severity.ERROR), ("", Severity.WARNING)])
-def test_failing_logins_are_serious_only_for_existing_users(user: str, severity: Severity) -> None:
+@pytest.mark.parametrize(("host", "severity"), [("192.0.2.1", Severity.ERROR), ("192.0.2.2", Severity.WARNING)])
+def test_failing_logins_are_serious_only_for_known_clients(host: str, severity: Severity) -> None:
     worker = Worker().run(60, 100_000)
+    worker.counter.record_login(LoginSource("192.0.2.1", "shop", "app"))
     for _ in range(10):
-        worker.counter.record("app", "28P01", user)
+        worker.counter.record_unauthenticated(LoginSource(host, "shop", "app"), "28P01")
     assert [(finding.code, finding.severity) for finding in diagnose(worker)] == [("logins_failing", severity)]
 
 
 def test_invented_sqlstates_neither_grow_the_counter_nor_hide_an_outage() -> None:
     worker = Worker()
     for number in range(3 * SERIES_MAX):
-        worker.counter.record("app", f"Z{number:04}", "shop", str)
+        worker.counter.record("app", f"Z{number:04}", "shop", lambda: ("", ""))
         if number > 2 * SERIES_MAX:
-            worker.counter.record("app", "25006", "shop", str)
+            worker.counter.record("app", "25006", "shop", lambda: ("", ""))
     status = worker.counter.status()
     assert len(status["errors"]) == SERIES_MAX
     assert sum(map(len, status["totals"].values())) == SERIES_MAX + 1
     assert [finding.subject for finding in diagnose(worker)] == ["SQLSTATE 25006"]
+
+
+def test_unknown_clients_neither_displace_nor_downgrade_the_failures_of_an_application() -> None:
+    worker = Worker()
+    sources = [LoginSource("192.0.2.1", "shop", f"db{number}") for number in range(2 * SERIES_MAX)]
+    for source in sources:
+        worker.counter.record_login(source)
+        worker.counter.record_unauthenticated(source._replace(host="192.0.2.2"), "28P01")
+        worker.counter.record_unauthenticated(sources[0], "28P01")
+    assert len(worker.counter.status()["errors"]) == 2
+    assert [(f.database, f.severity) for f in diagnose(worker)] == [("db0", Severity.ERROR), (None, Severity.WARNING)]
