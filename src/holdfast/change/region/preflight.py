@@ -15,6 +15,7 @@ from holdfast.api.procedure.runner import read_procedure
 from holdfast.api.procedure.types import ProcedureKind
 from holdfast.api.proxy_status import query_proxies
 from holdfast.change.region.types import CHECK_PATH, NodeCheck
+from holdfast.cluster.ops.proxy_warnings import parse_findings
 from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
@@ -49,8 +50,8 @@ async def find_refusals(home: ClusterClient, state: ClusterState, standby: Clust
     for response in await query_proxies(home):
         if version := (response.status or {}).get("version"):
             versions[f"proxy {response.proxy.name}"] = version
-        for finding in (response.status or {}).get("findings", ()):
-            if "proxy.agent_token_file" in finding:  # the proxy needs it to read the quorum LSN
+        for finding in parse_findings(response.status or {}):
+            if "proxy.agent_token_file" in str(finding):  # the proxy needs it to read the quorum LSN
                 yield f"proxy {response.proxy.name} cannot relay replication: {finding}"
     if len(set(versions.values())) > 1:  # a version without regions could no longer read the cluster state
         listed = ", ".join(f"{name}: {version}" for name, version in versions.items())

@@ -25,7 +25,7 @@ def describe_restrictions(
 ) -> tuple[Finding, ...]:
     """Describe the restrictions in a proxy's ``/status``. ``texts`` has the throttled queries by fingerprint."""
     return (
-        *map(_parse_finding, proxy_status.get("findings", ())),
+        *parse_findings(proxy_status),
         *_describe_logins(proxy_status.get("login_storm_waiters", 0)),
         *_describe_breakers(proxy_status["breakers"]),
         *_describe_quarantine(proxy_status["quarantine"]),
@@ -39,6 +39,11 @@ def describe_restrictions(
             for text in _describe_pool(port, pool)
         ),
     )
+
+
+def parse_findings(proxy_status: Mapping[str, Any]) -> list[Finding]:
+    """Return the findings that a proxy of any version reports about itself."""
+    return [_parse_finding(value) for value in proxy_status.get("findings", ())]
 
 
 def _parse_finding(value: object) -> Finding:

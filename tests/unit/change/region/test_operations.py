@@ -17,6 +17,7 @@ from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import RegionReport
+from holdfast.proxy.routing.agent_token import AgentToken
 from tests.support.ha.builders import N1, N2, make_state, report
 from tests.unit.ha.test_region import DEMOTED, DR, HOME, NODES, PROMOTED, remote_report, with_region
 
@@ -113,13 +114,16 @@ async def test_removal_of_an_unreachable_region_needs_force() -> None:
     assert cluster.requests == []
 
 
-async def test_addition_is_refused_during_an_upgrade_of_holdfast(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_addition_is_refused_during_an_upgrade_or_without_a_proxy_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preflight, "read_procedure", AsyncMock(return_value=None))
-    monkeypatch.setattr(preflight, "query_proxies", AsyncMock(return_value=[]))
+    (finding,) = AgentToken().findings
+    proxies = [AsyncMock(status={"findings": [sent]}) for sent in (finding.to_dict(), str(finding))]
+    monkeypatch.setattr(preflight, "query_proxies", AsyncMock(return_value=proxies))
     home, standby = AsyncMock(), AsyncMock(nodes=NODES)
     home.topology = standby.topology = SimpleNamespace(addresses={}, proxies=())
     home.read_policy.return_value = DEFAULT_POLICY
     home.fetch_required_reports.return_value = {"n1": report(N1), "n2": report(N2, version="0.0.1"), "n3": None}
     standby.read_cluster_state.return_value, standby.fetch_required_reports.return_value = None, {}
     refusals = [refusal async for refusal in preflight.find_refusals(home, make_state(), standby)]
-    assert "several versions of Holdfast" in refusals[0]
+    assert all("cannot relay replication" in refusal for refusal in refusals[:2])
+    assert "several versions of Holdfast" in refusals[2]
