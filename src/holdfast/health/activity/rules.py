@@ -18,7 +18,6 @@ NOTABLE_AGE_MS: Final = 1000
 PREPARED: Final = "prepared transaction"
 CLIENT: Final = "client backend"
 
-_PROXY_APPLICATIONS: Final = ("holdfast logins", "holdfast reads")
 _CONFLICTS: Final = {
     "AccessShareLock": "       X",
     "RowShareLock": "      XX",
@@ -75,7 +74,7 @@ def find_refusal(row: BackendRow, action: StopAction) -> str | None:
 
     The rules for commits are those of the traffic class limits (`holdfast.health.tuning.workload.rules`).
     """
-    if row.backend_type != CLIENT or row.is_own or row.application in _PROXY_APPLICATIONS:
+    if row.backend_type != CLIENT or row.is_own:
         return "it belongs to Holdfast, to replication or to the server itself"
     if row.wait == "IPC:SyncRep":
         return (

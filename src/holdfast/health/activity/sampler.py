@@ -132,6 +132,8 @@ def _is_monitoring(row: BackendRow) -> bool:
 
 
 def _get_text(row: BackendRow) -> str:
+    if row.state == "idle in transaction (aborted)":
+        return "(failed statement)"  # after a syntax error, such as a missing quote, literals cannot be recognized
     return row.query if row.pid < 0 else _normalize(row.query[:TEXT_LENGTH_MAX])
 
 

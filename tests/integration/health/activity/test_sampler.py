@@ -70,6 +70,12 @@ async def test_queues_lead_to_prepared_and_idle_blockers(lab: Lab, monkeypatch: 
     await lab.execute("a", "ROLLBACK PREPARED 'forgotten'")
     await asyncio.gather(*tasks)
 
+    failed = await lab.connect("a")
+    await failed.execute("BEGIN")
+    with pytest.raises(psycopg.errors.SyntaxError):
+        await failed.execute("ALTER ROLE r PASSWORD 'it's hunter2'")
+    assert "hunter2" not in repr(ActivitySampler(instance).describe(await read_row(instance, failed.info.backend_pid)))
+
 
 async def test_no_signal_reaches_a_later_transaction_an_own_backend_or_a_waiting_commit(lab: Lab) -> None:
     primary = await lab.primary("a")
@@ -88,11 +94,12 @@ async def test_no_signal_reaches_a_later_transaction_an_own_backend_or_a_waiting
     own = "application_name = 'holdfast_agent' AND state = 'idle' OR backend_type IN ('walsender', 'checkpointer')"
     for (pid,) in await lab.execute("a", f"SELECT pid FROM pg_stat_activity WHERE {own}"):
         assert "belongs to" in str(rules.find_refusal(await read_row(instance, pid), "terminate"))
-    login = {"user": "impostor", "password": "x", "application_name": "holdfast_agent"}
-    pid, task = await start_waiting(lab, "SELECT pg_sleep(600)", **login)
-    await stop(instance, await read_row(instance, pid), "cancel")
-    with pytest.raises(psycopg.errors.QueryCanceled):
-        await task
+    for name in ("holdfast_agent", "holdfast reads"):
+        login = {"user": "impostor", "password": "x", "application_name": name}
+        pid, task = await start_waiting(lab, "SELECT pg_sleep(600)", **login)
+        await stop(instance, await read_row(instance, pid), "cancel")
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            await task
 
     pid, task = await start_waiting(lab, "CREATE TABLE t AS SELECT pg_sleep(600)::text")
     with pytest.raises(StopRefusedError, match="Terminate it instead"):
