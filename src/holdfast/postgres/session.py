@@ -233,7 +233,7 @@ class SuperuserSession:
         return self._list_login_pids() if self._lock.locked() else []
 
     async def close(self) -> None:
-        """Close the session permanently. A running statement fails."""
+        """Close the connection. A running statement fails; a later one reconnects, but is never retried."""
         self._closed = True
         await self._close()
 

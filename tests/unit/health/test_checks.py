@@ -73,10 +73,16 @@ async def test_schedule_serves_metrics_and_reports_its_own_failure(monkeypatch: 
     monkeypatch.setattr(service, "SCHEDULED_CHECKS_DELAY_S", 0)
     agent = Mock()
     is_responsible = Mock(return_value=True)
-    scheduler = service.CheckScheduler(agent, Mock(), is_responsible, lambda: False)
-    assert await list_codes(refresh=False) == ["scheduled_checks"]
+    is_paused = Mock(return_value=True)
+    scheduler = service.CheckScheduler(agent, Mock(), is_responsible, is_paused)
+    assert await list_codes(refresh=False) == await list_codes(refresh=True) == ["scheduled_checks"]
+    is_paused.return_value = False
     task = asyncio.create_task(scheduler.run())
     try:
+        assert "scheduled" not in [await requests.get() for _ in range(10)]
+        assert b'code="lock_holder"' in scheduler.render_metrics()
+        brief_lock = Finding(LOCK.code, Severity.WARNING, "")
+        answers["findings"] = True, json.dumps(HealthReport(True, (brief_lock,)).to_dict()).encode()
         assert [await requests.get() for _ in range(10)].count("scheduled") == 1
         assert await list_codes(refresh=False) == [DEBT.code]
         assert b'code="lock_holder"' in scheduler.render_metrics()

@@ -115,7 +115,10 @@ DUMP_CATCH_UP_TIMEOUT_S = 10
 DOCTOR_TIMEOUT_S = 10
 """Time for one connection attempt or query of `holdfast check setup`."""
 ADVICE_QUERY_TIMEOUT_MS = 20_000
-ADVICE_LOCK_TIMEOUT_MS = 1000
+ADVICE_LOCK_TIMEOUT_MS = 100
+"""Well below deadlock_timeout: the tuning checks lock many sequences, and must give way to a migration."""
+ADVICE_YIELD_INTERVAL_S = 0.5
+"""Interval at which the tuning checks look for a statement that needs their database to be unused."""
 ADVICE_SAMPLE_INTERVAL_S = 0.1
 """Interval at which `holdfast check tuning` samples the writing sessions."""
 STATEMENT_SNAPSHOT_INTERVAL_S = 300

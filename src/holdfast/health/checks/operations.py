@@ -9,13 +9,10 @@ from holdfast.cluster.ops.status import ClusterStatus
 from holdfast.core.config.timeouts import SCHEDULED_CHECKS_WAIT_S, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
-from holdfast.health.checks.rules import describe_missing_results, select_results
+from holdfast.health.checks.rules import describe_missing_results, is_incident, select_results
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
 from holdfast.health.response.error_rules import escalate_overflows
 from holdfast.health.response.operations import diagnose
-
-_INCIDENTS = ("lock_holder", "memory_low", "large_backend", "connections_exhausted")
-"""Causes that the operator must learn at once, and that further processes and sessions would aggravate."""
 
 
 async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> tuple[ClusterStatus, HealthReport]:
@@ -24,7 +21,7 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
     With ``refresh``, the primary's agent repeats the setup and tuning checks, unless an incident is under way.
     """
     status, current = await diagnose(cluster)  # first, because the other checks would appear in its samples
-    has_incident = status.wait_reason is not None or any(f.is_serious and f.code in _INCIDENTS for f in current)
+    has_incident = status.wait_reason is not None or any(map(is_incident, current))
     scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and not has_incident)
     findings = escalate_overflows([*current, *scheduled.findings])
     if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):

@@ -16,6 +16,12 @@ _CHECKED_CONTINUOUSLY: Final = ("agent", "proxy", "region", "disk_space", "disk_
 """Setup errors that are also current findings, which end when the condition does."""
 _TRANSIENT: Final = ("connection", "tls", "etcd_health")
 """Setup errors that a restart can cause, so that an earlier result must not make the cluster unhealthy."""
+_INCIDENTS: Final = ("lock_holder", "memory_low", "large_backend", "connections_exhausted")
+
+
+def is_incident(finding: Finding) -> bool:
+    """Return whether further processes and sessions would aggravate the condition."""
+    return finding.is_serious and finding.code in _INCIDENTS
 
 
 def select_results(findings: Iterable[Finding]) -> ScheduledResults:

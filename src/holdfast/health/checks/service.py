@@ -19,6 +19,7 @@ from aiohttp import web
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.core.config.timeouts import (
+    CONSOLE_IDLE_S,
     FINDINGS_INTERVAL_S,
     SCHEDULED_CHECKS_DELAY_S,
     SCHEDULED_CHECKS_INTERVAL_S,
@@ -29,7 +30,7 @@ from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.metrics import FINDING_METRICS
-from holdfast.health.checks.rules import describe_missing_results
+from holdfast.health.checks.rules import describe_missing_results, is_incident
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
 from holdfast.health.collector_process import Collector
 from holdfast.incident.forensics.capture.symptoms import encode_symptoms
@@ -38,6 +39,7 @@ _EVENT_INTERVAL_S: Final = 600
 """Interval at which a lasting finding is recorded again, so that the period of an incident report includes it."""
 _MAX_RECORDED: Final = 5
 _NOT_RUN: Final = "they have not run on this primary yet"
+_DEFERRED: Final = "they are deferred during a lock queue or a shortage of disk space, memory or connections"
 
 
 class CheckScheduler:
@@ -54,7 +56,7 @@ class CheckScheduler:
         self._get_topology = get_topology
         self._is_responsible = is_responsible
         self._is_paused = is_paused
-        self._collector = Collector(agent.settings)
+        self._collector = Collector(agent.settings, FINDINGS_INTERVAL_S + CONSOLE_IDLE_S)
         self._checks: asyncio.Task[None] | None = None
         self._reset()
 
@@ -81,8 +83,8 @@ class CheckScheduler:
                 await self._collect_findings()
                 if time.monotonic() < self._due_s:
                     continue
-                if self._is_paused():
-                    self._problem = "they are deferred while disk space or memory is short"
+                if self._is_paused() or any(map(is_incident, self._findings)):
+                    self._problem = _DEFERRED
                 else:
                     self._start_checks()
         finally:
@@ -125,11 +127,12 @@ class CheckScheduler:
 
     async def read_results(self, *, refresh: bool) -> ScheduledResults:
         """Return the last results, with a finding if they are not current. Concurrent refreshes share one run."""
-        is_running = False
-        if refresh and self._is_responsible():
+        problem = self._problem
+        if refresh and self._is_paused():
+            problem = _DEFERRED
+        elif refresh and self._is_responsible():
             _, pending = await asyncio.wait([self._start_checks()], timeout=SCHEDULED_CHECKS_WAIT_S)
-            is_running = bool(pending)
-        problem = "they are still running, and `holdfast status` will show it" if is_running else self._problem
+            problem = "they are still running, and `holdfast status` will show it" if pending else self._problem
         missing = () if problem is None else (describe_missing_results(problem),)
         age_s = None if self._checked_s is None else time.monotonic() - self._checked_s
         return replace(self._results, findings=(*self._results.findings, *missing), age_s=age_s)

@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.quoting import quote_identifier
 from holdfast.health.tuning.advisor.advice import collect_facts, evaluate
@@ -356,3 +357,21 @@ async def test_paced_run_reaches_the_last_database(site: Site, monkeypatch: pyte
     await site.run("CREATE DATABASE z")
     await site.run("CREATE TABLE t (id int PRIMARY KEY); CREATE INDEX ON t (id)", database="z")
     assert [(f.code, f.database) for f in await site.advise(is_paced=True)] == [(Check.DUPLICATE_INDEX, "z")]
+
+
+async def test_reader_gives_way_to_statements_that_need_its_database(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("holdfast.health.tuning.advisor.fact_reader._TABLES_QUERY", "SELECT pg_sleep(60)")
+    await site.start()
+    login = site.servers["a"].instance.build_superuser_conninfo()
+    async with FactReader.open(make_conninfo(login, dbname="template1")) as reader:
+        await reader.count_scans()
+        await site.run("CREATE DATABASE z")
+        await reader.count_scans()
+    async with FactReader.open(make_conninfo(login, dbname="z")) as reader:
+        slow = asyncio.create_task(reader.list_tables())
+        await site.lab.until_rows("a", "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
+        await site.run("DROP DATABASE z")
+        with pytest.raises(PostgresError):
+            await slow

@@ -10,7 +10,12 @@ from typing import Any, Final
 import psutil
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.core.config.timeouts import ADVICE_LOCK_TIMEOUT_MS, ADVICE_QUERY_TIMEOUT_MS, ADVICE_SAMPLE_INTERVAL_S
+from holdfast.core.config.timeouts import (
+    ADVICE_LOCK_TIMEOUT_MS,
+    ADVICE_QUERY_TIMEOUT_MS,
+    ADVICE_SAMPLE_INTERVAL_S,
+    ADVICE_YIELD_INTERVAL_S,
+)
 from holdfast.core.model.errors import PostgresError
 from holdfast.health.tuning.advisor.explain import PlanUnavailableError
 from holdfast.health.tuning.advisor.facts import (
@@ -31,6 +36,7 @@ from holdfast.health.tuning.statements.queries import find_extension, read_texts
 from holdfast.health.tuning.workload.activity import count_cpus
 from holdfast.postgres.session import DATABASE, SuperuserSession
 from holdfast.system.procfs import read_kernel_file
+from holdfast.system.tasks import cancel_and_wait
 
 SAMPLES: Final = 10
 STATEMENTS_MAX: Final = 10
@@ -197,6 +203,10 @@ SELECT concat_ws(':', dbid, userid, queryid), r.rolname, queryid::text, calls,
    AND (shared_blks_hit + shared_blks_read) * current_setting('block_size')::int >= calls * {TABLE_BYTES_MIN}
  ORDER BY total_exec_time DESC LIMIT {STATEMENTS_MAX}
 """
+_DATABASE_LOCKS_QUERY: Final = """
+SELECT 1 FROM pg_locks JOIN pg_database d ON d.oid = objid
+ WHERE locktype = 'object' AND classid = d.tableoid AND datname = %s AND mode IN ('ShareLock', 'AccessExclusiveLock')
+"""
 
 
 class FactReader:
@@ -212,7 +222,26 @@ class FactReader:
         """Yield a reader, which connects on first use. ``dsn`` must name the superuser."""
         reader = cls(dsn)
         async with aclosing(reader._session):
-            yield reader
+            watcher = asyncio.create_task(reader._yield_database())
+            try:
+                yield reader
+            finally:
+                await cancel_and_wait(watcher)
+
+    async def _yield_database(self) -> None:
+        """Disconnect when a statement drops, renames, moves or copies the database. A running query then fails.
+
+        Such a statement locks the database, which holds up new sessions, and fails unless the others end within 5 s.
+        """
+        if (database := self._login["dbname"]) == DATABASE:
+            return
+        async with aclosing(self._new_session(_SETTINGS, DATABASE)) as session:
+            while True:
+                await asyncio.sleep(ADVICE_YIELD_INTERVAL_S)
+                with suppress(PostgresError):  # if the locks are unknown, such a statement may be waiting
+                    if not await session.fetch(_DATABASE_LOCKS_QUERY, (database,)):
+                        continue
+                await self._session.close()
 
     def _new_session(self, settings: Mapping[str, str], database: str | None = None) -> SuperuserSession:
         login = self._login
