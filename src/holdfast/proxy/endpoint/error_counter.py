@@ -1,7 +1,7 @@
 """Counts of the errors that one process has sent to clients, by database and SQLSTATE.
 
 Successful requests never reach this module: their number is read from the databases' statistics once per interval.
-The status needs no token, so it contains no statement, and nothing that tells a stranger whether a role exists.
+The status needs no token, so it contains no statement, and nothing that reveals whether a role exists.
 """
 
 from __future__ import annotations
