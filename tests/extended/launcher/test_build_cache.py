@@ -76,3 +76,16 @@ def test_missing_compiler_is_reported(compilable: Clone) -> None:
     outcome = compilable.run("demo")
     assert "no C compiler was found" in outcome.errors
     assert outcome.invocation["compiled"] is False
+
+
+@pytest.mark.skipif(not has_compiler(), reason="no C compiler")
+def test_new_build_replaces_the_oldest_of_a_full_cache(compilable: Clone) -> None:
+    cache = compilable.root / ".venv-holdfast/builds"
+    for number in range(4):
+        (cache / str(number)).mkdir(parents=True)
+        os.utime(cache / str(number), (1000 + number, 1000 + number))
+    os.utime(compilable.root / "src", (0, 0))
+    compilable.run("demo")
+    while (cache / "0").exists():
+        time.sleep(0.1)
+    assert compilable.run("status").invocation == {"compiled": True, "value": 1}
