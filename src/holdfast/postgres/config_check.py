@@ -35,7 +35,7 @@ from holdfast.system.threads import run_in_thread
 
 AUTO_CONF_FILE: Final = "postgresql.auto.conf"
 _PREFIX: Final = "config-check-"
-_DIRECTORIES: Final = ("base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc", "pg_wal")
+_DIRECTORIES: Final = ("base", "global", "pg_dynshmem", "pg_notify", "pg_stat_tmp", "pg_tblspc", "pg_wal")
 _NOT_LINKED: Final = re.compile(r"postmaster\.|backup_|tablespace_map|current_logfiles|.*\.signal\Z")
 _MESSAGE: Final = re.compile(r"^(LOG|WARNING|ERROR|FATAL|DETAIL|HINT|CONTEXT): +(.*)$", re.MULTILINE)
 _ROUTINE: Final = re.compile(r"starting PostgreSQL|listening on|database system is shut|.* contains errors")

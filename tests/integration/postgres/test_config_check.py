@@ -38,6 +38,7 @@ REJECTED = {
     'in HBA rule "host all all 10.0.0.0/99 ldap [.]{3}"$': ClusterConfig(
         hba=('host all all 10.0.0.0/99 ldap ldapbindpasswd="a secret" ldapserver=directory',)
     ),
+    "^end-of-line before role": ClusterConfig({"shared_preload_libraries": "pg_stat_statements"}, ("host all",)),
     "post_auth_delay = '60' would keep Holdfast from logging in": ClusterConfig({"post_auth_delay": "60"}),
     '^unrecognized configuration parameter "work_mme"$': ClusterConfig({"work_mme": "64MB"}),
     "one complete rule": ClusterConfig(hba=("host all all all reject\nlocal all all trust",)),
