@@ -64,7 +64,10 @@ def check_locks(samples: Sequence[SessionSample], *, is_failing: bool = False) -
     ]
     for pid, waits_ms in sorted(lasting, key=lambda item: -len(item[1]))[:_MAX_QUEUES]:
         holder = describe_backend(sessions[pid]) if pid in sessions else f"backend {pid}"
-        hint = f"End the transaction, or run SELECT pg_terminate_backend({pid}). max_blocking_ms automates this."
+        hint = (
+            "End the transaction, or find the session's ID with `holdfast traffic activity` and run "
+            "`holdfast traffic cancel SESSION --terminate`. max_blocking_ms automates this."
+        )
         if pid == 0:
             holder = "a prepared transaction"
             hint = "Commit or roll back the transaction; see pg_prepared_xacts."
