@@ -71,7 +71,7 @@ def test_commands_and_options_in_the_manual_exist() -> None:
     [
         ("Run `holdfast doctor`.", ["doctor"]),
         ("Run `holdfast status\nslot`.", ["slot"]),
-        ("```sh\n./holdfast switchover \\\n  --candidate=n2  # not --this\n```", ["--candidate=n2"]),
+        ("```sh\n./holdfast switchover \\\n  --leader=n2  # not --this\n```", ["--leader=n2"]),
         ("```sh\nssh root@a holdfast node drop n2\n```", ["drop"]),
         ("`holdfast config set --hba 'a --b' | grep -c x`", []),
     ],

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import click
+from click.shell_completion import CompletionItem
 
 SUMMARIES = {
     "Try": {
@@ -28,13 +29,13 @@ SUMMARIES = {
         "status": "Show the nodes, the logical slots or the error budget.",
         "check": "Find problems in the service, the setup, tuning or failover.",
         "traffic": "Show load, locks and top queries; cancel, ramp or quarantine.",
-        "incident": "Examine failovers, events, captures and lost transactions.",
+        "incident": "Examine failovers, the audit log and lost transactions.",
     },
     "Operate": {
         "switchover": "Move the primary role to a standby, as planned work.",
         "failover": "Promote a standby after a failure, or approve a promotion.",
         "pause": "Suspend automatic failover for maintenance.",
-        "resume": "End a pause.",
+        "resume": "Resume automatic failover after a pause.",
         "restart": "Restart the servers or the agents one at a time.",
         "node": "Add, remove, restart or reinitialize one node.",
         "config": "Change PostgreSQL parameters, HBA rules and the policy.",
@@ -168,7 +169,25 @@ def _keep_whole_summaries(command: click.Command) -> click.Command:
     return command
 
 
-class _TaskGroup(click.Group):
+class _LazyGroup(click.Group):
+    """A group that makes its own suggestions, because Click considers only the commands that are already imported."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        word = args[0]
+        try:
+            _, command, rest = super().resolve_command(ctx, args)
+        except click.UsageError:
+            from holdfast.cli.suggestions import suggest_command
+
+            if path := suggest_command(word, f"{self.name} " if ctx.parent else "", self.list_commands(ctx)):
+                ctx.fail(f"No such command {word!r}. Did you mean `holdfast {path}`?")
+            raise
+        return word, command, rest  # the function may have another name
+
+
+class _TaskGroup(_LazyGroup):
     """A command with subcommands from other modules. ``default_command`` runs unless the first argument names one."""
 
     def __init__(self, name: str) -> None:
@@ -182,7 +201,12 @@ class _TaskGroup(click.Group):
         elif own is not None:
             # The help lists the subcommands, which are imported only then.
             own.format_epilog = self.format_commands  # type: ignore[method-assign]
+            own.shell_complete = self._complete_default_command  # type: ignore[method-assign]
             self.default_command = own
+
+    def _complete_default_command(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        children = [CompletionItem(name) for name in self._children if name.startswith(incomplete)]
+        return children + click.Command.shell_complete(ctx.command, ctx, incomplete)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted([*self.commands, *self._children])
@@ -192,12 +216,6 @@ class _TaskGroup(click.Group):
             return _keep_whole_summaries(_load(f"{self.name} {cmd_name}"))
         return self.commands.get(cmd_name)
 
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        _, command, rest = super().resolve_command(ctx, args)
-        return args[0], command, rest  # the function may have another name
-
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
@@ -206,7 +224,7 @@ class _TaskGroup(click.Group):
         return self.default_command.make_context(info_name, args, parent, **extra)
 
 
-class _RootGroup(click.Group):
+class _RootGroup(_LazyGroup):
     """The top-level commands, which are imported on first use."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

@@ -58,6 +58,7 @@ def activity(
         echo("\n".join([*format_report(report, fold), *(format_current(current, fold) if current else ())]))
         if current and (current.queues or current.oldest):
             echo(expand_commands("\nTo stop a session, run `holdfast traffic cancel SESSION`."))
+            echo("SESSION is the whole ID, with its colons. Add --terminate if the session is idle or has written.")
     click.get_current_context().exit(EXIT_FAILED if report.problems or (current and current.problems) else 0)
 
 

@@ -41,7 +41,7 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change
 
 @click.group(commands=[import_pgbouncer])
 def config() -> None:
-    """Manage the PostgreSQL parameters and HBA rules of all nodes."""
+    """Manage the PostgreSQL parameters and HBA rules of all nodes, and Holdfast's policy."""
 
 
 @config.command()
@@ -80,9 +80,10 @@ def set_values(
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    """Set PostgreSQL parameters on all nodes, as in `work_mem=64MB`, and reload the servers.
+    """Set PostgreSQL parameters (`work_mem=64MB`) or add HBA rules on all nodes, and reload the servers.
 
-    Every node first checks the result with its own PostgreSQL programs. Only a canary is ever restarted.
+    Every node first checks the result with its own PostgreSQL programs. Only a canary is ever restarted. For
+    Holdfast's own settings, such as durability, use `holdfast config policy set`.
     """
     if not assignments and not rules:
         raise click.UsageError("Give NAME=VALUE or --hba RULE.")

@@ -42,7 +42,7 @@ def parse_time_ms(ctx: click.Context, param: click.Parameter, value: str | None)
 
 @click.command("events")
 @click.option(
-    "--since", "since_ms", metavar="TIME", callback=parse_time_ms, help="Start time: an age (10min, 2h) or a date."
+    "--since", "since_ms", metavar="TIME", callback=parse_time_ms, help="Start: an age (2h), 03:10 (UTC) or a date."
 )
 @click.option("--until", "until_ms", metavar="TIME", callback=parse_time_ms, help="End time, in the same format.")
 @click.option(
@@ -64,7 +64,7 @@ def show_events(
     follow: bool,
     as_json: bool,
 ) -> None:
-    """Print the event log.
+    """Print the event log, or with --audit, who did what.
 
     Events from all hosts are in causal order, even if their clocks differ. The log keeps the newest 10,000 events.
     While the DCS is unavailable, the responding agents' recent events are shown instead.

@@ -77,7 +77,7 @@ def objectives_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group()
 def incident() -> None:
-    """Analyze past failovers and switchovers from the event log."""
+    """Examine past failovers and switchovers, the event log, captures and lost transactions."""
 
 
 @incident.command("list")

@@ -44,6 +44,7 @@ def restart(
 
     The standbys restart first, and the primary through one switchover. To lower a limit such as max_connections, the
     primary restarts in place before the standbys. After an interruption, run the command again to continue.
+    To restart one node, use `holdfast node restart NAME`.
     """
     from holdfast.cluster.ops.restart import abort_rolling_restart, restart_agents, restart_rolling
 

@@ -13,7 +13,7 @@ from holdfast.cli.output import StepPrinter, cluster_options, json_option, print
 
 @click.command()
 @cluster_options
-@click.option("--to", "target", default=None, help="Standby to promote.  [default: the most suitable one]")
+@click.option("--to", "--candidate", "target", help="Standby to promote.  [default: the most suitable one]")
 @click.option("--dry-run", is_flag=True, help="Show the steps, or why the switchover would be refused.")
 @click.option("--at", "when", default=None, help="Schedule the switchover for HH:MM or an ISO 8601 time, and exit.")
 @click.option("--cancel", is_flag=True, help="Cancel the switchover scheduled with --at.")

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli import FORMER_NAMES, main, walk_commands
+from holdfast.cli.suggestions import EQUIVALENTS
 from tests.support.project_files import ROOT
 
 COMMANDS = dict(walk_commands())
@@ -55,3 +56,28 @@ def test_commands_for_patroni_users_exist_with_their_options() -> None:
         name = max((name for name in COMMANDS if f"{line} ".startswith(f"{name} ")), key=len)
         assert not isinstance(COMMANDS[name], click.Group), line
         COMMANDS[name].make_context(name, line.removeprefix(name).split())
+
+
+@pytest.mark.parametrize(
+    ("line", "path"),
+    [
+        *EQUIVALENTS.items(),
+        ("stauts", "status"),
+        ("traffic activty", "traffic activity"),
+        ("config get work_mem", "config show"),
+    ],
+)
+def test_unknown_command_gets_a_suggestion(line: str, path: str) -> None:
+    done = CliRunner().invoke(main, line.split())
+    assert done.exit_code == 2
+    assert f"Did you mean `holdfast {path}`?" in done.output
+    assert path in COMMANDS
+
+
+@pytest.mark.parametrize("line", ["remove", "reload", "traffic history"])
+def test_unrelated_command_is_not_suggested(line: str) -> None:
+    assert "Did you mean" not in CliRunner().invoke(main, line.split()).output
+
+
+def test_switchover_accepts_the_option_of_patronictl() -> None:
+    assert COMMANDS["switchover"].make_context("switchover", ["--candidate", "n2"]).params["target"] == "n2"

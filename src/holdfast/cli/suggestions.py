@@ -1,0 +1,32 @@
+"""Suggestions for a command that does not exist. They are only printed, never run."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from difflib import get_close_matches
+
+EQUIVALENTS = {
+    "edit-config": "config edit",
+    "get": "config show",
+    "history": "incident list",
+    "kill": "traffic cancel",
+    "list": "status",
+    "locks": "traffic activity",
+    "reinit": "node reinit",
+    "show-config": "config show",
+    "terminate": "traffic cancel",
+    "topology": "status",
+}
+"""Commands by their names in ``patronictl``, and by other likely guesses."""
+
+
+def suggest_command(word: str, prefix: str, names: Collection[str]) -> str | None:
+    """Return the command that ``word`` probably means, such as ``"config show"``, or None.
+
+    ``names`` are the commands of the group in which it was sought. ``prefix`` is that group's name and a space, or
+    empty at the top level.
+    """
+    if word in EQUIVALENTS and EQUIVALENTS[word].startswith(prefix):
+        return EQUIVALENTS[word]
+    matches = get_close_matches(word, names, n=1, cutoff=0.75)
+    return prefix + matches[0] if matches else None
