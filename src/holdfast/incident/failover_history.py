@@ -334,7 +334,7 @@ _FAILOVER_TEMPLATES = {
     "pool.nearly-full": "has used {percent} % of the {size} pool connections of {user} in {database} for ten "
     "seconds ({port} port); {waiting} sessions are waiting",
     "pool.recovered": "has free pool connections for {user} in {database} again ({port} port)",
-    "outcomes.unknown": "reported transactions interrupted by a server failure: {unknown} with an unknown outcome, "
+    "outcomes.unknown": "reported transactions that lost their server connection: {unknown} with an unknown outcome, "
     "{rolled_back} rolled back",
     "session.cancelled": "cancelled a statement of {user} in {database} after {elapsed_ms} ms: {statement}"
     "{blocked_sessions}",
