@@ -526,8 +526,8 @@ def test_doctor_reaches_every_process(running: Running) -> None:
     subjects = {(result["code"], result["subject"]) for result in results}
     for node in ("n1", "n2", "n3"):
         assert {("agent", node), ("connection", f"{node} PostgreSQL"), ("postgresql_programs", node)} <= subjects
-    assert [r["status"] for r in results if r["code"] == "holdfast_versions"] == ["passed"]
-    assert len([r for r in results if r["code"] == "open_files" and r["status"] != "unknown"]) >= 4
+    assert [r["severity"] for r in results if r["code"] == "holdfast_versions"] == ["passed"]
+    assert len([r for r in results if r["code"] == "open_files" and r["severity"] != "unknown"]) >= 4
 
 
 def test_variable_and_agent_file_select_the_same_cluster(running: Running) -> None:
