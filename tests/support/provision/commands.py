@@ -36,7 +36,7 @@ ROUTINE = (
     ("! incident lost sql", "no report with salvaged rows"),
     ("! incident lost reconcile --ledger ledger.csv --key id", "no rows were lost"),
     ("incident outcome $(cat xid) --epoch $(cat epoch)", "committed"),
-    ("check tuning", "0 warnings"),
+    ("check tuning", r"no problem was found|total: (?!.*(error|warning))"),
     ("traffic activity --at 03:10", "Activity from"),
     ("! traffic cancel pg-prod-01:1:0123456789ab --yes", "has ended or changed"),
     ("traffic queries", "recently slower"),
