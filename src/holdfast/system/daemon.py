@@ -29,6 +29,11 @@ def handle_sighup(callback: Callable[[], object]) -> None:
 
 
 def get_own_command() -> list[str]:
+    """Return the command that starts this program again, in the version that is installed now."""
+    script = os.path.abspath(sys.argv[0])
+    if sys.orig_argv[1:] == sys.argv and os.access(script, os.X_OK):
+        # After an upgrade, the script can name another environment than this process's.
+        return [script, *sys.argv[1:]]
     return [sys.executable, *sys.orig_argv[1:]]
 
 
@@ -40,7 +45,8 @@ def reexecute() -> NoReturn:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # inherited, until the new program has called `defer_sighup`
     sys.stdout.flush()
     sys.stderr.flush()
-    os.execv(sys.executable, get_own_command())
+    command = get_own_command()
+    os.execv(command[0], command)
 
 
 def reap_inherited_children() -> None:
