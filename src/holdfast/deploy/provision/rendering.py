@@ -11,6 +11,7 @@ from holdfast.dcs.etcd_version import SECURE_RELEASES
 from holdfast.deploy.provision.types import OPERATOR, READER, Host, Inventory
 from holdfast.system.security.pki import IssuedCertificate
 
+SERVICES = ("agent", "etcd", "proxy", "vip", "witness")
 SECRETS = (
     "api-token",
     "auth-token",
@@ -53,15 +54,28 @@ def render_host(
         config["holdfast.toml"] = _render("holdfast.toml", inventory, host)
     if host in inventory.proxy_hosts:
         services += ["proxy"] if inventory.vip is None else ["vip", "proxy"]
-    files = {"install.sh": _render("install.sh", inventory, host, services=services, secure_releases=SECURE_RELEASES)}
+    drop_ins = {
+        f"systemd/holdfast-{service}.service.d/10-init.conf": _render("unit-drop-in", inventory, host, service=service)
+        for service in services
+        if service in ("agent", "proxy")
+    }
+    script = _render(
+        "install.sh", inventory, host, services=services, drop_ins=drop_ins, secure_releases=SECURE_RELEASES
+    )
+    files = {"install.sh": script, **drop_ins}
     for service in services:
         name = "etcd.env" if service == "etcd" else f"{service}.toml"
         directory = "vip" if service == "vip" else "config"
         files[f"{directory}/{name}"] = _render(name, inventory, host)
-        files[f"systemd/holdfast-{service}.service"] = _render("unit", inventory, host, service=service)
+        files[f"systemd/holdfast-{service}.service"] = render_unit(service)
     if "vip" in services:
         files["vip/ca.crt"] = tls["ca.crt"]
     return files | {f"config/{name}": text for name, text in config.items()}
+
+
+def render_unit(service: str) -> str:
+    """Return the systemd unit of one of `SERVICES`, which is the same on every host."""
+    return _TEMPLATES.get_template("unit.j2").render(service=service)
 
 
 def render_client(

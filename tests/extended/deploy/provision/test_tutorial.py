@@ -96,7 +96,7 @@ def test_systemd_accepts_the_units(workstation: Workstation) -> None:
         pytest.skip("systemd is not installed")
     workstation.run("cp -a cluster copy; holdfast init copy --add --witness w1=10.0.5.10@d")
     for host in (FIRST, "w1"):
-        assert workstation.run(f"systemd-analyze verify copy/hosts/{host}/systemd/* 2>&1") == ""
+        assert workstation.run(f"systemd-analyze verify copy/hosts/{host}/systemd/*.service 2>&1") == ""
 
 
 def test_doctor_checks_every_certificate_and_finds_no_fault(workstation: Workstation) -> None:

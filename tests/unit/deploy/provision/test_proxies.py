@@ -34,7 +34,7 @@ def test_proxy_hosts_get_only_the_credentials_of_a_proxy(tmp_path: Path) -> None
     for name in ("app1", "app3"):
         assert {path.name for path in tmp_path.glob(f"hosts/{name}/*/*")} == {
             *("auth-token", "ca.crt", "etcd-proxy", "proxy.crt", "proxy.key", "proxy.toml", "read-token"),
-            "holdfast-proxy.service",
+            *("holdfast-proxy.service", "holdfast-proxy.service.d"),
         }
     assert not list(tmp_path.glob("hosts/pg*/*/*proxy.*"))
     assert "app1" not in (tmp_path / "operator/holdfast.toml").read_text()
