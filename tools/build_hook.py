@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import tempfile
@@ -12,7 +13,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from tools.compile import CompileError, compile_modules
+from tools.compile import MODULES, CompileError, compile_modules, compiled_name
 
 
 class CompileHook(BuildHookInterface):  # type: ignore[misc]
@@ -24,16 +25,22 @@ class CompileHook(BuildHookInterface):  # type: ignore[misc]
         self._scratch = tempfile.TemporaryDirectory()
         if version == "editable":
             return
-        root = Path(self._scratch.name, "src")
-        shutil.copytree(Path(self.root, "src"), root, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
         try:
-            extensions = compile_modules(root)
+            root = self._provide_extensions()
         except CompileError as error:
             self.app.display_warning(f"could not compile the proxy, so it will use several times the CPU time: {error}")
             return
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
-        build_data["force_include"] |= {str(path): str(path.relative_to(root)) for path in extensions}
+        build_data["force_include"] |= {str(root / name): name for name in map(compiled_name, MODULES)}
+
+    def _provide_extensions(self) -> Path:
+        if cached := os.environ.get("HOLDFAST_EXTENSIONS_DIR"):  # set by packaging/build
+            return Path(cached)
+        root = Path(self._scratch.name, "src")
+        shutil.copytree(Path(self.root, "src"), root, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+        compile_modules(root)
+        return root
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self._scratch.cleanup()

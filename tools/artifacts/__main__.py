@@ -1,0 +1,34 @@
+"""Build an artifact from this clone, and print its path as the last line. Nothing is installed or uploaded."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from pathlib import Path
+
+from tools.artifacts.deb import build_deb
+from tools.artifacts.steps import ROOT, BuildError
+from tools.artifacts.wheel import build_wheel
+from tools.launcher.environment import LauncherError
+
+
+def main() -> None:
+    common = argparse.ArgumentParser(add_help=False)
+    common.add_argument("--output", type=Path, default=ROOT / "dist", metavar="DIR", help="default: dist in the clone")
+    common.add_argument("--version", help="use this version instead of that of the sources, such as 0.1.0+site1")
+    parser = argparse.ArgumentParser(prog="packaging/build", description=__doc__)
+    artifacts = parser.add_subparsers(required=True, metavar="ARTIFACT")
+    artifacts.add_parser("wheel", parents=[common], help="a portable compiled wheel").set_defaults(build=build_wheel)
+    artifacts.add_parser("deb", parents=[common], help="a package for this distribution").set_defaults(build=build_deb)
+    options = vars(parser.parse_args())
+    build = options.pop("build")
+    os.umask(0o022)  # the modes of the files become part of the artifact
+    try:
+        print(build(**options))
+    except (BuildError, LauncherError, OSError) as error:
+        sys.exit(f"Error: {error}")
+
+
+if __name__ == "__main__":
+    main()
