@@ -18,7 +18,7 @@ from holdfast.core.model.errors import ConfigurationError
 from holdfast.deploy.sandbox.etcd_installation import find_etcd
 from holdfast.lab.drill.hosts import namespaces
 from holdfast.lab.drill.hosts.cleanup import claim_directory, list_cgroups, remove_leftovers
-from holdfast.lab.drill.hosts.disk import PACKAGE_DIR, create_disk, list_program_paths
+from holdfast.lab.drill.hosts.disk import PACKAGE_DIR, copy_disk, create_disk, list_program_paths
 from holdfast.lab.drill.hosts.host import SUBSTITUTE_COMMAND, BootOptions, Host, ServiceManager
 from holdfast.postgres.installation import (
     ENVIRONMENT_VARIABLE,
@@ -78,12 +78,23 @@ class Bed:
         path.write_text(f"#!/bin/sh\n{script}\n")
         path.chmod(0o755)
 
-    def create_host(self, name: str, address: str, *, uses_tap: bool = False, has_services: bool = True) -> Host:
-        """Create a host with a new disk, without booting it. `NamespaceHost` describes the addresses."""
+    def create_host(
+        self, name: str, address: str, *, uses_tap: bool = False, has_services: bool = True, system: Path | None = None
+    ) -> Host:
+        """Create a host with a new disk, without booting it. `NamespaceHost` describes the addresses.
+
+        With `system`, the disk is a copy of that root directory, and has only /usr/local in common with other hosts.
+        """
         options = self._options if has_services else replace(self._options, manager=ServiceManager.NONE)
+        if system is not None:
+            path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+            options = replace(options, programs=(), environment={"PATH": path}, mounts_usr=False)
         host = Host(options, name, len(self.hosts) + 1, address, uses_tap=uses_tap, region=self.region)
         self.hosts[name] = host
-        create_disk(host.disk, options.programs, self._service_environment)
+        if system is None:
+            create_disk(host.disk, options.programs, self._service_environment)
+        else:
+            copy_disk(host.disk, system)
         return host
 
     def add_host(self, name: str, address: str, *, has_services: bool = True) -> Host:

@@ -68,11 +68,8 @@ def create_disk(disk: Path, programs: Iterable[Path], environment: Mapping[str, 
         _write(disk / "etc/passwd", "".join(f"{name}:x:{os.geteuid()}:{os.getegid()}::/:\n" for name in _ACCOUNTS))
         _write(disk / "etc/group", "".join(f"{name}:x:{os.getegid()}:\n" for name in _ACCOUNTS))
     shutil.copy("/etc/os-release", disk / "etc")
-    _write(disk / "etc/machine-id", "")
     _write(disk / "etc/pam.d/other", _PAM_RULES)
-    _write(disk / "etc/hosts", "127.0.0.1 localhost\n")
-    for name in _MASKED_SERVICES:
-        (disk / UNIT_DIR / f"{name}.service").symlink_to("/dev/null")
+    _prepare_first_boot(disk)
     variables = " ".join(f'"{name}={value}"' for name, value in environment.items())
     _write(disk / "etc/systemd/system.conf", f"[Manager]\nDefaultEnvironment={variables}\n")
     if any(path.parts[1] in ("home", "root") for path in programs):
@@ -80,6 +77,20 @@ def create_disk(disk: Path, programs: Iterable[Path], environment: Mapping[str, 
         _write(disk / "etc/tmpfiles.d/provision.conf", "d /root 0755\n")
         for service in ("proxy", "vip", "witness"):
             write_drop_in(disk, service, "programs", "[Service]\nProtectHome=read-only\n")
+
+
+def copy_disk(disk: Path, system: Path) -> None:
+    """Create the root directory of a host as a copy of the operating system in `system`."""
+    subprocess.run(["install", "-d", disk], check=True)
+    subprocess.run(["cp", "--archive", "--no-target-directory", system, disk], check=True)
+    _prepare_first_boot(disk)
+
+
+def _prepare_first_boot(disk: Path) -> None:
+    _write(disk / "etc/machine-id", "")
+    _write(disk / "etc/hosts", "127.0.0.1 localhost\n")
+    for name in _MASKED_SERVICES:
+        (disk / UNIT_DIR / f"{name}.service").symlink_to("/dev/null")
 
 
 def write_drop_in(disk: Path, service: str, name: str, text: str) -> None:

@@ -58,6 +58,8 @@ class BootOptions:
     shared: Path
     programs: Sequence[Path]
     environment: Mapping[str, str]
+    mounts_usr: bool = True
+    """Whether the host uses /usr of this machine."""
 
 
 class Host(NamespaceHost):
@@ -112,7 +114,7 @@ class Host(NamespaceHost):
         if self._options.manager is ServiceManager.SYSTEMD:
             return self._build_systemd_script()
         options = self._options
-        commands = [["mount", "--rbind", "-o", "ro", "/usr", "usr"]]
+        commands = [["mount", "--rbind", "-o", "ro", "/usr", "usr"]] if options.mounts_usr else []
         commands.append(["mount", "--bind", str(options.shared), f".{SHARED_DIR}"])
         for path in options.programs:
             commands.append(["mkdir", "-p", f".{path}"] if path.is_dir() else ["touch", f".{path}"])
@@ -139,7 +141,8 @@ class Host(NamespaceHost):
             "--capability=CAP_NET_ADMIN",  # for a virtual address in the host's own network namespace
             *(f"--bind-ro={path}" for path in options.programs),
         ]
-        lines.append("mount --bind -o ro /usr usr")
+        if options.mounts_usr:
+            lines.append("mount --bind -o ro /usr usr")
         lines.append("mount -t tmpfs tmpfs /run")  # systemd-nspawn leaves files there when it is killed
         return "\n".join([*lines, shlex.join(nspawn)])
 
