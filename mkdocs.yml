@@ -34,6 +34,7 @@ nav:
   - Administration:
       - admin/index.md
       - Set up:
+          - admin/installation.md
           - admin/setup.md
           - admin/one-address.md
           - admin/sizing.md

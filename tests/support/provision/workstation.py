@@ -22,11 +22,14 @@ from holdfast.lab.drill.hosts.bed import Bed, open_bed
 from holdfast.lab.drill.hosts.namespaces import private_network
 from tests.support.installations import any_bin_dir
 from tests.support.project_files import ROOT
+from tests.support.regions import read_commands
 
 DEADLINE_S = 300
 WORKSTATION = "workstation"
 TUTORIAL = (ROOT / "docs/tutorial/three-hosts.md").read_text()
-INSTALL, *STEPS = re.findall(r"```sh\n(.*?)```", TUTORIAL, re.DOTALL)
+(INSTALL_WHEEL,) = read_commands("admin/installation.md", "The wheel")
+INSTALL_ON_HOST, INSTALL_ON_WORKSTATION, *STEPS = re.findall(r"```sh\n(.*?)```", TUTORIAL, re.DOTALL)
+HOSTS = dict(re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \|", TUTORIAL, re.MULTILINE))
 _EXPORTS = "".join(re.findall(r"^export .*\n", "".join(STEPS), re.MULTILINE))
 # Unlike the tutorial's connection string, these can be overridden one at a time.
 _EXPORTS += "export PGHOST=10.0.1.10,10.0.2.10,10.0.3.10 PGPORT=6432\n"
@@ -34,7 +37,6 @@ _EXPORTS += "export PGSSLMODE=verify-full PGSSLROOTCERT=$PWD/cluster/operator/ca
 _PROGRAMS = {
     "ssh": 'host=${1#root@}; shift; exec "on-$host" "$*"',
     "scp": '[ "$1" = -r ] && tar -C "$(dirname "$2")" -c "$(basename "$2")" | ssh "${3%:}" tar -x',
-    "python3": f'exec {sys.base_prefix}/bin/python3.{sys.version_info.minor} "$@"',
 }
 
 
@@ -99,16 +101,25 @@ def install_holdfast(
             shutil.copytree(wheels, bed.shared / "wheels")
             shutil.copy(Path(__file__).with_name("probe.py"), bed.shared)
             (bed.shared / "bin/holdfast").unlink()
-            for name, script in _PROGRAMS.items():
-                bed.install_script(name, script)
+            bed.install_script("python3", f'exec {sys.base_prefix}/bin/python3.{sys.version_info.minor} "$@"')
             for name, address in addresses.items():
-                host = bed.add_host(name, address, has_services=name not in workstations)
-                bed.install_script(f"on-{name}", f'exec {shlex.join(host.build_shell_command())} "$1"')
-            bed.hosts[WORKSTATION].run(f"cd /usr/local/wheels\nexport PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD\n{INSTALL}")
+                bed.add_host(name, address, has_services=name not in workstations)
+            install_ssh(bed)
+            bed.hosts[WORKSTATION].run(
+                f"cd /usr/local/wheels\nexport PIP_NO_INDEX=1 PIP_FIND_LINKS=$PWD\n{INSTALL_WHEEL}"
+            )
             try:
                 yield bed
             finally:
                 print(bed.format_logs(120))
+
+
+def install_ssh(bed: Bed) -> None:
+    """Provide substitutes for ``ssh`` and ``scp``, which reach the current boot of each host from a workstation."""
+    for name, script in _PROGRAMS.items():
+        bed.install_script(name, script)
+    for name, host in bed.hosts.items():
+        bed.install_script(f"on-{name}", f'exec {shlex.join(host.build_shell_command())} "$1"')
 
 
 def _build_wheels(directory: Path) -> None:

@@ -1,4 +1,4 @@
-"""The three-host tutorial, executed as written with an installed wheel. The tests share its cluster."""
+"""The three-host tutorial, with a wheel in place of the Debian package. The tests share its cluster."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ from holdfast.system.security.pki import CertificateAuthority
 from tests.support.project_files import ROOT
 from tests.support.provision import commands
 from tests.support.provision.workstation import (
-    INSTALL,
+    HOSTS,
+    INSTALL_ON_HOST,
+    INSTALL_ON_WORKSTATION,
     STEPS,
-    TUTORIAL,
     WORKSTATION,
     Workstation,
     install_holdfast,
@@ -34,11 +35,10 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="the installation switches between the users root and postgres"),
 ]
 
-HOSTS = dict(re.findall(r"^\| `([\w-]+)` \| ([\d.]+) \|", TUTORIAL, re.MULTILINE))
 FIRST, ADDRESS = next(iter(HOSTS.items()))
 ADDED = "pg-prod-04"
 PSQL = "PGPASSWORD=change-me psql -U app -Atc"
-INSTALL_PYRAGE = "/usr/local/lib/holdfast/bin/pip install --no-index /usr/local/wheels/pyrage-*.whl"
+INSTALL_PYRAGE = "/usr/local/lib/holdfast/*/bin/pip install --no-index /usr/local/wheels/pyrage-*.whl"
 OPERATOR, READER, FOREIGN = "cluster/operator", "cluster/reader", "/usr/local/foreign"
 PUT = {"key": b64encode(b"/holdfast/main/intruder").decode(), "value": ""}
 KILL_ETCD = "systemctl kill --signal=KILL holdfast-etcd; systemctl stop holdfast-etcd"
@@ -80,7 +80,7 @@ def run_commands(workstation: Workstation, lines: Sequence[tuple[str, str]]) -> 
 
 
 def test_tutorial_needs_at_most_ten_commands_and_serves(workstation: Workstation) -> None:
-    lines = "".join([INSTALL, *STEPS]).splitlines()
+    lines = "".join([INSTALL_ON_HOST, INSTALL_ON_WORKSTATION, *STEPS]).splitlines()
     assert next(number for number, line in enumerate(lines, 1) if "holdfast status" in line) <= 10
     assert len({address.rpartition(".")[0] for address in HOSTS.values()}) == 3
     status = workstation.wait_until_healthy()

@@ -1,0 +1,252 @@
+"""The manual's installation, upgrade and removal on minimal Debian systems. The tests use one cluster in order."""
+
+from __future__ import annotations
+
+import json
+import platform
+import re
+import shutil
+import subprocess
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from holdfast import __version__
+from tests.support.project_files import ROOT
+from tests.support.provision.debian import boot_debian
+from tests.support.provision.workstation import (
+    DEADLINE_S,
+    HOSTS,
+    INSTALL_ON_HOST,
+    INSTALL_ON_WORKSTATION,
+    STEPS,
+    WORKSTATION,
+    Workstation,
+)
+from tests.support.regions import read_commands
+from tools.debian_root import SUITE, find_missing_prerequisite
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(3600)]  # the first run compiles the proxy
+
+OLD = __version__
+NEW = f"{__version__}+next"
+INSTALL_UPGRADE, RESTART = read_commands("admin/installation.md", "Upgrading")
+PURGE, RESUME = read_commands("admin/installation.md", "Removing")
+PSQL = "PGPASSWORD=change-me psql -U app -Atc"
+READ_POSTMASTER_PID = "head -1 /var/lib/holdfast/data/postmaster.pid"
+READ_SERVICE_PIDS = "systemctl show --property=MainPID holdfast-agent holdfast-etcd holdfast-proxy"
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]:
+    if reason := find_missing_prerequisite():
+        pytest.skip(reason)
+    if platform.freedesktop_os_release().get("VERSION_CODENAME") != SUITE:
+        pytest.skip(f"the package must be built on Debian {SUITE}")
+    output = tmp_path_factory.mktemp("dist")
+
+    def build(*options: str) -> Path:
+        printed = subprocess.check_output([ROOT / "packaging/build", "deb", "--output", output, *options], text=True)
+        return Path(printed.splitlines()[-1])
+
+    yield {OLD: build(), NEW: build("--version", NEW)}
+    shutil.rmtree(output)
+
+
+@pytest.fixture(scope="module")
+def workstation(packages: dict[str, Path]) -> Iterator[Workstation]:
+    with boot_debian(packages[OLD]) as bed:
+        workstation = Workstation(bed)
+        for text in run_on_hosts(workstation, "command -v holdfast python3 etcd psql || true"):
+            assert text == ""
+        distribute(workstation, packages[OLD])
+        run_on_hosts(workstation, INSTALL_ON_HOST)
+        assert run_on_hosts(workstation, "systemctl list-units --no-legend 'holdfast-*'") == [""] * 3
+        bed.hosts[WORKSTATION].run(INSTALL_ON_WORKSTATION)
+        bed.hosts[WORKSTATION].run("".join(STEPS))
+        workstation.run(f"{PSQL} 'create table writes (id uuid)'")
+        yield workstation
+
+
+def distribute(workstation: Workstation, package: Path) -> None:
+    for host in workstation.bed.hosts.values():
+        host.run("rm -f holdfast_*.deb")
+        shutil.copy(package, host.path("/root"))
+
+
+def run_on_hosts(workstation: Workstation, script: str) -> list[str]:
+    return [workstation.bed.hosts[name].run(script) for name in HOSTS]
+
+
+def read_running_versions(workstation: Workstation) -> set[str]:
+    processes = "".join(run_on_hosts(workstation, "pgrep -af ^/usr/lib/holdfast/"))
+    return set(re.findall(r"^\d+ /usr/lib/holdfast/(?:versions/)?([^-/]+)", processes, re.MULTILINE))
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+@dataclass
+class Writer:
+    """A client of one proxy that is nearly always in a transaction."""
+
+    address: str
+    duration_s: float
+    acknowledged: list[str] = field(default_factory=list)
+    aborted: dict[str, str] = field(default_factory=dict)
+    """The error of each row whose transaction had begun."""
+
+    def run(self, stop: threading.Event) -> None:
+        dsn = f"host={self.address} port=6432 user=app password=change-me sslmode=require"
+        while not stop.wait(0.05):
+            with suppress(psycopg.OperationalError), closing(psycopg.connect(dsn, autocommit=True)) as connection:
+                while not stop.is_set():
+                    self._write(connection)
+
+    def _write(self, connection: psycopg.Connection) -> None:
+        row = str(uuid.uuid4())
+        connection.execute("BEGIN")  # a restarting proxy closes its clients here
+        try:
+            connection.execute("INSERT INTO writes SELECT %s::uuid FROM pg_sleep(%s)", (row, self.duration_s))
+            connection.execute("COMMIT")
+        except psycopg.Error as error:
+            self.aborted[row] = str(error)
+            raise
+        self.acknowledged.append(row)
+
+
+def wait_for_commits(writers: list[Writer]) -> None:
+    counts = [(writer, len(writer.acknowledged)) for writer in writers]
+    wait_until(lambda: all(len(writer.acknowledged) > count for writer, count in counts))
+
+
+@contextmanager
+def verified_load(workstation: Workstation) -> Iterator[list[Writer]]:
+    """Write through every proxy during the block, and check that each acknowledged row exists exactly once."""
+    workstation.run(f"{PSQL} 'truncate writes'")
+    writers = [Writer(address, duration_s) for address in HOSTS.values() for duration_s in (0.02, 0.2, 2.0)]
+    stop = threading.Event()
+    with ThreadPoolExecutor(len(writers)) as threads:
+        results = threads.map(lambda writer: writer.run(stop), writers)
+        try:
+            wait_for_commits(writers)
+            yield writers
+            wait_for_commits(writers)
+        finally:
+            stop.set()
+            list(results)
+    acknowledged = sorted(row for writer in writers for row in writer.acknowledged)
+    aborted = {row for writer in writers for row in writer.aborted}
+    print(f"{len(acknowledged)} transactions were acknowledged, and {len(aborted)} were aborted")
+    stored = workstation.run(f"{PSQL} 'table writes'").split()
+    assert sorted(row for row in stored if row not in aborted) == acknowledged
+
+
+def test_build_also_leaves_a_portable_wheel(packages: dict[str, Path]) -> None:
+    assert list(packages[OLD].parent.glob(f"pg_holdfast-{OLD}-cp3*-manylinux*.whl"))
+
+
+def test_tutorial_serves_with_a_compiled_proxy_and_without_a_compiler(workstation: Workstation) -> None:
+    status = workstation.wait_until_healthy()
+    assert (status["primary"], len(status["proxies"])) == ("pg-prod-02", 3)
+    assert workstation.run(f"{PSQL} 'select count(*) from greetings'") == "2\n"
+    for host in workstation.bed.hosts.values():
+        assert host.attempt("command -v cc gcc clang pip").stdout == ""
+        assert json.loads(host.run("holdfast version --json"))["proxy_compiled"]
+    workstation.run_doctor()
+
+
+def test_package_has_units_extras_bytecode_completion_and_licenses(workstation: Workstation) -> None:
+    host = workstation.bed.hosts["pg-prod-01"]
+    assert host.run("systemd-analyze verify /usr/lib/systemd/system/holdfast-* 2>&1; dpkg --verify holdfast") == ""
+    unit = host.run("systemctl show --property=FragmentPath,RequiresMountsFor holdfast-agent")
+    assert "/lib/systemd/system/holdfast-agent.service" in unit
+    assert "/var/lib/holdfast/data" in unit
+    host.run("cd /usr/lib/holdfast/current; bin/squawk -V; bin/python -c 'import obstore, opentelemetry.sdk, pyrage'")
+    assert host.run("find /usr/lib/holdfast -type f -links 1") == ""  # root would have written missing bytecode
+    completion = "COMP_WORDS=(holdfast swit); COMP_CWORD=1; _holdfast_completion holdfast; echo $COMPREPLY"
+    assert host.run(f". /usr/share/bash-completion/completions/holdfast; {completion}") == "switchover\n"
+    assert "GNU LESSER GENERAL PUBLIC LICENSE" in host.run("cat /usr/share/doc/holdfast/copyright")
+    assert host.attempt(f"grep -rlF '{ROOT}/' /usr/lib/holdfast/unpacked").stdout == ""
+
+
+def test_upgrade_aborts_no_transaction_and_restarts_no_server(
+    workstation: Workstation, packages: dict[str, Path]
+) -> None:
+    epoch = workstation.wait_until_healthy()["epoch"]
+    postmasters = run_on_hosts(workstation, READ_POSTMASTER_PID)
+    services = run_on_hosts(workstation, READ_SERVICE_PIDS)
+    distribute(workstation, packages[NEW])
+    with verified_load(workstation) as writers:
+        for command in INSTALL_UPGRADE.splitlines():
+            workstation.run(command)
+        assert run_on_hosts(workstation, READ_SERVICE_PIDS) == services
+        assert read_running_versions(workstation) == {OLD}
+        workstation.run(RESTART)
+    assert [writer.aborted for writer in writers if writer.aborted] == []
+    assert workstation.wait_until_healthy()["epoch"] == epoch
+    assert run_on_hosts(workstation, READ_POSTMASTER_PID) == postmasters
+    assert read_running_versions(workstation) == {NEW}
+
+
+def test_unused_version_is_deleted_by_the_next_installation(workstation: Workstation) -> None:
+    for listing in run_on_hosts(workstation, "dpkg-reconfigure holdfast >&2; ls /usr/lib/holdfast/versions"):
+        assert [name.partition("-")[0] for name in listing.split()] == [NEW]
+
+
+def test_failover_works_between_installation_and_restart(workstation: Workstation, packages: dict[str, Path]) -> None:
+    distribute(workstation, packages[OLD])
+    run_on_hosts(workstation, "dpkg --install holdfast_*.deb; dpkg-reconfigure holdfast")
+    # Any use of the installed version by a running service now fails.
+    run_on_hosts(workstation, "cd /usr/lib/holdfast; chmod 700 unpacked current/")
+    former = workstation.wait_until_healthy()["primary"]
+    with verified_load(workstation):
+        workstation.bed.hosts[former].run(f"kill -KILL $({READ_POSTMASTER_PID})")
+        wait_until(lambda: json.loads(workstation.attempt("holdfast status --json").stdout)["primary"] != former)
+    assert workstation.wait_until_healthy()["primary"] != former
+    workstation.run("holdfast check consistency")  # starts a worker on each node
+    refused = workstation.attempt("holdfast restart --rolling --agents")
+    assert "would not start" in refused.stdout + refused.stderr
+    assert read_running_versions(workstation) == {NEW}
+    run_on_hosts(workstation, "cd /usr/lib/holdfast; chmod 755 unpacked current/")
+
+
+def test_removal_is_refused_while_the_services_run(workstation: Workstation) -> None:
+    host = workstation.bed.hosts["pg-prod-01"]
+    read_state = f"{READ_POSTMASTER_PID}; {READ_SERVICE_PIDS}; holdfast --version; dpkg-query --show"
+    before = host.run(read_state)
+    refused = host.attempt("apt-get purge -y --autoremove holdfast")
+    assert refused.returncode != 0
+    assert "cannot remove Holdfast while it is running" in refused.stdout + refused.stderr
+    assert host.run(read_state) == before
+
+
+def test_purge_keeps_everything_that_the_cluster_needs_to_resume(workstation: Workstation) -> None:
+    primary = workstation.wait_until_healthy()["primary"]
+    read_rows = f"{PSQL} 'table greetings' -c 'select id from writes order by id'"
+    rows = workstation.run(read_rows)
+    stop, purge = PURGE.splitlines()
+    read_files = "find /etc/holdfast /var/lib/holdfast* -printf '%p %u %g %m %s %T@\\n' | sort"
+    for name in sorted(HOSTS, key=lambda name: name == primary):
+        host = workstation.bed.hosts[name]
+        host.run(stop)
+        files = host.run(read_files)
+        host.run(purge)
+        assert host.run(read_files) == files
+        assert host.run("find /usr /etc/systemd/system/*.wants -xdev -name '*holdfast*'") == ""
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(lambda name: workstation.bed.hosts[name].run(RESUME), HOSTS))
+    workstation.wait_until_healthy()
+    assert workstation.run(read_rows) == rows
