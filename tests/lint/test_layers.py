@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import pytest
-from importlinter.cli import lint_imports
+import subprocess
+import sys
 
 from tests.support.project_files import ROOT
 
 
-def test_imports_follow_layer_contracts(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(ROOT)
-    status = lint_imports(config_filename="pyproject.toml", no_cache=True, no_logo=True)
-    assert status == 0, capsys.readouterr().out
+def test_imports_follow_layer_contracts() -> None:
+    # In this process, the linter would disable every existing logger for the tests that follow.
+    script = "from importlinter.cli import lint_imports_command as main; main()"
+    command = [sys.executable, "-c", script, "--config=pyproject.toml", "--no-cache"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
