@@ -31,11 +31,13 @@ nav:
       - tutorial/quick-start.md
       - tutorial/first-failover.md
       - tutorial/three-hosts.md
+      - tutorial/kubernetes.md
   - Administration:
       - admin/index.md
       - Set up:
           - admin/setup.md
           - admin/one-address.md
+          - admin/kubernetes.md
           - admin/sizing.md
           - admin/adoption.md
           - admin/patroni.md

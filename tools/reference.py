@@ -34,6 +34,7 @@ from holdfast.core.config.settings import ClientApiSettings, NodeSettings, Proxy
 from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
 from holdfast.core.model.api_version import API_PREFIX
 from holdfast.health.checks.metrics import FINDING_METRICS
+from holdfast.health.export.rendering import ExportOptions, render_shared_files
 from holdfast.health.response.metrics import RESPONSE_METRICS
 from holdfast.health.statistics.metrics import STATISTICS_METRICS
 from holdfast.proxy.peers import create_peer_route
@@ -322,6 +323,9 @@ def main() -> int:
         "docs/reference/settings.md": render_settings_page(),
         "docs/reference/commands.md": render_commands_page(),
         "docs/reference/metrics.md": render_metrics_page(),
+        "packaging/helm/holdfast/files/holdfast-rules.yml": render_shared_files({}, ExportOptions())[
+            "holdfast-rules.yml"
+        ],
         **render_api_pages(),
     }
     for name, text in pages.items():

@@ -82,6 +82,7 @@ _COMMANDS = {
     "incident lost": ".lost:lost",
     "incident outcome": ".outcome:outcome",
     "init": ".init:init",
+    "kubernetes": ".kubernetes:kubernetes",
     "lab drill": ".drill:drill",
     "lab rules": ".rules:rules",
     "lab sim": ".sim:sim",

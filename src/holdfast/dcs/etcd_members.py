@@ -50,6 +50,10 @@ class EtcdMembers:
         """Add a member that does not count for the quorum, so that its failure to start does no harm."""
         await self._change("cluster/member/add", {"peerURLs": [peer_url], "isLearner": True})
 
+    async def add_voter(self, peer_url: str) -> None:
+        """Add a member that counts at once. Only as the third or fifth does it leave the quorum's size unchanged."""
+        await self._change("cluster/member/add", {"peerURLs": [peer_url]})
+
     async def promote(self, member: EtcdMember) -> None:
         await self._change("cluster/member/promote", {"ID": member.id})
 

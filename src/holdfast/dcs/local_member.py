@@ -136,7 +136,7 @@ async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str)
     variables = {}
     if entry.is_learner or not entry.name:
         write_durably(joined_epoch, str(await _read_forced_epoch(settings, cluster, members)), None)
-        variables = _prepare_to_join(local, entry, members)
+        variables = prepare_to_join(local, entry, members)
     remove_durably(local.data_dir / _NOT_A_MEMBER)
     return variables
 
@@ -200,7 +200,7 @@ async def _wait_for_change(
         await dcs.close()
 
 
-def _prepare_to_join(local: LocalMember, entry: EtcdMember, members: Sequence[EtcdMember]) -> dict[str, str]:
+def prepare_to_join(local: LocalMember, entry: EtcdMember, members: Sequence[EtcdMember]) -> dict[str, str]:
     """Set aside the data of an earlier membership, and return the variables with which etcd joins ``members``."""
     joined = local.data_dir / _JOINED_ID
     has_joined = joined.exists() and joined.read_text() == entry.id

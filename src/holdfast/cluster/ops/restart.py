@@ -280,7 +280,7 @@ async def _run_step(
         await _check_quorum(cluster, step.node)
     await record_audit_event(cluster, "restart.requested", node=step.node, method=step.method.value)
     if step.method is RestartMethod.SWITCHOVER:
-        await _wait_for_switchover_target(cluster)
+        await wait_for_switchover_target(cluster)
         progress(await switch_over(cluster, None))
     else:
         await _request_restart(cluster, step.node, role="standby" if is_standby else "primary")
@@ -292,7 +292,7 @@ async def _run_step(
     progress(f"{step.node} runs PostgreSQL {status.server_version}{pending}")
 
 
-async def _wait_for_switchover_target(cluster: ClusterClient) -> None:
+async def wait_for_switchover_target(cluster: ClusterClient) -> None:
     """Give the primary's agent time to see that the last standby is back. The switchover reports a lasting refusal."""
 
     async def is_eligible() -> bool:

@@ -660,6 +660,16 @@ class UpgradeCopyTimeouts:
 
 
 @dataclass(frozen=True, slots=True)
+class KubernetesTimeouts:
+    """Limits of the Helm chart's Jobs and pods. They are not settings."""
+
+    poll_interval_s: ClassVar[int] = 1
+    request_timeout_s: ClassVar[int] = 30
+    api_outage_timeout_s: ClassVar[int] = 300
+    """Time for which a request is repeated while the API server is unavailable."""
+
+
+@dataclass(frozen=True, slots=True)
 class RegionCommandTimeouts:
     """Limits of ``holdfast region``. They are not settings."""
 

@@ -39,7 +39,7 @@ class SuppliedCertificates:
         path, key_path = (self._directory / f"{common_name}.{suffix}" for suffix in ("crt", "key"))
         try:
             issued = IssuedCertificate(path.read_text(), key_path.read_text())
-            names = _list_alternative_names(issued)
+            names = list_alternative_names(issued)
         except (OSError, ValueError) as error:
             raise ConfigurationError(f"cannot use {path} ({error}): {_HINT}") from error
         if addresses and not names:  # etcd does not fall back to the common name
@@ -56,7 +56,7 @@ def find_member_name(members: Iterable[IssuedCertificate], others: Iterable[Issu
 
 
 def lists_ip_address(issued: IssuedCertificate, address: str) -> bool:
-    names = _list_alternative_names(issued)
+    names = list_alternative_names(issued)
     return any(isinstance(name, x509.IPAddress) and str(name.value) == address for name in names)
 
 
@@ -70,10 +70,10 @@ def may_be_member(issued: IssuedCertificate, member_name: str | None) -> bool:
 
 
 def _list_dns_names(issued: IssuedCertificate) -> set[str]:
-    return {name.value for name in _list_alternative_names(issued) if isinstance(name, x509.DNSName)}
+    return {name.value for name in list_alternative_names(issued) if isinstance(name, x509.DNSName)}
 
 
-def _list_alternative_names(issued: IssuedCertificate) -> list[x509.GeneralName]:
+def list_alternative_names(issued: IssuedCertificate) -> list[x509.GeneralName]:
     values = (
         extension.value for extension in x509.load_pem_x509_certificate(issued.certificate_pem.encode()).extensions
     )

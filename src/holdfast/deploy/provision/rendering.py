@@ -76,6 +76,12 @@ def render_client_settings(inventory: Inventory, name: str) -> str:
     return _render("holdfast.toml", inventory, None, is_reader=name == READER)
 
 
+def render_etcd_environment(inventory: Inventory, host: Host) -> dict[str, str]:
+    """Return the variables in a host's ``etcd.env``."""
+    lines = _render("etcd.env", inventory, host).splitlines()
+    return dict(line.split("=", 1) for line in lines if line.startswith("ETCD_"))
+
+
 def render_tls(ca_pem: str, issued: IssuedCertificate, stem: str = "tls") -> dict[str, str]:
     return {"ca.crt": ca_pem, f"{stem}.crt": issued.certificate_pem, f"{stem}.key": issued.key_pem}
 

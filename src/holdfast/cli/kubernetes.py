@@ -1,0 +1,107 @@
+"""The hidden ``holdfast kubernetes``, which only the Helm chart runs."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from contextlib import aclosing
+from pathlib import Path
+
+import click
+
+from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.exit_status import run_async
+from holdfast.cli.output import StepPrinter
+
+_DEFAULT_HBA = ["hostssl all all all scram-sha-256"]
+
+
+@click.group(hidden=True)
+def kubernetes() -> None:
+    """Run a step of the Helm chart."""
+
+
+@kubernetes.command()
+def prepare() -> None:
+    """Check the values, create the Secrets, and remove surplus members."""
+    from holdfast.api.client import ClusterClient
+    from holdfast.deploy.kubernetes.api_server import ApiServer
+    from holdfast.deploy.kubernetes.jobs import ReleaseJobs, check_values
+    from holdfast.deploy.kubernetes.pods import CONFIG_DIRECTORY, read_release
+
+    release = read_release()
+    check_values(release, {path.name: read_config(path) for path in CONFIG_DIRECTORY.glob("*.toml")})
+
+    async def run(cluster: ClusterClient) -> None:
+        async with aclosing(ApiServer(release.namespace)) as api:
+            await ReleaseJobs(release, api, cluster, StepPrinter()).prepare()
+
+    run_with_cluster(run, discover=False)
+
+
+@kubernetes.command()
+@click.pass_context
+def apply(ctx: click.Context) -> None:
+    """Update the volumes, the members and the pods, and then run `holdfast apply`."""
+    from holdfast.api.client import ClusterClient
+    from holdfast.cli.apply import apply as apply_file
+    from holdfast.cluster.ops.cluster_config import read_config as read_cluster_config
+    from holdfast.deploy.kubernetes.api_server import ApiServer
+    from holdfast.deploy.kubernetes.jobs import ReleaseJobs
+    from holdfast.deploy.kubernetes.pods import read_release
+
+    release = read_release()
+    declaration = dict(release.declaration)
+
+    async def run(cluster: ClusterClient) -> None:
+        async with aclosing(ApiServer(release.namespace)) as api:
+            await ReleaseJobs(release, api, cluster, StepPrinter()).update_pods()
+        if not (await read_cluster_config(cluster)).config.hba:  # the default must not widen restored rules
+            declaration.setdefault("hba", _DEFAULT_HBA)
+
+    run_with_cluster(run, discover=False)
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "values.json")
+        path.write_text(json.dumps(declaration))
+        _invoke(ctx, apply_file, str(path), "--restart")
+
+
+@kubernetes.command()
+@click.pass_context
+def bootstrap(ctx: click.Context) -> None:
+    """Restore a backup, or ask the agent to create the cluster, if that is this pod's task."""
+    from holdfast.agent.bootstrap_request import REQUEST_FILE
+    from holdfast.cli.restore import restore
+    from holdfast.core.config.settings import NodeSettings, parse_settings
+    from holdfast.deploy.kubernetes.pods import CONFIG_DIRECTORY, may_create_database, read_release
+    from holdfast.system.files import make_directory, write_durably
+
+    path = CONFIG_DIRECTORY / "agent.toml"
+    settings = parse_settings(read_config(path), NodeSettings, str(path))
+    if not run_with_cluster(lambda cluster: may_create_database(settings, cluster, StepPrinter()), discover=False):
+        return
+    release = read_release()
+    if release.restore_source:
+        _invoke(ctx, restore, f"--config={path}", f"--from={CONFIG_DIRECTORY}/restore.toml", *release.restore_options)
+    else:
+        make_directory(settings.node.state_dir, None)
+        write_durably(settings.node.state_dir / REQUEST_FILE, "", None)
+
+
+@kubernetes.command()
+def etcd() -> None:
+    """Run this pod's etcd member, after replacing it if its volume is new."""
+    from holdfast.core.config.settings import parse_client_settings
+    from holdfast.deploy.kubernetes.pods import CONFIG_DIRECTORY, prepare_etcd
+    from holdfast.system.logging_setup import configure_process_logs
+
+    path = CONFIG_DIRECTORY / "holdfast.toml"
+    settings = parse_client_settings(read_config(path), path)
+    configure_process_logs()
+    os.execvpe("etcd", ["etcd"], run_async(prepare_etcd(settings.cluster.name, settings.dcs, os.environ)))
+
+
+def _invoke(parent: click.Context, command: click.Command, *arguments: str) -> None:
+    with command.make_context(command.name, list(arguments), parent) as context:
+        command.invoke(context)

@@ -1,0 +1,1 @@
+"""The steps that the Helm chart runs: its two Jobs, and the start of its pods."""

@@ -1,0 +1,233 @@
+"""The Jobs that run before and after Helm changes a release.
+
+Every step is derived from what exists, so either Job can be killed and run again. Waiting has no time limit, because
+a restore or a clone takes as long as it takes; the next run of Helm ends a Job that still waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.client import ClusterClient
+from holdfast.api.procedure.types import Progress
+from holdfast.cluster.apply.parsing import parse_declaration
+from holdfast.cluster.ops.membership import change_node
+from holdfast.cluster.ops.restart import wait_for_switchover_target
+from holdfast.cluster.ops.switchover import switch_over
+from holdfast.core.config.settings import NodeSettings, ProxySettings, parse_settings
+from holdfast.core.config.timeouts import KubernetesTimeouts
+from holdfast.core.model.cluster_state import NodeOperation
+from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.deploy.kubernetes.api_server import ApiServer, Object
+from holdfast.deploy.kubernetes.credentials import SECRET_NAMES, Secrets, plan_secrets
+from holdfast.deploy.kubernetes.rules import choose_pod_to_replace, parse_quantity, plan_state
+from holdfast.deploy.kubernetes.types import ETCD_MEMBERS, MAX_NODES, Pod, Release, ReleaseState
+
+
+def check_values(release: Release, files: Mapping[str, str]) -> None:
+    """Check the declaration and the configuration ``files``, by name. Raises `ConfigurationError`."""
+    parse_settings(files["agent.toml"], NodeSettings, "db.settings")
+    parse_settings(files["proxy.toml"], ProxySettings, "proxy.settings")
+    parse_declaration(json.dumps(release.declaration), Path("values.json"))
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseJobs:
+    """The work on one release. Methods raise `HoldfastError`, which is a `ConfigurationError` if a retry is useless."""
+
+    release: Release
+    api: ApiServer
+    cluster: ClusterClient
+    progress: Progress
+
+    async def prepare(self) -> None:
+        """Create what the pods need, and remove the members whose pods Helm is about to delete."""
+        name = self.release.name
+        claims = [*await self.api.list_claims(f"{name}-db"), *await self.api.list_claims(f"{name}-etcd")]
+        plan_state(self.release, await self._read_state(), claims)
+        existing = await self._read_secrets()
+        secrets = plan_secrets(self.release, existing, has_volumes=bool(claims))
+        await self.api.delete(f"jobs/{name}-apply", propagationPolicy="Foreground")
+        await self._wait(self._check_previous_job)
+        stored = await self._read_state()  # that Job may have recorded the cluster's creation
+        state = plan_state(self.release, stored, claims)
+        if state.nodes > self.release.node_count:
+            await self._remove_members(state.nodes)
+        for suffix, values in secrets.items():
+            changes = dict(values.items() - existing.get(suffix, {}).items())
+            if changes:
+                self.progress(f"writing the Secret {name}-{suffix}")
+                await self._write("secrets", suffix, {"stringData": changes}, exists=suffix in existing)
+        data = state.model_dump() | {"nodes": str(self.release.node_count)}
+        await self._write("configmaps", "state", {"data": data}, exists=stored is not None)
+
+    async def update_pods(self) -> None:
+        """Enlarge the volumes, add the new members and replace the outdated pods, and wait until all are ready."""
+        await self._enlarge_claims()  # first, because a full disk can be the reason for the lack of a primary
+        await self._wait(self._check_dcs)
+        if self.release.has_etcd:
+            await self._write("configmaps", "state", {"data": {"etcd": "created"}})
+        await self._wait(self._check_creation)
+        await self._write("configmaps", "state", {"data": {"database": "created"}})
+        await self._wait(self._check_rollouts)
+        await self._wait(self._add_members)
+        await self._wait(self._replace_pods)
+
+    async def _wait(self, advance: Callable[[], Awaitable[str | None]]) -> None:
+        """Call ``advance`` until it no longer returns something to wait for."""
+        shown = None
+        while True:
+            try:
+                awaited = await advance()
+            except (DcsUnavailableError, AgentUnavailableError) as error:
+                awaited = f"the cluster ({error})"
+            if awaited is None:
+                return
+            if awaited != shown:
+                self.progress(f"waiting for {awaited}")
+                shown = awaited
+            await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
+
+    async def _read_state(self) -> ReleaseState | None:
+        name = f"{self.release.name}-state"
+        record = await self.api.get(f"configmaps/{name}")
+        try:
+            return ReleaseState.model_validate(record.get("data")) if record else None
+        except ValueError as error:
+            raise ConfigurationError(f"the ConfigMap {name} is not valid: {error}. Correct or delete it") from error
+
+    async def _read_secrets(self) -> Secrets:
+        secrets = {}
+        for suffix in SECRET_NAMES:
+            if secret := await self.api.get(f"secrets/{self.release.name}-{suffix}"):
+                data = secret.get("data", {})
+                secrets[suffix] = {key: b64decode(data[key]).decode(errors="replace") for key in data}
+        return secrets
+
+    async def _write(self, resource: str, suffix: str, body: Object, *, exists: bool = True) -> None:
+        name = f"{self.release.name}-{suffix}"
+        if exists:
+            await self.api.patch(f"{resource}/{name}", body)
+            return
+        # Argo CD would prune an object with the label app.kubernetes.io/instance.
+        labels = {"app.kubernetes.io/name": "holdfast", "app.kubernetes.io/part-of": self.release.name}
+        await self.api.create(resource, {"metadata": {"name": name, "labels": labels}, **body})
+
+    async def _check_previous_job(self) -> str | None:
+        return "the previous Job to end" if await self.api.get(f"jobs/{self.release.name}-apply") else None
+
+    async def _remove_members(self, former_count: int) -> None:
+        leaving = self.release.list_pods("db", MAX_NODES)[self.release.node_count :]
+        try:
+            await self.cluster.discover()
+            if not set(leaving) & set(self.cluster.nodes):
+                return
+            if await self.cluster.require_serving_primary("remove nodes") in leaving:
+                await self._switch_over_to_remaining_node()
+            reports = await self.cluster.fetch_reports()
+            for node in sorted(
+                reports.keys() & leaving, key=lambda node: reports[node] is not None
+            ):  # failed ones first
+                self.progress(await change_node(self.cluster, NodeOperation.REMOVE, node, self.progress))
+        except HoldfastError as error:
+            raise ConfigurationError(
+                f"cannot reduce the number of nodes: {error}. Keep nodes={former_count} until the cluster is healthy"
+            ) from error
+
+    async def _switch_over_to_remaining_node(self) -> None:
+        policy = await self.cluster.read_policy()
+        reports = await self.cluster.fetch_reports()
+        targets = [node for node in self.release.nodes if policy.is_promotable(node) and reports.get(node)]
+        self.progress(await switch_over(self.cluster, (targets or self.release.nodes)[0]))
+
+    async def _enlarge_claims(self) -> None:
+        for component, size in self.release.storage.items():
+            claims = await self.api.list_claims(f"{self.release.name}-{component}")
+            pods = self.release.nodes if component == "db" else self.release.list_pods(component, ETCD_MEMBERS)
+            for name in sorted(claims.keys() & {f"data-{pod}" for pod in pods}):
+                current = claims[name]["spec"]["resources"]["requests"]["storage"]
+                if claims[name]["status"].get("phase") == "Bound" and parse_quantity(current) < parse_quantity(size):
+                    self.progress(f"enlarging {name} from {current} to {size}")
+                    change = {"spec": {"resources": {"requests": {"storage": size}}}}
+                    await self.api.patch(f"persistentvolumeclaims/{name}", change)
+
+    async def _read_pods(self) -> list[Pod]:
+        """Return the nodes' pods, and delete an outdated one that does not run, since it may never start."""
+        path = f"statefulsets/{self.release.name}-db"
+        while not _is_observed(stateful_set := await self.api.get(path)):  # noqa: ASYNC110
+            await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
+        pods = [await self.api.read_pod(node, stateful_set["status"]["updateRevision"]) for node in self.release.nodes]
+        if pod := choose_pod_to_replace(pods, None):
+            self.progress(f"replacing {pod.name}, which is not running")
+            await self.api.delete(f"pods/{pod.name}", preconditions={"uid": pod.uid})
+        return pods
+
+    async def _check_dcs(self) -> None:
+        await self.cluster.read_cluster_state()
+
+    async def _check_creation(self) -> str | None:
+        first, *_ = await self._read_pods()
+        if await self.cluster.read_cluster_state() is None:
+            return f"the cluster state: see `kubectl logs --all-containers {first.name}`"
+        return None
+
+    async def _check_rollouts(self) -> str | None:
+        """Wait for what Kubernetes replaces by itself, because a switchover needs both etcd and the proxies."""
+        await self._read_pods()
+        paths = [f"statefulsets/{self.release.name}-etcd"] if self.release.has_etcd else []
+        for path in (*paths, f"deployments/{self.release.name}-proxy"):
+            workload = await self.api.get(path)
+            counts = {workload.get("status", {}).get(key) for key in ("replicas", "updatedReplicas", "readyReplicas")}
+            if not _is_observed(workload) or counts != {workload["spec"]["replicas"]}:
+                return f"the pods of {path}"
+        return None
+
+    async def _add_members(self) -> str | None:
+        pods = await self._read_pods()
+        records = await self.cluster.node_records()
+        if not records:
+            return _describe(pods)
+        await self.cluster.discover()
+        for pod in pods:
+            if pod.name in self.cluster.nodes:
+                continue
+            if pod.name not in records:
+                return _describe([pod])
+            await self._enlarge_claims()  # a new claim has the size with which the release was installed
+            self.progress(await change_node(self.cluster, NodeOperation.ADD, pod.name, self.progress))
+        return None
+
+    async def _replace_pods(self) -> str | None:
+        pods = await self._read_pods()
+        await self.cluster.discover()
+        if (await self.cluster.read_policy()).paused and any(pod.is_outdated for pod in pods):
+            return "`holdfast resume`, because a new pod would not start PostgreSQL"
+        primary = await self.cluster.find_serving_primary()
+        pod = choose_pod_to_replace(pods, primary)
+        if pod is None or not pod.is_running:
+            unavailable = [pod for pod in pods if pod.is_terminating or not pod.is_ready]
+            if unavailable:
+                return _describe(unavailable)
+            return "a primary" if primary is None or pod is not None else None
+        if pod.name == primary:
+            await wait_for_switchover_target(self.cluster)
+            self.progress(await switch_over(self.cluster, None))
+            return f"{pod.name} to become a standby"
+        if not await self.api.evict(pod):
+            return f"the disruption budget, to replace {pod.name}"
+        return f"the replacement of {pod.name}"
+
+
+def _is_observed(workload: Object) -> bool:
+    """Return whether the status describes the current specification."""
+    return bool(workload) and workload["status"].get("observedGeneration") == workload["metadata"]["generation"]
+
+
+def _describe(pods: list[Pod]) -> str:
+    return ", ".join(f"{pod.name} ({pod.reason or 'not ready: see `holdfast status`'})" for pod in pods)

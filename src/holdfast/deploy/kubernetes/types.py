@@ -1,0 +1,76 @@
+"""A release of the Helm chart, and what is known about its objects."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from pydantic import BaseModel
+
+from holdfast.core.config.validation import Section
+
+MAX_NODES: Final = 9
+"""The highest value of ``nodes`` in the chart's schema. The certificate has the names of that many."""
+ETCD_MEMBERS: Final = 3
+
+
+class Release(Section):
+    """The values that the Jobs need: ``release.json`` in the chart's ConfigMap."""
+
+    name: str
+    namespace: str
+    cluster_domain: str
+    node_count: int
+    storage: dict[str, str]
+    """The size of each volume, by component: ``db``, and ``etcd`` if it is bundled."""
+    user: str
+    database: str
+    certificate_names: tuple[str, ...] = ()
+    restore_source: str = ""
+    restore_options: tuple[str, ...] = ()
+    declaration: dict[str, Any]
+    """The input of ``holdfast apply``, without the members."""
+
+    @property
+    def nodes(self) -> list[str]:
+        return self.list_pods("db", self.node_count)
+
+    @property
+    def has_etcd(self) -> bool:
+        return "etcd" in self.storage
+
+    @property
+    def origin(self) -> str:
+        """The backup from which the cluster is to start; empty for none."""
+        return " ".join((self.restore_source, *self.restore_options)).strip()
+
+    def list_pods(self, component: str, count: int) -> list[str]:
+        return [f"{self.name}-{component}-{ordinal}" for ordinal in range(count)]
+
+
+class ReleaseState(BaseModel, frozen=True):
+    """The ConfigMap ``RELEASE-state``. Helm does not own it, so it outlasts an uninstallation, like the volumes.
+
+    Pods read its keys as files, and create a cluster only while the respective key is ``pending``.
+    """
+
+    database: Literal["pending", "created"]
+    etcd: Literal["pending", "created", "external"]
+    nodes: int
+    """The number of pods that can be members."""
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class Pod:
+    """A pod of a node."""
+
+    name: str
+    uid: str
+    is_outdated: bool
+    is_ready: bool
+    is_running: bool
+    """True if a container runs, including one that restores a backup."""
+    is_terminating: bool
+    reason: str = ""
+    """Why it does not run, according to Kubernetes."""

@@ -1,0 +1,193 @@
+"""The Helm chart on a real Kubernetes, under the restricted security profile. The tests use one release in turn."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.helm.release import CHART, IMAGE, HelmRelease, wait_until
+from tests.support.kubernetes.node import KubernetesNode
+from tests.support.regions import read_commands
+
+pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(3600)]
+
+_NEXT_IMAGE = "localhost/holdfast:next"
+
+
+@pytest.fixture(scope="module")
+def release(kubernetes: KubernetesNode, tmp_path_factory: pytest.TempPathFactory) -> HelmRelease:
+    """Follow the tutorial, unless an attached node already has its release."""
+    release = HelmRelease(kubernetes, "pg", tmp_path_factory.mktemp("clients"))
+    release.shell("kubectl label --overwrite namespace default pod-security.kubernetes.io/enforce=restricted")
+    kubernetes.tag_image(IMAGE, _NEXT_IMAGE)
+    if "pg" not in release.shell("helm list --short").split():
+        for commands in read_commands("tutorial/kubernetes.md"):
+            release.shell(commands)
+    return release
+
+
+def _evict(pod: str) -> str:
+    body = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+    return f"kubectl create --raw /api/v1/namespaces/default/pods/{pod}/eviction -f - <<< '{body}'"
+
+
+def _refuse(release: HelmRelease, arguments: str) -> str:
+    """Run Helm, which must fail in the first Job, and return that Job's log."""
+    release.shell(f"! helm {arguments} --timeout 15m")
+    return release.shell("kubectl logs job/pg-prepare")
+
+
+def test_tutorial_reaches_a_serving_tls_cluster(release: HelmRelease) -> None:
+    assert "sslmode=verify-full" in release.read_uri()
+    assert release.sql("SELECT count(*) FROM greetings") == "2"
+    assert release.sql("SHOW work_mem") == "16MB"
+    assert release.sql("SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()") == "True"
+    assert release.sql("SELECT pg_is_in_recovery()", "ro") == "True"
+    assert "database system is ready" in release.shell("kubectl logs pg-db-1")
+
+
+def test_invalid_and_unchanged_values_change_nothing(release: HelmRelease, tmp_path: Path) -> None:
+    pods = release.list_uids()
+    secrets = release.get("secrets --selector app.kubernetes.io/part-of=pg")
+    release.shell(f"helm get values pg --output yaml > {tmp_path}/values.yaml")
+    for value, message in (
+        ("proxy.settings.proxy.pool_mod=session", "proxy.pool_mod"),
+        ("policy.durability=none", "policy.durability"),
+        ("restore.claim=backups", "a restore overwrites nothing"),
+    ):
+        assert message in _refuse(release, f"upgrade pg {CHART} --reuse-values --set {value}")
+    release.shell(read_commands("admin/kubernetes.md")[0].replace("values.yaml", f"{tmp_path}/values.yaml"))
+    assert release.list_uids() == pods
+    assert release.get("secrets --selector app.kubernetes.io/part-of=pg") == secrets
+
+
+def test_eviction_of_primary_causes_no_error_and_blocks_the_next(release: HelmRelease) -> None:
+    primary = release.wait_until_ready()["primary"]
+    standby = min(release.list_pods("db").keys() - {primary})
+    pods = release.list_uids("db")
+    with release.writing() as history:
+        release.shell(_evict(primary))
+        assert "disruption budget" in release.shell(f"! {_evict(standby)} 2>&1")
+        wait_until(lambda: release.list_uids("db") - pods)
+    assert not history.errors
+
+
+def test_new_image_causes_one_switchover_and_no_error(release: HelmRelease) -> None:
+    epoch = release.wait_until_ready()["epoch"]
+    with release.writing() as history:
+        release.upgrade(f"image={_NEXT_IMAGE},proxy.image={IMAGE}")
+        assert {pod["spec"]["containers"][0]["image"] for pod in release.list_pods("db,etcd").values()} == {_NEXT_IMAGE}
+    assert not history.errors
+    assert release.wait_until_ready()["epoch"] == epoch + 1
+
+
+def test_replacement_of_proxies_aborts_no_transaction(release: HelmRelease) -> None:
+    proxies = release.list_uids("proxy")
+    with release.writing() as history:
+        release.upgrade("proxy.image=")
+        wait_until(lambda: not release.list_uids("proxy") & proxies)
+    assert {step for step, _ in history.errors} == {"begin"}, history.errors
+
+
+def test_scaling_to_four_and_back_causes_no_error(release: HelmRelease) -> None:
+    pods = release.list_uids()
+    with release.writing() as history:
+        release.upgrade("nodes=4,db.storage.size=11Gi")
+        assert len(release.wait_until_ready(4)["nodes"]) == 4
+        release.shell("kubectl exec pg-db-0 -- holdfast switchover --to pg-db-3")
+        release.upgrade("nodes=3")
+    assert not history.errors
+    assert release.list_uids() == pods
+    assert len(release.wait_until_ready()["nodes"]) == 3
+    for ordinal in range(4):
+        assert release.get(f"pvc data-pg-db-{ordinal}")["spec"]["resources"]["requests"] == {"storage": "11Gi"}
+
+
+def test_pod_that_cannot_start_stops_the_upgrade_until_a_rollback(release: HelmRelease) -> None:
+    pods = release.list_uids()
+    with release.writing() as history:
+        # Helm gives up at once, and the Job continues.
+        release.shell(f"! helm upgrade pg {CHART} --reuse-values --set db.image=localhost/absent:1 --timeout 1m")
+        wait_until(lambda: "ImagePull" in release.shell("kubectl logs job/pg-apply || true"))
+        release.shell("helm rollback pg --timeout 15m")
+    assert not history.errors
+    assert len(pods - release.list_uids()) == 1
+
+
+def test_failover_needs_no_api_server(release: HelmRelease) -> None:
+    primary = release.wait_until_ready()["primary"]
+    with release.writing() as history:
+        release.node.stop_api_server()
+        try:
+            release.node.kill_container("default", primary)
+            history.wait_for_commits()
+        finally:
+            release.node.start_api_server()
+    assert release.wait_until_ready()["primary"] != primary
+
+
+def test_cluster_returns_after_deletion_of_all_pods(release: HelmRelease) -> None:
+    with release.writing():
+        release.shell("kubectl delete pods --all")
+
+
+def test_first_node_is_cloned_after_losing_its_volume_as_primary(release: HelmRelease) -> None:
+    if release.wait_until_ready()["primary"] != "pg-db-0":
+        release.shell("kubectl exec pg-db-0 -- holdfast switchover --to pg-db-0")
+        release.wait_until_ready()
+    volume = release.get("pvc data-pg-db-0")["spec"]["volumeName"]
+    with release.writing():
+        release.shell("kubectl delete pvc/data-pg-db-0 --wait=false")
+        release.node.kill_container("default", "pg-db-0")
+        release.shell("kubectl delete pod/pg-db-0")
+    assert release.get("pvc data-pg-db-0")["spec"]["volumeName"] != volume
+
+
+def test_etcd_member_replaces_itself_after_losing_its_volume(release: HelmRelease) -> None:
+    with release.writing() as history:
+        release.follow_manual("Lost volumes")
+    assert not history.errors
+    assert "dcs.member_replaced" in release.shell("kubectl logs pg-etcd-1")
+
+
+def test_reinstallation_starts_the_same_cluster(release: HelmRelease) -> None:
+    values = release.shell("helm get values pg --output yaml")
+    with release.writing():
+        release.shell("helm uninstall pg --wait")
+        wait_until(lambda: not release.list_pods())
+        release.shell(f"helm install pg {CHART} --values - --wait --timeout 15m", values)
+
+
+def test_manual_recovers_from_the_loss_of_etcd(release: HelmRelease) -> None:
+    with release.writing():
+        release.follow_manual("Loss of etcd")
+    assert release.get("configmap pg-state")["data"]["etcd"] == "created"
+
+
+def test_backup_is_restored_into_a_new_release(release: HelmRelease, tmp_path: Path) -> None:
+    spec = {
+        "storageClassName": "shared",
+        "accessModes": ["ReadWriteMany"],
+        "resources": {"requests": {"storage": "1Gi"}},
+    }
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
+    release.shell("kubectl apply -f -", json.dumps(claim))
+    with release.writing() as history:
+        release.follow_manual("Backups")
+    assert not history.errors
+    release.shell("kubectl exec pg-db-0 -- holdfast backup mark last")
+    assert "RPO" in release.follow_manual("Restoring")
+    copy = HelmRelease(release.node, "copy", tmp_path)
+    copy.acknowledged = set(release.acknowledged)
+    with copy.writing():
+        assert copy.sql("SHOW work_mem") == "16MB"
+    release.shell("helm uninstall copy --wait")
+
+
+def test_installation_without_the_former_volumes_is_refused(release: HelmRelease) -> None:
+    release.shell("helm uninstall pg --wait; kubectl delete pvc --selector app.kubernetes.io/instance=pg")
+    assert "was created before" in _refuse(release, f"install pg {CHART} --set image={IMAGE}")
+    release.follow_manual("Uninstalling")
+    assert "/pg-" not in release.shell("kubectl get secrets,configmaps,pvc,jobs,roles --output name")
