@@ -53,6 +53,7 @@ nav:
       - Operate:
           - admin/operations.md
           - admin/configuration.md
+          - admin/apply.md
           - admin/canary.md
           - admin/switchover.md
           - admin/membership.md

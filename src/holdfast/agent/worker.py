@@ -20,6 +20,7 @@ from holdfast.api.service import WorkerEnvironment
 from holdfast.api.worker import encode_error, get_method_types
 from holdfast.change.upgrade.inspection import CopySource
 from holdfast.change.upgrade.queries import ReplicatedDatabases
+from holdfast.cluster.apply.queries import ObjectManager
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.incident.forensics.capture.repository import StoredCapture
@@ -64,6 +65,14 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         CopySource.end_copy,
     ),
     FactReader: (*_FACT_METHODS, FactReader.read_statement_texts),
+    ObjectManager: (
+        ObjectManager.read_parameter_types,
+        ObjectManager.read_catalog,
+        ObjectManager.read_extensions,
+        ObjectManager.has_locale,
+        ObjectManager.change_roles,
+        ObjectManager.change_database,
+    ),
     ReplicatedDatabases: (
         ReplicatedDatabases.find_refusals,
         ReplicatedDatabases.find_untrusted_code,

@@ -50,7 +50,7 @@ async def check_new_nodes(source: AgentClient, nodes: Mapping[str, AgentClient])
     extensions = sorted(inventory.extensions)
     locations = [tablespace.location for tablespace in inventory.tablespaces if not tablespace.is_in_place]
     # An extension that the source's installation lacks too is installed in some other way, or needs no files.
-    exempt = (await _check_host(source, HostRequirements(extensions, []))).missing_extensions
+    exempt = await find_missing_extensions(source, extensions)
     requirements = HostRequirements([name for name in extensions if name not in exempt], locations)
     reasons = []
     for node, agent in nodes.items():
@@ -58,6 +58,11 @@ async def check_new_nodes(source: AgentClient, nodes: Mapping[str, AgentClient])
         reasons += [f'{node} lacks extension "{name}": install it on that host' for name in check.missing_extensions]
         reasons += [f"on {node}, {problem}" for problem in check.problems]
     return reasons
+
+
+async def find_missing_extensions(agent: AgentClient, extensions: list[str]) -> list[str]:
+    """Return those of ``extensions`` that are not installed on the host of ``agent``."""
+    return (await _check_host(agent, HostRequirements(extensions, []))).missing_extensions
 
 
 async def _check_host(agent: AgentClient, requirements: HostRequirements) -> HostCheck:

@@ -47,6 +47,7 @@ SUMMARIES = {
         "region": "Manage a standby region.",
     },
     "Change": {
+        "apply": "Apply members, settings, roles and databases from a file.",
         "migrate": "Check and run schema changes online.",
         "upgrade": "Upgrade to a new major version of PostgreSQL.",
     },
@@ -55,6 +56,7 @@ SUMMARIES = {
 
 _COMMANDS = {
     "adopt": ".adoption:adopt",
+    "apply": ".apply:apply",
     "backup": ".backup:backup",
     "check": ".check:check",
     "check consistency": ".check_consistency:consistency",

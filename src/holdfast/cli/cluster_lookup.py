@@ -21,6 +21,7 @@ T = TypeVar("T")
 
 PRIMARY_REGION_COMMANDS = frozenset(
     {
+        "apply",
         "backup create",
         "backup expire",
         "backup mark",

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def procedure() -> None:
-    """List or forget unfinished migrations, major upgrades, canaries and rolling restarts."""
+    """List or forget unfinished migrations, major upgrades, canaries, rolling restarts and runs of `apply`."""
 
 
 @procedure.command("list")

@@ -23,6 +23,8 @@ _CATEGORIES: Final = {
     "restart.requested": "restart",
     "cluster.started": "restart",
     "cluster.stopped": "restart",
+    "roles.changed": "PostgreSQL",
+    "database.changed": "PostgreSQL",
     "index.built": "index",
     "index.failed": "index",
     "postgres.adopted": "external",

@@ -279,6 +279,8 @@ _FAILOVER_TEMPLATES = {
     "membership.requested": "was asked to {operation} {node}{requested_by}",
     "membership.changed": "completed the request to {operation} {node}",
     "config.changed": "stored version {version} of the PostgreSQL configuration{requested_by}: {names}",
+    "roles.changed": "created or altered roles{requested_by}: {names}",
+    "database.changed": "created or altered the database {name}{requested_by}",
     "canary.started": "applied the change of {subject} as a canary",
     "canary.kept": "kept the change of {subject}: {reason}",
     "canary.rolled_back": "rolled back the change of {subject}: {reason}",

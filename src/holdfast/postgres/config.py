@@ -199,11 +199,11 @@ class ConfigWriter:
 
     def configure(self, settings: PostgresSettings, cluster_config: ClusterConfig) -> None:
         """Use these parameters and HBA rules from the next write on. Raises `ConfigurationError` without a change."""
-        shared = _validate_parameters(cluster_config.parameters, "the cluster-wide configuration")
+        shared = validate_parameters(cluster_config.parameters, "the cluster-wide configuration")
         for rule in cluster_config.hba:
             if not rule.isprintable() or rule.endswith("\\") or rule.startswith("include"):
                 raise ConfigurationError(f"invalid HBA rule {rule!r}: write one complete rule, separated by spaces")
-        self.node_parameters = _validate_parameters(settings.parameters, "postgres.parameters")
+        self.node_parameters = validate_parameters(settings.parameters, "postgres.parameters")
         shared = shared if self._trial_parameters is None else self._trial_parameters
         self._settings = settings
         self.cluster_config = cluster_config
@@ -211,7 +211,7 @@ class ConfigWriter:
 
     def set_trial_parameters(self, parameters: Mapping[str, str] | None) -> None:
         """Use a canary's parameters instead of the cluster-wide ones from the next write on; with None, stop that."""
-        self._trial_parameters = None if parameters is None else _validate_parameters(parameters, "the canary")
+        self._trial_parameters = None if parameters is None else validate_parameters(parameters, "the canary")
         self.configure(self._settings, self.cluster_config)
 
     def preview(self, settings: PostgresSettings, cluster_config: ClusterConfig) -> ConfigWriter:
@@ -519,7 +519,8 @@ def quote_setting(value: str) -> str:
     return "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def _validate_parameters(parameters: Mapping[str, str], source: str) -> dict[str, str]:
+def validate_parameters(parameters: Mapping[str, str], source: str) -> dict[str, str]:
+    """Return the parameters by lower-case name. Raises `ConfigurationError` for one that Holdfast does not permit."""
     checked = {}
     for raw_name, value in parameters.items():
         name = raw_name.strip().lower()

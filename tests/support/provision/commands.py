@@ -81,6 +81,8 @@ CONFIGURATION = (
     ("config show", "max_connections = '150'(\\n.*: up to date){3}\\n$"),
     ("config history", "version 3"),
     ("config canary abort", "no canary is unfinished"),
+    ("apply cluster.toml", "databases.reports.extensions: create citext"),
+    ("apply cluster.toml --restart", "nothing to change"),
 )
 
 ADDED_HOST = (

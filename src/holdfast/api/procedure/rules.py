@@ -10,6 +10,8 @@ from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord, Procedu
 _NEVER_TOGETHER: Final = (
     {ProcedureKind.MIGRATION, ProcedureKind.UPGRADE},  # logical replication does not carry DDL
     {ProcedureKind.CANARY, ProcedureKind.UPGRADE},
+    {ProcedureKind.APPLY, ProcedureKind.UPGRADE},  # an upgrade has its own HBA rules, and copies no later role
+    {ProcedureKind.APPLY, ProcedureKind.CANARY},
 )
 _NEVER_RUNNING_TOGETHER: Final = (
     *_NEVER_TOGETHER,
@@ -17,6 +19,7 @@ _NEVER_RUNNING_TOGETHER: Final = (
     {ProcedureKind.RESTART, ProcedureKind.UPGRADE},  # an upgrade may wait for days, and a restart is safe meanwhile
 )
 LEFT_BY_FORGETTING: Final = {
+    ProcedureKind.APPLY: "Complete the change of the member with `holdfast node add` or `holdfast node remove`.",
     ProcedureKind.RESTART: "The next rolling restart includes all nodes.",
     ProcedureKind.MIGRATION: (
         "If the database exists, it keeps the committed transactions and any objects named holdfast_migrate_*. "

@@ -20,6 +20,7 @@ class ProcedureKind(StrEnum):
     MIGRATION = "migration"
     UPGRADE = "upgrade"
     CANARY = "canary"
+    APPLY = "apply"
 
 
 class ProcedureState(StrEnum):

@@ -106,6 +106,12 @@ DELAYED_STANDBY_INTERVAL_S = 1.0
 DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
 STATISTICS_INTERVAL_S = 5
 """Interval at which an agent samples the server's statistics and the host for its metrics."""
+APPLY_READY_TIMEOUT_S = 120
+"""Time for which `holdfast apply` waits for a primary, a new agent, or a standby that its next step needs."""
+APPLY_POLL_INTERVAL_S = 0.5
+APPLY_LOCK_TIMEOUT_S = 30
+"""Limit on its waits for a lock, which any role can hold on its own catalog row."""
+
 INVENTORY_TIMEOUT_S = 60
 """Time for connecting to one database and listing its objects."""
 INVENTORY_REQUEST_TIMEOUT_MS = 600_000

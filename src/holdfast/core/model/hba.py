@@ -12,6 +12,8 @@ from typing import Final
 _FIELD: Final = re.compile(r'#.*|(?:"[^"]*"|,\s*|[^\s"#])+')
 _ITEM: Final = re.compile(r'(?:"[^"]*"|[^\s",])+')
 _ANY_ADDRESS: Final = ("all", ip_network("0.0.0.0/0"), ip_network("::/0"))
+_TYPE: Final = re.compile(r"local|host((no)?(ssl|gssenc))?")
+_METHOD: Final = re.compile(r"trust|reject|scram-sha-256|md5|password|gss|ident|peer|ldap|radius|cert|pam|oauth")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,14 @@ def split_records(text: str) -> dict[int, list[list[str]]]:
             records[line] = fields
         line += record.count("\n") + 1
     return records
+
+
+def is_well_formed(text: str) -> bool:
+    """Return whether a line has the fields of a rule. Only PostgreSQL can check its address and options."""
+    rule = _parse(text)
+    return (
+        rule is not None and text.isprintable() and bool(_TYPE.fullmatch(rule.type) and _METHOD.fullmatch(rule.method))
+    )
 
 
 def has_secret(rule: str) -> bool:

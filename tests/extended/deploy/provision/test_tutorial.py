@@ -200,6 +200,7 @@ def test_bootstrap_cannot_be_repeated(workstation: Workstation) -> None:
 def test_configuration_is_changed_from_another_machine(workstation: Workstation) -> None:
     workstation.wait_until_healthy()
     workstation.run("""printf '[parameters]\\nwork_mem = "8MB"' > config.toml""")
+    workstation.run("""echo 'databases.reports = {owner = "app", extensions = ["citext"]}' > cluster.toml""")
     run_commands(workstation, commands.CONFIGURATION)
     assert workstation.run(f"{PSQL} 'show max_connections'") == "150\n"
 

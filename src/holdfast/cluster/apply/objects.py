@@ -1,0 +1,78 @@
+"""Comparison of the declared roles and databases with the primary's. Passwords never leave the command's process."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from holdfast.cluster.apply import object_rules
+from holdfast.cluster.apply.queries import ObjectManager
+from holdfast.cluster.apply.types import DatabaseChange, Declaration, Difference, ExistingRole, RoleChange
+from holdfast.core.pgwire.scram import ITERATIONS, ScramSecret, derive_keys
+from holdfast.postgres.config import read_secret
+from holdfast.postgres.role_repair import password_matches
+
+_MAX_ITERATIONS: Final = 2_000_000
+"""A role can store a secret whose verification would take many minutes. Such a secret is replaced."""
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectPlan:
+    """The roles and databases that differ, and the differences that remain."""
+
+    roles: list[RoleChange]
+    databases: list[DatabaseChange]
+    kept: list[Difference]
+
+    @property
+    def changes(self) -> list[Difference]:
+        roles = [line for change in self.roles for line in object_rules.describe_role_change(change)]
+        return roles + [line for change in self.databases for line in object_rules.describe_database_change(change)]
+
+
+def read_passwords(declaration: Declaration) -> dict[str, str]:
+    """Return the first line of each password file, by role. Raises `ConfigurationError`."""
+    return {
+        name: read_secret(role.password_file, f"roles.{name}.password_file")
+        for name, role in declaration.roles.items()
+        if role.password_file is not None
+    }
+
+
+async def plan_objects(manager: ObjectManager, declaration: Declaration, passwords: Mapping[str, str]) -> ObjectPlan:
+    """Return the differences, and change nothing. Raises `ConfigurationError` and the errors of ``manager``."""
+    encodings = [database.encoding for database in declaration.databases.values() if database.encoding is not None]
+    catalog = await manager.read_catalog(list(passwords), encodings)
+    new_secrets = await asyncio.to_thread(_derive_changed_secrets, passwords, catalog.roles)
+    plan = ObjectPlan(object_rules.plan_roles(declaration.roles, catalog.roles, new_secrets), [], [])
+    for name, role in declaration.roles.items():
+        plan.kept.extend(object_rules.find_kept_privileges(name, role, catalog.roles.get(name, ExistingRole())))
+    for name, database in declaration.databases.items():
+        change = object_rules.plan_database(name, database, catalog, declaration.roles)
+        if database.extensions:
+            found = await manager.read_extensions(object_rules.TEMPLATE if change.is_new else name)
+            if change.locale is not None:  # a copy of template0, which accepts no connections
+                found = replace(found, installed={n: e for n, e in found.installed.items() if n == "plpgsql"})
+            change = replace(change, extensions=object_rules.plan_extensions(name, database.extensions, found))
+            plan.kept.extend(object_rules.find_kept_versions(name, database.extensions, found))
+        if change != DatabaseChange(name):
+            plan.databases.append(change)
+    return plan
+
+
+def _derive_changed_secrets(passwords: Mapping[str, str], roles: Mapping[str, ExistingRole]) -> dict[str, str]:
+    return {
+        name: derive_keys(password, secrets.token_bytes(16), ITERATIONS).to_secret().to_stored()
+        for name, password in passwords.items()
+        if name not in roles or not _is_secret_of(roles[name].secret, password)
+    }
+
+
+def _is_secret_of(stored: str, password: str) -> bool:
+    try:
+        return ScramSecret.parse(stored).iterations <= _MAX_ITERATIONS and password_matches(stored, password)
+    except ValueError:
+        return False

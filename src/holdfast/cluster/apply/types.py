@@ -1,0 +1,232 @@
+"""A declaration, the catalog contents that it is compared with, and the resulting changes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal, get_args
+
+from pydantic import AfterValidator, Field, model_validator
+
+from holdfast.core.config.validation import DynamicSettings
+from holdfast.core.model.cluster_state import NodeName, NodeOperation
+
+OWN_ROLE_PREFIX: Final = "holdfast_"
+_MAX_NAME_BYTES: Final = 63
+
+
+def _validate_name(name: str) -> str:
+    # PostgreSQL would truncate a longer name, which could then be that of another object.
+    if not 0 < len(name.encode()) <= _MAX_NAME_BYTES or "\0" in name:
+        raise ValueError(f"should be a name of 1 to {_MAX_NAME_BYTES} bytes")
+    return name
+
+
+def _validate_role_name(name: str) -> str:
+    if name in ("postgres", "public", "none") or name.startswith(("pg_", OWN_ROLE_PREFIX)):
+        raise ValueError("the name is reserved for PostgreSQL or Holdfast: choose another")
+    return name
+
+
+Name = Annotated[str, AfterValidator(_validate_name)]
+RoleName = Annotated[Name, AfterValidator(_validate_role_name)]
+RoleFlag = Literal["login", "inherit", "createdb", "createrole", "replication", "bypassrls"]
+ROLE_FLAGS: Final[tuple[RoleFlag, ...]] = get_args(RoleFlag)
+
+
+class DeclaredMembers(DynamicSettings):
+    """The complete lists of members. In all parts of a declaration, None means that the value is not managed."""
+
+    nodes: tuple[NodeName, ...] | None = Field(None, min_length=1)
+    witnesses: tuple[NodeName, ...] | None = None
+
+
+class DeclaredRole(DynamicSettings):
+    """A role, with the attributes of ``CREATE ROLE``. ``member_of`` is a complete list."""
+
+    login: bool | None = None
+    inherit: bool | None = None
+    createdb: bool | None = None
+    createrole: bool | None = None
+    replication: bool | None = None
+    bypassrls: bool | None = None
+    connection_limit: int | None = Field(None, ge=-1, lt=2**31)
+    password_file: Path | None = None
+    member_of: tuple[Name, ...] | None = None
+
+
+class DeclaredExtension(DynamicSettings):
+    """An extension, which a file gives by its name alone or with a schema."""
+
+    name: Name
+    schema_name: Name | None = Field(None, alias="schema")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _accept_name(cls, value: object) -> object:
+        return {"name": value} if isinstance(value, str) else value
+
+
+class DeclaredDatabase(DynamicSettings):
+    """A database. ``locale`` is one of the operating system; it and ``encoding`` cannot change later."""
+
+    owner: Name | None = None
+    connection_limit: int | None = Field(None, ge=-1, lt=2**31)
+    encoding: Name | None = None
+    locale: Name | None = None
+    extensions: tuple[DeclaredExtension, ...] = ()
+
+
+class Declaration(DynamicSettings):
+    """The contents of a file. A policy setting or a parameter whose value is None is reset."""
+
+    members: DeclaredMembers | None = None
+    policy: dict[str, Any] | None = None
+    """Changes for `Policy.with_changes`."""
+    parameters: dict[str, str | None] | None = None
+    """Values in PostgreSQL's syntax, by lower-case name."""
+    hba: tuple[str, ...] | None = None
+    roles: dict[RoleName, DeclaredRole] = Field({})
+    databases: dict[Name, DeclaredDatabase] = Field({})
+
+
+@dataclass(frozen=True, slots=True)
+class ExistingRole:
+    """A role in the catalog. The defaults are those of a new role."""
+
+    flags: tuple[RoleFlag, ...] = ("inherit",)
+    is_superuser: bool = False
+    connection_limit: int = -1
+    member_of: tuple[str, ...] = ()
+    secret: str = field(default="", repr=False)
+    """``rolpassword``, if it was requested."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExistingDatabase:
+    """A database in the catalog. ``locales`` are its ``LC_COLLATE`` and ``LC_CTYPE``, or else the provider."""
+
+    owner: str
+    connection_limit: int
+    encoding: str
+    locales: tuple[str, ...]
+    allows_connections: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class SharedCatalog:
+    """The roles and databases of the primary, by name."""
+
+    roles: dict[str, ExistingRole]
+    databases: dict[str, ExistingDatabase]
+    encodings: dict[str, str] = field(default_factory=dict)
+    """The canonical name of each requested encoding that a database can have."""
+    locales: tuple[tuple[str, str], ...] = ()
+    """The locales in ``pg_collation`` with their encodings. An empty encoding stands for any."""
+
+
+@dataclass(frozen=True, slots=True)
+class AvailableExtension:
+    """The control file of an extension's default version. ``schema`` is set if the extension prescribes one."""
+
+    version: str
+    is_trusted: bool = False
+    is_relocatable: bool = False
+    schema: str | None = None
+    requires: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class InstalledExtension:
+    """A row of ``pg_extension``."""
+
+    version: str
+    schema: str
+
+
+@dataclass(frozen=True, slots=True)
+class ExtensionCatalog:
+    """The facts of one database that decide whether and how an extension is created."""
+
+    available: dict[str, AvailableExtension]
+    installed: dict[str, InstalledExtension]
+    schemas: tuple[str, ...]
+    untrusted_schemas: tuple[str, ...] = ()
+    """Those in which a role other than a superuser owns or can create objects."""
+    untrusted_triggers: tuple[str, ...] = ()
+    """Event triggers that would run the function of such a role in Holdfast's session."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExtensionPlacement:
+    """The schema of a new extension. If it ``is_staged``, its script runs in a private schema, and it is moved."""
+
+    schema: str
+    is_staged: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RoleChange:
+    """The differences of one role. ``secret`` is a SCRAM secret."""
+
+    name: RoleName
+    is_new: bool = False
+    flags: dict[RoleFlag, bool] = field(default_factory=dict)
+    connection_limit: int | None = None
+    grants: tuple[str, ...] = ()
+    revocations: tuple[str, ...] = ()
+    secret: str | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseChange:
+    """The differences of one database. ``extensions`` are names and schemas, in the order of their creation."""
+
+    name: Name
+    is_new: bool = False
+    encoding: str | None = None
+    locale: str | None = None
+    owner: str | None = None
+    connection_limit: int | None = None
+    extensions: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class MemberChange:
+    """The addition or the removal of a node or a witness."""
+
+    operation: NodeOperation
+    node: str
+    is_witness: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A difference between the file and the cluster. ``key`` is a path in the file, such as ``roles.app.login``."""
+
+    key: str
+    description: str
+
+    def __str__(self) -> str:
+        return f"{self.key}: {self.description}"
+
+
+@dataclass(slots=True)
+class ApplyReport:
+    """The result of a run. ``changes`` were made, or would be; ``kept`` are differences that remain."""
+
+    changes: list[Difference] = field(default_factory=list)
+    kept: list[Difference] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    restarted: list[str] = field(default_factory=list)
+    pending_restart: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """Parameters by node. A dry run includes those that it would change."""
+
+
+@dataclass(frozen=True, slots=True)
+class ParameterType:
+    """``vartype`` and ``unit`` of ``pg_settings``, and whether a change needs a restart."""
+
+    kind: str
+    unit: str = ""
+    needs_restart: bool = False

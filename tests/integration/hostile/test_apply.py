@@ -1,0 +1,104 @@
+"""``holdfast apply`` runs no code of a database's owner, quotes all names, and keeps secrets out of the server log."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from holdfast.cluster.apply.objects import plan_objects
+from holdfast.cluster.apply.queries import ObjectManager
+from holdfast.cluster.apply.types import DatabaseChange, Declaration
+from holdfast.core.model.errors import ConfigurationError, PostgresError
+from holdfast.postgres.session import connect
+from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, Connection, HostileDatabase
+from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
+
+pytestmark = pytest.mark.live
+
+# The script of pg_buffercache calls pg_buffercache_pages() without a schema. The call is ambiguous if the script
+# finds this function.
+OVERLOAD = "CREATE FUNCTION public.pg_buffercache_pages(int = 0) RETURNS SETOF record LANGUAGE sql AS 'SELECT trap()'"
+EVENT_FUNCTION = (
+    "CREATE FUNCTION public.on_ddl() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM public.trap(); END'"
+)
+
+
+@dataclass
+class Setup:
+    dsn: str
+    manager: ObjectManager
+    owner: Connection
+
+    async def apply(self, passwords: dict[str, str] | None = None, **sections: Any) -> None:
+        """Make the changes, and check that a second run would make none."""
+        arguments = self.manager, Declaration.model_validate(sections), passwords or {}
+        plan = await plan_objects(*arguments)
+        assert plan.changes
+        await self.manager.change_roles(plan.roles)
+        for change in plan.databases:
+            await self.manager.change_database(change)
+        assert (await plan_objects(*arguments)).changes == []
+
+    async def as_superuser(self, statement: str) -> None:
+        async with await connect(self.dsn, dbname=DATABASE) as connection:
+            await connection.execute(statement.encode())
+
+
+@pytest.fixture
+async def setup(lab: Lab) -> AsyncIterator[Setup]:
+    logging = {"log_statement": "all", "log_min_duration_statement": "0", "log_transaction_sample_rate": "1"}
+    await lab.primary("a", parameters={**PARAMETERS, **logging})
+    database = HostileDatabase(lab.root / "evidence")
+    dsn = make_conninfo((await lab.connect("a")).info.dsn, password=PASSWORD)
+    async with await database.create(dsn) as owner:
+        yield Setup(dsn, ObjectManager(dsn), owner)
+    database.assert_contained(lab.server_log("a"))
+
+
+async def test_extension_scripts_do_not_see_objects_of_the_owner(setup: Setup) -> None:
+    await setup.owner.execute(OVERLOAD)
+    with pytest.raises(psycopg.errors.AmbiguousFunction):
+        await setup.as_superuser("CREATE EXTENSION pg_buffercache SCHEMA public")
+    await setup.owner.execute(EVENT_FUNCTION)
+    await setup.as_superuser("CREATE EVENT TRIGGER on_ddl ON ddl_command_start EXECUTE FUNCTION public.on_ddl()")
+    extensions = ["pg_buffercache", "citext", {"name": "amcheck", "schema": SCHEMA}]
+    await setup.apply(databases={DATABASE: {"owner": OWNER, "extensions": extensions}})
+    await setup.as_superuser("SELECT FROM public.pg_buffercache")
+
+    # xml2 is neither trusted nor relocatable. The worker checks again, in case the schema is newer than the plan.
+    with pytest.raises(ConfigurationError, match='searches schema "public"'):
+        await setup.apply(databases={DATABASE: {"extensions": ["xml2"]}})
+    with pytest.raises(ConfigurationError, match='searches schema "x"'):
+        await setup.manager.change_database(DatabaseChange(DATABASE, extensions=(("xml2", "x"),)))
+    await setup.apply(databases={DATABASE: {"extensions": [{"name": "xml2", "schema": TABLE}]}})
+
+    await setup.as_superuser("ALTER EVENT TRIGGER on_ddl ENABLE ALWAYS")
+    with pytest.raises(ConfigurationError, match='event trigger "on_ddl"'):
+        await setup.apply(databases={DATABASE: {"extensions": ["hstore"]}})
+
+
+async def test_names_are_quoted_and_secrets_are_not_logged(setup: Setup, lab: Lab) -> None:
+    password = "Tr0ub4dor '\\ ü\u00a0%s"
+    roles = {TABLE: {"login": True, "member_of": [COLUMN, OWNER], "connection_limit": 3}, COLUMN: {"createdb": True}}
+    extensions = ["earthdistance", "cube"] if lab.installation.major >= 15 else []
+    database = {"owner": TABLE, "encoding": "latin-1", "locale": "C", "connection_limit": -1, "extensions": extensions}
+    await setup.apply({TABLE: "first"}, roles=roles, databases={COLUMN: database})
+    roles = {TABLE: {"member_of": [], "connection_limit": -1}, COLUMN: {"member_of": [TABLE]}}
+    await setup.apply({TABLE: password}, roles=roles)
+    await (await connect(setup.dsn, user=TABLE, password=password, dbname=COLUMN)).close()
+
+    plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"late": {}}}), {"late": password})
+    await setup.as_superuser("CREATE ROLE late")
+    with pytest.raises(PostgresError, match="already exists") as failure:
+        await setup.manager.change_roles(plan.roles)
+    await setup.as_superuser("DROP ROLE late")
+    for text in (lab.server_log("a"), str(failure.value), repr(plan)):
+        assert "Tr0ub4dor" not in text
+        assert "SCRAM-SHA-256$" not in text
+    assert await setup.manager.has_locale("C")
+    assert not await setup.manager.has_locale("absent")
