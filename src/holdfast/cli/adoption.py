@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -73,10 +74,10 @@ def _run(
 
     configure_quiet_logs()
     text = read_config(config)
-    settings = parse_settings(text, NodeSettings, str(config))
+    settings = parse_settings(text, NodeSettings, str(config), os.environ)
 
     async def run() -> Plan:
-        client = parse_client_settings(text, config)
+        client = parse_client_settings(text, config, os.environ)
         if dry_run:
             client = client.model_copy(update={"dcs": await build_dry_run_settings(client.dcs, client.cluster.name)})
         cluster = ClusterClient(client)

@@ -88,7 +88,7 @@ def read_voter_settings() -> NodeSettings | WitnessSettings | None:
     from holdfast.core.config.settings import parse_voter_settings
 
     source, path = _select_source()
-    return None if source == "--dir" else parse_voter_settings(read_config(path, source), path)
+    return None if source == "--dir" else parse_voter_settings(read_config(path, source), path, os.environ)
 
 
 def read_node_settings() -> NodeSettings | None:
@@ -145,4 +145,4 @@ def _open_cluster(source: str, path: Path) -> ClusterClient:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import parse_client_settings
 
-    return ClusterClient(parse_client_settings(read_config(path, source), path))
+    return ClusterClient(parse_client_settings(read_config(path, source), path, os.environ))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -36,7 +37,7 @@ _check_option = click.option("--check", is_flag=True, help="Only check that this
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
     from holdfast.core.config.settings import parse_settings
 
-    return parse_settings(read_config(path), settings_type, str(path))
+    return parse_settings(read_config(path), settings_type, str(path), os.environ)
 
 
 def _configure_logs(**context: str) -> None:

@@ -77,7 +77,7 @@ def member(config: Path) -> None:
     from holdfast.system.logging_setup import configure_process_logs
 
     local = LocalMember.from_environment(os.environ)
-    settings = parse_client_settings(read_config(config), config)
+    settings = parse_client_settings(read_config(config), config, os.environ)
     configure_process_logs(node=local.name)
     try:
         variables = run_async(prepare_start(local, settings.dcs, settings.cluster.name))

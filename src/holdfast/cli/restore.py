@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import shutil
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -159,7 +160,7 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
     started_s = time.time()
     request = None
     if options.config is not None:
-        settings = parse_settings(read_config(options.config), NodeSettings, str(options.config))
+        settings = parse_settings(read_config(options.config), NodeSettings, str(options.config), os.environ)
         require_agent_user(options.config, settings)
         request = RestoreRequest(settings, target, options.label, options.tablespace_dir, not options.no_configuration)
         check_destination(request)
@@ -254,12 +255,13 @@ def read_backup_settings(
     from holdfast.deploy.sandbox.configs import build_node_settings
     from holdfast.deploy.sandbox.layout import ClusterLayout
 
-    def read_section(path: Path) -> BackupSettings:
+    def read_section(path: Path, environment: Mapping[str, str] | None = None) -> BackupSettings:
         model = create_model("File", backup=(BackupSettings, BackupSettings()))  # ignores the other sections
-        section: BackupSettings = dict(parse_settings(read_config(path, "--from"), model, str(path)))["backup"]
+        parsed = parse_settings(read_config(path, "--from"), model, str(path), environment)
+        section: BackupSettings = dict(parsed)["backup"]
         return section
 
-    settings = read_section(config) if config else BackupSettings()
+    settings = read_section(config, os.environ) if config else BackupSettings()
     layout = ClusterLayout.from_directory(source or "")
     location = None
     if source is None or "://" in source:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import re
 import tomllib
+from collections.abc import Mapping
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_validator, model_validator
 
+from holdfast.core.config.overrides import SettingPath, apply_overrides
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.validation import (
@@ -778,35 +780,45 @@ class ClientSettings(ProcessSettings):
 
 
 SettingsT = TypeVar("SettingsT", bound=BaseModel)
+_FILE_MODELS = (NodeSettings, WitnessSettings, ProxySettings, VipSettings, ClientSettings)
 
 
-def parse_settings(text: str, model: type[SettingsT], origin: str) -> SettingsT:
-    """Parse TOML; raise `ConfigurationError` that names ``origin`` and every invalid setting."""
+def parse_settings(
+    text: str, model: type[SettingsT], origin: str, environment: Mapping[str, str] | None = None
+) -> SettingsT:
+    """Parse TOML; raise `ConfigurationError` that names ``origin`` and every invalid setting.
+
+    Variables in ``environment`` override the text. Omit it for a file that describes another cluster.
+    """
     try:
-        return model.model_validate(tomllib.loads(text))
+        document = tomllib.loads(text)
+        variables = apply_overrides(document, model, environment or {}, _FILE_MODELS)
+        return model.model_validate(document)
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{origin}: not valid TOML: {error}") from error
     except ValidationError as error:
-        problems = "; ".join(_format_error(model, e) for e in error.errors())
+        problems = "; ".join(_format_error(model, e) + _name_variables(variables, e) for e in error.errors())
         raise ConfigurationError(f"{origin}: {problems}") from error
 
 
-def parse_voter_settings(text: str, path: Path) -> NodeSettings | WitnessSettings | None:
+def parse_voter_settings(
+    text: str, path: Path, environment: Mapping[str, str] | None = None
+) -> NodeSettings | WitnessSettings | None:
     """Parse the file of an agent or a witness; return None for a client's file. Raises `ConfigurationError`."""
     sections: set[str] = set()
     with contextlib.suppress(tomllib.TOMLDecodeError):  # reported when it is parsed as a client's file
         sections = set(tomllib.loads(text))
     if "proxy" in sections:
         raise ConfigurationError(f"{path} configures a proxy, which lacks the cluster's token: use an agent's file")
-    if "node" in sections:
-        return parse_settings(text, NodeSettings, str(path))
-    return parse_settings(text, WitnessSettings, str(path)) if "witness" in sections else None
+    if sections & {"node", "postgres"}:
+        return parse_settings(text, NodeSettings, str(path), environment)
+    return parse_settings(text, WitnessSettings, str(path), environment) if "witness" in sections else None
 
 
-def parse_client_settings(text: str, path: Path) -> ClientSettings:
+def parse_client_settings(text: str, path: Path, environment: Mapping[str, str] | None = None) -> ClientSettings:
     """Parse the file at ``path``, which may also be that of an agent or a witness. Raises `ConfigurationError`."""
-    if (voter := parse_voter_settings(text, path)) is None:
-        client = parse_settings(text, ClientSettings, str(path))
+    if (voter := parse_voter_settings(text, path, environment)) is None:
+        client = parse_settings(text, ClientSettings, str(path), environment)
         api = ClientApiSettings(token_file=path.parent / client.api.token_file, urls=client.api.urls)
         tls = client.tls and TlsSettings(**{name: path.parent / file for name, file in client.tls})
         files = {
@@ -820,6 +832,12 @@ def build_client_settings(voter: NodeSettings | WitnessSettings) -> ClientSettin
     """Return the settings of a client that uses the credentials of an agent or a witness."""
     api = ClientApiSettings(token_file=voter.api.token_file, urls=(voter.api.url,))
     return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs, tls=voter.tls)
+
+
+def _name_variables(variables: Mapping[SettingPath, str], error: ErrorDetails) -> str:
+    location = error["loc"]
+    names = [name for path, name in variables.items() if path[: len(location)] == location[: len(path)]]
+    return f" (with {', '.join(names)} from the environment)" if names else ""
 
 
 def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
