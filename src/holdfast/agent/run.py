@@ -87,7 +87,7 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.server import Server
 from holdfast.system import pacing, systemd
-from holdfast.system.files import remove_durably
+from holdfast.system.files import remove_durably, revoke_group_access
 from holdfast.system.security.tokens import Tokens
 from holdfast.system.storage.encryption import Encryptor
 
@@ -405,6 +405,8 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
     encryptor = Encryptor(settings.capture.recipients) if settings.capture.recipients else None
     before_rewind = partial(lost.report_lost_transactions, encryptor=encryptor)
     server = Server(postgres, name, installation, settings.timeouts, state_dir, before_rewind)
+    server.instance.layout.repair_modes()  # a rewind can precede the first start
+    revoke_group_access(state_dir, server.instance.user)
     return server, ".".join(map(str, installation.version))
 
 

@@ -13,7 +13,7 @@ import psutil
 from holdfast.core.model.cluster_state import INCARNATION
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.system.account import OsUser
-from holdfast.system.files import make_directory, remove_durably, write_durably
+from holdfast.system.files import make_directory, remove_durably, revoke_group_access, write_durably
 
 WORK_DIR = "pgsql_tmp.holdfast"
 """Holds staged and replaced files inside a directory. Base backups and pg_rewind do not copy names with this prefix."""
@@ -104,6 +104,7 @@ class InstanceLayout:
 
     def prepare(self) -> None:
         """Create the agent, log and socket directories. Raises `HostEnvironmentError`."""
+        self.repair_modes()
         try:
             make_directory(self.agent_dir, self.owner)
             make_directory(self.log_dir, self.owner)
@@ -113,6 +114,11 @@ class InstanceLayout:
                 f"cannot create {error.filename}: {error.strerror}; the parent directories of postgres.data_dir and "
                 "postgres.socket_dir must be writable"
             ) from error
+
+    def repair_modes(self) -> None:
+        """Apply `revoke_group_access` to the data directory and to the copies of keys and passwords."""
+        revoke_group_access(self.agent_dir, self.owner)
+        revoke_group_access(self.data_dir, self.owner)
 
     def is_complete(self) -> bool:
         return (

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import os
+import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -14,6 +15,7 @@ from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.account import OsUser
 
 _FICLONE = 0x40049409  # ioctl_ficlone(2)
+_GROUP_ACCESS = stat.S_ISGID | stat.S_IRWXG
 
 
 def write_durably(path: Path, data: bytes | str, owner: OsUser | None, mode: int = 0o600) -> None:
@@ -100,6 +102,34 @@ def make_directory(path: Path, owner: OsUser | None, mode: int = 0o700) -> None:
     if owner is not None:
         os.chown(path, owner.uid, owner.gid)
     sync_directory(path.parent)
+
+
+def revoke_group_access(directory: Path, owner: OsUser | None) -> None:
+    """Undo the access that Kubernetes gives a pod's ``fsGroup`` to every file when it mounts a volume.
+
+    PostgreSQL refuses such a data directory or key, and libpq ignores such a password file. Nothing changes unless
+    ``directory`` is set-group-ID and writable by its group. Only the files of ``owner`` (by default, of this user) are
+    changed. Failures are left to the program that needs the file.
+    """
+    uid = os.geteuid() if owner is None else owner.uid
+    with suppress(OSError):
+        if directory.stat().st_mode & _GROUP_ACCESS != _GROUP_ACCESS:
+            return
+        # Each directory follows its contents, so that an interrupted repair is repeated.
+        for _, _, names, parent in os.fwalk(directory.resolve(), topdown=False):
+            for name in (*names, "."):
+                with suppress(OSError):
+                    _revoke_group_access(name, parent, uid)
+
+
+def _revoke_group_access(name: str, parent: int, uid: int) -> None:
+    descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+    try:
+        status = os.fstat(descriptor)
+        if status.st_uid == uid and status.st_mode & stat.S_IWGRP:
+            os.fchmod(descriptor, stat.S_IMODE(status.st_mode) & ~_GROUP_ACCESS)
+    finally:
+        os.close(descriptor)
 
 
 def sync_file(path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import math
+import os
 import re
 import secrets
 import time
@@ -141,11 +142,12 @@ class UserRegistry:
             return cls({})
         try:
             text = path.read_text(encoding="utf-8")
-            mode = path.stat().st_mode
+            status = path.stat()
         except (OSError, UnicodeDecodeError) as error:
             reason = error.strerror if isinstance(error, OSError) else "invalid UTF-8"
             raise ConfigurationError(f"setting proxy.users_file: {path} cannot be read: {reason}") from error
-        if mode & 0o077:
+        is_read_through_group = status.st_uid == 0 and os.geteuid() != 0  # as PostgreSQL allows for a key
+        if status.st_mode & (0o037 if is_read_through_group else 0o077):
             log.warning("users_file.readable_by_others", path=str(path), fix=f"chmod 600 {path}")
         return cls.parse(text, f"proxy.users_file {path}")
 
