@@ -58,6 +58,10 @@ OPERATIONS: Final = {
         {"lag": "Largest acceptable replay lag, in bytes or with a unit, as in `16MB`."},
     ),
     "GET /health": Operation("Return 200 if the agent works and PostgreSQL (on a witness, etcd) responds, else 503."),
+    "GET /live": Operation("Return 200 while the process responds, whatever the state of PostgreSQL and etcd."),
+    "GET /ready": Operation(
+        "Return 200 for a serving primary, or a caught-up standby that is in the quorum if it belongs there, else 503."
+    ),
     "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
     "GET /fresh": Operation("Return the `epoch` and, as `fresh_for_ms`, how long no other node can be primary."),
     "GET /node": Operation("Return the node's state and findings.", response=NodeReport),

@@ -56,6 +56,7 @@ from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
 from holdfast.ha.region import find_remote_primary, is_on_remote_history
 from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
+from holdfast.ha.restart_order import is_standby_ready
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
 from holdfast.system import pacing, systemd
@@ -723,6 +724,12 @@ class Agent:
     def is_healthy(self) -> bool:
         status = self._last_observation.server.status if self._last_observation is not None else ServerStatus.ABSENT
         return status in (ServerStatus.PRIMARY, ServerStatus.STANDBY) and self._executor.alarm is None
+
+    def is_ready(self) -> bool:
+        o = self._last_observation
+        if o is None or self._stopping:
+            return False
+        return self.serves_writes() or (self.serves_reads() and is_standby_ready(o, self.build_report()))
 
     def _is_paused_as(self, observed_state: ObservedState, *, is_leader: bool) -> bool:
         """Return whether the cluster is paused and this node has its assigned role, and so keeps serving clients."""

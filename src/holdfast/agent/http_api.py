@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -43,6 +44,7 @@ from holdfast.system.http_server import (
     LoadBalancerCheck,
     PublicHandler,
     cache_under_load,
+    report_liveness,
 )
 from holdfast.system.security.tls import get_server_context, read_expiry
 from holdfast.system.security.tokens import Tokens
@@ -73,6 +75,9 @@ class ApiBackend(Protocol):
 
     def is_healthy(self) -> bool:
         """Return whether there is no alarm and PostgreSQL (on a witness, the DCS) responds."""
+
+    def is_ready(self) -> bool:
+        """Return whether the cluster can rely on this member while another one is stopped."""
 
     def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
         """Promise a leader that cannot reach the DCS to join no election for a time; return False if impossible."""
@@ -138,6 +143,8 @@ class AgentApi:
             "/health": LoadBalancerCheck(
                 lambda _: self._build_status_response(backend.is_healthy, {HealthCondition.HA_LOOP_STALLED})
             ),
+            "/live": report_liveness,
+            "/ready": lambda: self._build_status_response(backend.is_ready, {HealthCondition.HA_LOOP_STALLED}),
             "/fresh": self._handle_fresh,
             "/node": self._after_first_poll(lambda: web.json_response(body=backend.build_report().to_json())),
             "/policy": self._after_first_poll(lambda: web.json_response(body=backend.control.policy().to_json())),
@@ -167,16 +174,7 @@ class AgentApi:
 
     async def start(self) -> None:
         """Start listening. Raises HostEnvironmentError if the address is unavailable."""
-        tls = get_server_context(self._settings.tls)
-        addresses = self._settings.bound_addresses
-        try:
-            await self.server.start(await listen(addresses, self._settings.port, LISTEN_BACKLOG), tls)
-        except OSError as error:
-            await self.stop()
-            raise HostEnvironmentError(
-                f"api.host and api.port: cannot listen on {','.join(addresses)}:{self._settings.port} "
-                f"({error.strerror}): stop the process that uses it, or choose another api.port or listen_addresses"
-            ) from error
+        await _start_server(self.server, self._settings)
 
     async def stop(self) -> None:
         await self.server.stop()
@@ -303,3 +301,27 @@ class AgentApi:
 
 async def _confirm_operator_right(request: web.Request) -> web.Response:
     return web.json_response({"ok": True, "message": "the token has the operator right"})
+
+
+async def _start_server(server: HttpServer, settings: ApiSettings) -> None:
+    tls = get_server_context(settings.tls)
+    addresses = settings.bound_addresses
+    try:
+        await server.start(await listen(addresses, settings.port, LISTEN_BACKLOG), tls)
+    except OSError as error:
+        await server.stop()
+        raise HostEnvironmentError(
+            f"api.host and api.port: cannot listen on {','.join(addresses)}:{settings.port} "
+            f"({error.strerror}): stop the process that uses it, or choose another api.port or listen_addresses"
+        ) from error
+
+
+@contextlib.asynccontextmanager
+async def serve_probes(settings: ApiSettings) -> AsyncIterator[None]:
+    """Report an agent that cannot be assembled yet as live, but not ready. Raises like `AgentApi.start`."""
+    server = HttpServer({"/live": report_liveness, "/ready": lambda: web.Response(status=503)})
+    await _start_server(server, settings)
+    try:
+        yield
+    finally:
+        await server.stop()

@@ -23,7 +23,7 @@ from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.durability_monitor import DurabilityMonitor
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.health_checker import HealthChecker
-from holdfast.agent.http_api import AgentApi
+from holdfast.agent.http_api import AgentApi, serve_probes
 from holdfast.agent.inventory_routes import build_inventory_routes
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
@@ -432,19 +432,22 @@ async def _require_finished_adoption(settings: NodeSettings, dcs: Dcs) -> None:
     Only the DCS tells a standby that the last run has ended, so the first start after an adoption waits for it.
     """
     marker = InstanceLayout(settings.postgres.data_dir, settings.postgres.socket_dir, None).adoption_marker
-    while await asyncio.to_thread(os.path.exists, marker):
-        try:
-            entry = await dcs.get(DcsKeys(settings.cluster.name).cluster_state)
-        except DcsUnavailableError as error:
-            log.warning("dcs.unresponsive", reason=str(error))
-            await asyncio.sleep(settings.timeouts.min_retry_delay_ms / 1000)
-            continue
-        if entry is None:
-            raise ConfigurationError(
-                f"the adoption is not complete ({marker} exists, and the DCS has no cluster state): run "
-                "`holdfast adopt` on every node, and then on the primary again, before you start the agent"
-            )
-        remove_durably(marker)
+    if not await asyncio.to_thread(os.path.exists, marker):
+        return
+    async with serve_probes(settings.api):
+        while await asyncio.to_thread(os.path.exists, marker):
+            try:
+                entry = await dcs.get(DcsKeys(settings.cluster.name).cluster_state)
+            except DcsUnavailableError as error:
+                log.warning("dcs.unresponsive", reason=str(error))
+                await asyncio.sleep(settings.timeouts.min_retry_delay_ms / 1000)
+                continue
+            if entry is None:
+                raise ConfigurationError(
+                    f"the adoption is not complete ({marker} exists, and the DCS has no cluster state): run "
+                    "`holdfast adopt` on every node, and then on the primary again, before you start the agent"
+                )
+            remove_durably(marker)
 
 
 async def run_witness(

@@ -212,6 +212,9 @@ class Witness:
     def is_healthy(self) -> bool:
         return self._dcs_cache.connected and self._coordinator.alarm is None
 
+    def is_ready(self) -> bool:
+        return self.has_polled() and self.is_healthy()
+
     def grant_lease(self, leader: Member, epoch: int, duration_ms: int) -> bool:
         """Grant a lease without recording it, because a witness never joins an election."""
         return self._last_observation is not None and may_grant_lease(self._last_observation, leader, epoch)

@@ -9,8 +9,11 @@ from enum import StrEnum
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_config import NEW_BINARIES, NodeConfigStatus
 from holdfast.core.model.cluster_state import ClusterState, Member, Quorum
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.ha.health_checks import STALE_DATA, find_finding, measure_replay_lag_bytes
 from holdfast.ha.observation import Observation
+from holdfast.ha.sync_standbys import CATCH_UP_BYTES
 from holdfast.ha.zones import ZoneRule
 
 
@@ -73,6 +76,17 @@ def has_regained_quorum_place(policy: Policy, state: ClusterState, node: str, me
     """Return whether a standby is in the quorum, or is kept out of it by its tags or by the primary's zone."""
     is_excluded = ZoneRule(policy, state.data_nodes).excludes(state.committed.leader.node, node)
     return member in state.committed.quorum.members or is_excluded or not policy.is_promotable(node)
+
+
+def is_standby_ready(o: Observation, own: NodeReport) -> bool:
+    """Return whether the standby that reports ``own`` has caught up, so that another node may be stopped."""
+    state = o.cluster_state
+    if state is None or not own.streaming or find_finding(own, STALE_DATA) is not None:
+        return False
+    lag_bytes = measure_replay_lag_bytes(o, own)
+    if lag_bytes is None or lag_bytes > CATCH_UP_BYTES:
+        return False
+    return state.relay is not None or has_regained_quorum_place(o.policy, state, o.node, o.member)
 
 
 def find_restart_blocker(o: Observation) -> str | None:

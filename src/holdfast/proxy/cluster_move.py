@@ -297,6 +297,9 @@ class ClusterMover:
     def is_healthy(self) -> bool:
         return self.find_refusal() is None and self.active.is_healthy()
 
+    def has_synced(self) -> bool:
+        return self._home.has_synced() or self.active.has_synced()
+
     def is_serving(self) -> bool:
         return self.active.is_serving()
 

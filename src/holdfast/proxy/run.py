@@ -785,6 +785,9 @@ class Proxy:
         elif self._healthy_until_s == math.inf:
             self._healthy_until_s = time.monotonic() + self.settings.timeouts.hold_timeout_ms / 1000
 
+    def has_synced(self) -> bool:
+        return self.dcs_synced.is_set()
+
     def is_serving(self) -> bool:
         """Return whether writes can be served."""
         return self.endpoints[EndpointKind.WRITE].has_target()

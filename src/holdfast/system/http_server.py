@@ -97,6 +97,11 @@ class Site:
     list_origins: Callable[[], Collection[str]]
 
 
+def report_liveness() -> web.Response:
+    """Answer a liveness probe, which shows only that the event loop runs."""
+    return web.json_response({"live": True})
+
+
 def anonymous_capacity() -> int:
     """Return the number of anonymous connections that one server keeps open."""
     return min(256, read_file_limit() // 8)

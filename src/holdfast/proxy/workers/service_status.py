@@ -28,6 +28,7 @@ class ServiceStatus:
         self._gauges = gauges
         self._tls = tls
         self.is_stopping = False
+        self._has_synced = False
         self._health: list[tuple[bool, bool]] = []
         self._documents: dict[int, bytes] = {}
         self._policy = b""
@@ -39,6 +40,8 @@ class ServiceStatus:
 
     def prepare(self, path: str) -> asyncio.Future[None]:
         """Fetch the data of a page. Concurrent requests share one task."""
+        if path.endswith("/live") or (path.endswith("/ready") and (self._has_synced or self.is_stopping)):
+            return asyncio.ensure_future(asyncio.sleep(0))  # a busy worker must not fail a probe
         method = "health" if path.endswith("/health") else "status"
         if method not in self._refreshes or self._refreshes[method].done():
             refresh = self._refresh_health if method == "health" else self._refresh_status
@@ -78,6 +81,12 @@ class ServiceStatus:
     async def _refresh_status(self) -> None:
         while not (await self._ask("status") and self._documents):  # noqa: ASYNC110 - all are being replaced
             await asyncio.sleep(WorkerTimeouts.heartbeat_interval_s)
+        if not self._has_synced and len(self._documents) == len(self._slots):
+            documents = map(json.loads, self._documents.values())
+            self._has_synced = all(document["dcs_connected"] or document["phase"] for document in documents)
+
+    def has_synced(self) -> bool:
+        return self._has_synced
 
     def is_healthy(self) -> bool:
         """Require all answers, because only a worker that has clients notices an unreachable primary."""
