@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 import click
 
@@ -54,8 +55,13 @@ def _configure_logs(**context: str) -> None:
 @click.command()
 @_config_option
 @click.option("--bootstrap", is_flag=True, help="Create the cluster if it does not exist in the DCS.")
+@click.option(
+    "--supervised",
+    is_flag=True,
+    help="For containers: restart the agent if it crashes, and copy PostgreSQL's log to standard output.",
+)
 @_check_option
-def agent(config: Path, bootstrap: bool, check: bool) -> None:
+def agent(config: Path, bootstrap: bool, supervised: bool, check: bool) -> None:
     """Run the agent that manages one PostgreSQL server.
 
     SIGHUP reloads the file. SIGTERM stops the agent and its server, after a switchover if that is the primary. SIGINT
@@ -66,6 +72,8 @@ def agent(config: Path, bootstrap: bool, check: bool) -> None:
 
     read_settings = partial(_load_settings, config, NodeSettings)
     settings = read_settings()
+    if supervised and not check:
+        _become_supervisor(settings)
     _configure_logs(node=settings.node.name)
     from holdfast.agent.persistent_state import PersistentStateFile
     from holdfast.agent.run import run_node
@@ -76,6 +84,17 @@ def agent(config: Path, bootstrap: bool, check: bool) -> None:
         return
     daemon.reap_inherited_children()
     _run_voter(settings, settings.node.name, lambda dcs: run_node(settings, dcs, read_settings, bootstrap=bootstrap))
+
+
+def _become_supervisor(settings: NodeSettings) -> NoReturn:
+    from holdfast.agent import supervisor
+    from holdfast.postgres.layout import InstanceLayout
+
+    layout = InstanceLayout(settings.postgres.data_dir.resolve(), settings.postgres.socket_dir, None)
+    paths = map(str, (layout.data_dir, layout.startup_log, layout.log_dir))
+    command = [argument for argument in daemon.get_own_command() if argument != "--supervised"]
+    signal.pthread_sigmask(signal.SIG_BLOCK, supervisor.SIGNALS)
+    os.execv(sys.executable, [sys.executable, "-P", "-m", supervisor.__name__, *paths, *command])
 
 
 @click.command()
