@@ -173,7 +173,7 @@ class RegionMonitor:
             return None
         state = o.cluster_state
         nodes = tuple(cache.nodes[name] for name in state.voters if name in cache.nodes)
-        proxies = tuple(sorted({record.write_address for record in cache.proxy_addresses.values()}))
+        proxies = tuple(sorted({record.stable_write_address for record in cache.proxy_addresses.values()}))
         blocker = find_promotion_blocker(o, state) if state.relay == o.node else None
         if not cache.connected:
             blocker = f"{o.node} of region {state.cluster} cannot reach etcd: check `holdfast status` there"

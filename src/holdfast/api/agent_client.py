@@ -144,9 +144,10 @@ class AgentClient:
     async def fetch_config_status(self) -> NodeConfigStatus:
         return await self._get("/config", NodeConfigStatus.from_json, Timeouts.config_check_timeout_ms // 3)
 
-    async def fetch_proxy_status(self) -> dict[str, Any]:
-        """Return the status of the proxy that ``url`` names instead of an agent."""
-        return await self._get("/status", TypeAdapter(dict[str, Any]).validate_json, PROXY_STATUS_TIMEOUT_MS)
+    async def fetch_proxy_status(self, tls_name: str | None = None) -> dict[str, Any]:
+        """Return the status of the proxy that ``url`` names instead of an agent, verified as ``tls_name`` if given."""
+        parse = TypeAdapter(dict[str, Any]).validate_json
+        return await self._get("/status", parse, PROXY_STATUS_TIMEOUT_MS, server_hostname=tls_name)
 
     async def download(self, path: str, name: str) -> AsyncIterator[bytes]:
         """Yield the contents of the file ``name``. Raises `HostEnvironmentError` if the agent cannot open it."""
@@ -234,8 +235,8 @@ class AgentClient:
         except (ValueError, KeyError, StoredStateError) as error:
             raise AgentUnavailableError(f"invalid response to {path}: {error}") from error
 
-    async def _get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None) -> T:
-        status, body = await self._request("GET", path, timeout_ms)
+    async def _get(self, path: str, parse: Callable[[bytes], T], timeout_ms: int | None = None, **options: Any) -> T:
+        status, body = await self._request("GET", path, timeout_ms, **options)
         self._check_status(path, status)
         try:
             return parse(body)

@@ -11,6 +11,7 @@ from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.topology import ProxyRecord
+from holdfast.system.security.tls import get_proxy_api_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ async def query_proxy(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyRespon
     if proxy.loopback_host not in (None, socket.gethostname()):
         return ProxyResponse(proxy, problem="listens only on its host's loopback address", was_queried=False)
     try:
-        status = await cluster.client_for(proxy.api_url).fetch_proxy_status()
+        status = await cluster.client_for(proxy.api_url).fetch_proxy_status(get_proxy_api_name(proxy))
     except AgentUnavailableError as error:
         return ProxyResponse(proxy, problem=f"does not respond ({error})")
     if (served := status.get("cluster", cluster.name)) != cluster.name:

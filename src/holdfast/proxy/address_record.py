@@ -8,7 +8,11 @@ from collections.abc import Sized
 from dataclasses import replace
 
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.config.timeouts import PROXY_CLIENT_COUNT_INTERVAL_S, PROXY_RECORD_LEASE_S
+from holdfast.core.config.timeouts import (
+    BALANCED_PROXY_RECORD_LEASE_S,
+    PROXY_CLIENT_COUNT_INTERVAL_S,
+    PROXY_RECORD_LEASE_S,
+)
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
@@ -39,7 +43,8 @@ class AddressPublisher:
         self.service_name = address.name
         self.name = self._address.process_name
         self.key = DcsKeys(settings.cluster.name).proxy_address(self.name)
-        self.record = LeasedRecord(dcs, settings.timeouts, lease_s=PROXY_RECORD_LEASE_S)
+        lease_s = BALANCED_PROXY_RECORD_LEASE_S if address.load_balancer else PROXY_RECORD_LEASE_S
+        self.record = LeasedRecord(dcs, settings.timeouts, lease_s=lease_s)
         self.record.publish(self.key, self._address.to_json())
 
     def publish_client_count(self, clients: int) -> None:

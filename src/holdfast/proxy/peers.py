@@ -33,7 +33,7 @@ from holdfast.dcs.interface import DcsEntry, KeyDeleted, KeyPut, WatchEvent, Wat
 from holdfast.proxy.group import WorkerGroup
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.http_server import HttpRoute
-from holdfast.system.security.tls import get_client_context
+from holdfast.system.security.tls import get_client_context, get_proxy_api_name
 from holdfast.system.security.tokens import Tokens
 from holdfast.system.tasks import cancel_and_wait
 
@@ -100,6 +100,7 @@ class _Peer:
 
     api_url: str | None
     worker: int
+    tls_name: str | None = None
     queue: list[_Lookup] = field(default_factory=list)
     is_looking_up: bool = False
     is_failing: bool = False
@@ -143,7 +144,9 @@ class ProxyPeers:
         if url is None or record.name == self._name or record.loopback_host not in (None, socket.gethostname()):
             return
         if self._tls is None or url.startswith("https://"):
-            self._remote[entry.key] = known if known and known.api_url == url else _Peer(url, record.worker)
+            peer = known if known and known.api_url == url else _Peer(url, record.worker)
+            peer.tls_name = get_proxy_api_name(record)
+            self._remote[entry.key] = peer
 
     def _list_peers(self) -> list[_Peer]:
         return [*self._siblings, *self._remote.values()]
@@ -223,6 +226,7 @@ class ProxyPeers:
             params={"worker": peer.worker},
             data=request.model_dump_json(),
             headers=Tokens(*self._tokens).headers,
+            server_hostname=peer.tls_name,
             allow_redirects=False,
             raise_for_status=True,
         ) as response:

@@ -128,7 +128,7 @@ async def bind_ports(
             copies = settings.workers if setting in _ENDPOINT_KINDS else 1
             try:
                 bound = await listen(
-                    addresses, port, LISTEN_BACKLOG, by_port.pop(port, ()), settings.virtual_address, copies
+                    addresses, port, LISTEN_BACKLOG, by_port.pop(port, ()), settings.virtual_ip_address, copies
                 )
             except OSError as error:
                 raise _build_listen_error(setting, ",".join(addresses), port, error) from error

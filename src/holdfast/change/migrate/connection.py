@@ -34,7 +34,7 @@ def complete_dsn(dbname: str, proxies: Sequence[ProxyRecord], local_dsn: str = "
     elif is_given("user") and (given.get("user") or os.environ["PGUSER"]) != defaults.get("user"):
         defaults.pop("password", None)
     if not defaults and not any(map(is_given, ("host", "hostaddr", "service"))) and proxies:
-        addresses = [proxy.write_address.rpartition(":") for proxy in proxies]
+        addresses = [proxy.stable_write_address.rpartition(":") for proxy in proxies]
         defaults = {"host": ",".join(a[0].strip("[]") for a in addresses), "port": ",".join(a[2] for a in addresses)}
     merged = {name: value for name, value in defaults.items() if not is_given(name)} | given
     return make_conninfo("", **merged)

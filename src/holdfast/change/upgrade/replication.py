@@ -134,7 +134,7 @@ async def subscribe(upgrade: Upgrade, lsn: Lsn) -> None:
 
 
 async def _list_proxies(cluster: ClusterClient) -> list[tuple[str, str]]:
-    addresses = [proxy.write_address.rpartition(":") for proxy in await list_own_proxies(cluster)]
+    addresses = [proxy.stable_write_address.rpartition(":") for proxy in await list_own_proxies(cluster)]
     if not addresses:
         raise HoldfastError(f"cluster {cluster.name} has no proxy through which to replicate: start one")
     return [(host.strip("[]"), port) for host, _, port in addresses]

@@ -27,7 +27,7 @@ from holdfast.core.config.validation import (
 )
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.topology import ClusterTopology
+from holdfast.core.model.topology import DNS_NAME, ClusterTopology
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -576,8 +576,8 @@ class CertificateSettings(Section):
     """Private key of the certificate."""
 
 
-def _require_ipv4(text: str) -> str:
-    return str(IPv4Address(text))
+def _require_ipv4_or_name(text: str) -> str:
+    return text if DNS_NAME.fullmatch(text) else str(IPv4Address(text))
 
 
 class ListenerSettings(ListeningSection):
@@ -589,8 +589,10 @@ class ListenerSettings(ListeningSection):
     """Read-only port, routed to a standby or, if none is available, to the primary."""
     api_port: Port | None = Field(None, ge=1, le=65535)
     """HTTP port for /health, /metrics and /v1/status. `holdfast status` needs it to check the proxy."""
-    virtual_address: Annotated[str, AfterValidator(_require_ipv4)] | None = None
-    """IPv4 address that moves between the proxies' hosts. The proxy also listens on it, whichever host holds it."""
+    virtual_address: Annotated[str, AfterValidator(_require_ipv4_or_name)] | None = None
+    """IPv4 address that moves between the proxies' hosts. The proxy also listens on it, whichever host holds it.
+    Alternatively, the DNS name of a load balancer with the same ports, such as a Kubernetes Service, for proxies that
+    share a certificate and have no lasting addresses."""
     workers: int = Field(1, ge=1, le=32)
     """Number of processes that serve clients, each on up to one CPU core. They share the ports and the limits."""
     agent_token_file: Path | None = None
@@ -715,6 +717,11 @@ class ListenerSettings(ListeningSection):
                 "raise proxy.default_pool_size or lower proxy.workers"
             )
         return self
+
+    @property
+    def virtual_ip_address(self) -> str | None:
+        """`virtual_address`, unless it names a load balancer."""
+        return None if DNS_NAME.fullmatch(self.virtual_address or "") else self.virtual_address
 
     @property
     def looks_up_users(self) -> bool:

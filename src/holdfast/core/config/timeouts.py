@@ -38,6 +38,8 @@ PROXY_CLIENT_COUNT_INTERVAL_S = 1
 """Interval at which a proxy compares the number of its clients with the one that it has published."""
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+BALANCED_PROXY_RECORD_LEASE_S = 30
+"""The same for a proxy behind a load balancer, whose replacement has another address."""
 SERVER_KEEPALIVE_IDLE_S = 5
 """Idle time after which a server sends a keepalive to a proxy."""
 SERVER_KEEPALIVE_COUNT = 10

@@ -14,6 +14,7 @@ from holdfast.core.model.json_record import JsonRecord
 
 CONSOLE_PATH: Final = "/console"
 """Path of the web console on the API port of every agent and witness."""
+DNS_NAME: Final = re.compile(r"([A-Za-z0-9-]+\.)*[A-Za-z][A-Za-z0-9-]*")
 _TCP_ADDRESS: Final = re.compile(r"([\w.-]+|\[[\w:.%-]+\]):([0-9]{1,5})")
 
 
@@ -54,6 +55,17 @@ class ProxyRecord(JsonRecord):
     def process_name(self) -> str:
         """The name in the process's DCS keys and events."""
         return format_process_name(self.name, self.worker)
+
+    @property
+    def load_balancer(self) -> str | None:
+        """The DNS name through which clients connect, if any. The certificate then lacks the proxy's own address."""
+        host = (self.virtual_write_address or "").rpartition(":")[0]
+        return host if DNS_NAME.fullmatch(host) else None
+
+    @property
+    def stable_write_address(self) -> str:
+        """The read-write port at an address that outlasts the process, and for which its certificate is valid."""
+        return (self.load_balancer and self.virtual_write_address) or self.write_address
 
     @classmethod
     def from_json(cls, raw: bytes) -> Self:

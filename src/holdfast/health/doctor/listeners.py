@@ -27,6 +27,8 @@ class TlsFiles:
     ca_file: Path | None = None
     cert_file: Path | None = None
     key_file: Path | None = None
+    server_name: str | None = None
+    """The name to verify instead of the listener's address."""
 
 
 async def probe_listener(subject: str, url: str, files: TlsFiles) -> ListenerFacts:
@@ -68,7 +70,7 @@ async def _start_tls(
         context = create_verifying_context(files.ca_file)
         if files.cert_file is not None:
             context.load_cert_chain(files.cert_file, files.key_file, password="")
-        await writer.start_tls(context, server_hostname=host)
+        await writer.start_tls(context, server_hostname=files.server_name or host)
     except ssl.SSLCertVerificationError as error:
         return replace(facts, tls=TlsState.FAILED if files.ca_file else TlsState.NO_CA, problem=error.verify_message)
     except OSError as error:

@@ -24,6 +24,7 @@ from holdfast.dcs.etcd_members import find_endpoints
 from holdfast.health.doctor.host import collect_host_facts, inspect_certificate
 from holdfast.health.doctor.listeners import TlsFiles, probe_listener
 from holdfast.health.doctor.types import HOST_FACTS_PATH, AgentFacts, ClusterFacts, HostFacts, ListenerFacts, ProxyFacts
+from holdfast.system.security.tls import get_proxy_api_name
 
 VoterSettings = NodeSettings | WitnessSettings
 
@@ -124,7 +125,8 @@ def _list_listeners(
         urls = {"write port": f"postgresql://{proxy.write_address}", "read port": f"postgresql://{proxy.read_address}"}
         is_usable = proxy.loopback_host in (None, socket.gethostname())
         for port, url in (urls | ({"API": proxy.api_url} if proxy.api_url else {})).items():
-            yield f"proxy {proxy.name} {port}", url if is_usable else None, files
+            server_name = get_proxy_api_name(proxy) if port == "API" else proxy.load_balancer
+            yield f"proxy {proxy.name} {port}", url if is_usable else None, replace(files, server_name=server_name)
     for endpoint in dcs.endpoints:
         yield f"etcd {endpoint}", endpoint, TlsFiles(dcs.ca_file, dcs.cert_file, dcs.key_file)
 

@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.system.security.file_cache import FileCache
 
 EXPIRY_WARNING_DAYS: Final = 30
@@ -71,6 +72,11 @@ def get_client_context(settings: TlsSettings) -> ssl.SSLContext:
     """Return a context that verifies the server and its name, and presents the host's certificate."""
     credentials = watch_credentials(settings)
     return ReloadingContext(lambda: credentials.get().client_context)
+
+
+def get_proxy_api_name(proxy: ProxyRecord) -> str | None:
+    """Return the name to verify in the certificate of a proxy's API, or None for the host in its URL."""
+    return PROXY_NAME if proxy.load_balancer and (proxy.api_url or "").startswith("https:") else None
 
 
 def get_server_context(settings: TlsSettings | None) -> ssl.SSLContext | None:
