@@ -532,7 +532,7 @@ class ActionExecutor(Coordinator):
         if isinstance(member, Upstream):
             return member
         record = self._dcs_cache.nodes.get(member.node)
-        return None if record is None else Upstream(member.node, record.postgres_host, record.postgres_port)
+        return None if record is None else Upstream.from_record(record)
 
     HANDLERS: ClassVar[ActionHandlers] = {
         **Coordinator.HANDLERS,

@@ -29,6 +29,7 @@ from holdfast.dcs.interface import (
     WatchResync,
 )
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.resolver import use_published_address
 
 log = structlog.get_logger(__name__)
 
@@ -206,12 +207,14 @@ class DcsCache:
                     self.parse_error = None
             elif key.startswith(keys.nodes):
                 record = NodeRecord.from_json(entry.value)
+                use_published_address(record)
                 known = self.nodes.get(record.member.node)
                 self.nodes[record.member.node] = record
                 self._live_nodes.add(record.member.node)
                 return known is None or known.to_address_record() != record.to_address_record()
             elif key.startswith(keys.addresses):
                 address = NodeRecord.from_json(entry.value)
+                use_published_address(address)
                 known = self.nodes.get(address.member.node)
                 self.nodes[address.member.node] = known.with_address(address) if known is not None else address
                 self.addressed_nodes |= {address.member.node}

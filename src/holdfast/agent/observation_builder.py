@@ -325,7 +325,7 @@ class Observer:
         state = poll.cluster_state
         if state is None or state.region is None or state.relay is None:
             return None
-        local = {name: Upstream(name, r.postgres_host, r.postgres_port) for name, r in poll.nodes.items()}
+        local = {name: Upstream.from_record(r) for name, r in poll.nodes.items()}
         if state.relay != self.node:
             return local.get(state.relay)
         addresses = {upstream.address for upstream in local.values()}
@@ -459,7 +459,7 @@ def find_leader_or_candidate(cluster_state: ClusterState | None) -> Member | Non
 def _find_leader_address(poll: PollResult) -> str | None:
     leader = find_leader_or_candidate(poll.cluster_state)
     record = poll.nodes.get(leader.node) if leader is not None else None
-    return None if record is None else f"{record.postgres_host}:{record.postgres_port}"
+    return None if record is None else Upstream.from_record(record).address
 
 
 def _shutdown_progress(poll: PollResult) -> str | None:

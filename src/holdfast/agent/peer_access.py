@@ -70,9 +70,9 @@ class PeerAccessService:
         o = self._last_observation()
         records = self._dcs_cache.nodes
         if o is None or o.cluster_state is None or o.state_problem is not None:
-            return _list_hosts(records.values()), False
+            return _list_local_hosts(records.values()), False
         members = o.cluster_state.lease_grantors
-        hosts = _list_hosts(records[name] for name in members if name in records)
+        hosts = _list_local_hosts(records[name] for name in members if name in records)
         if o.region is not None:
             hosts |= {host for url in o.region.peer_urls if (host := urlsplit(url).hostname)}
             hosts |= _list_hosts(() if o.remote is None else o.remote.region.nodes)
@@ -95,6 +95,10 @@ class PeerAccessService:
             self._log_limit.write(log.warning, "peers.unresolved", host=host, reason=str(error) or "timeout")
             return []
         return [str(address[0]).partition("%")[0] for *_, address in found]
+
+
+def _list_local_hosts(records: Iterable[NodeRecord]) -> set[str]:
+    return {host for r in records for host in ({r.ip_address} if r.ip_address else _list_hosts([r]))}
 
 
 def _list_hosts(records: Iterable[NodeRecord]) -> set[str]:

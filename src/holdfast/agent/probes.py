@@ -23,6 +23,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH, RegionReport
 from holdfast.core.model.requester import CLOCK_HEADER
 from holdfast.core.model.retry_timeout import RetryTimeout
+from holdfast.core.model.server_view import Upstream
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
 from holdfast.postgres.tls import build_verification_options
@@ -284,5 +285,4 @@ async def _find_unwritable_reason(connection: psycopg.AsyncConnection[tuple[obje
 
 
 def _is_same_server(first: NodeRecord, second: NodeRecord) -> bool:
-    address = first.postgres_host, first.postgres_port
-    return first.member == second.member and address == (second.postgres_host, second.postgres_port)
+    return first.member == second.member and Upstream.from_record(first) == Upstream.from_record(second)

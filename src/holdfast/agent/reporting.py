@@ -33,6 +33,7 @@ def build_node_record(settings: NodeSettings, o: Observation | None, epoch: int)
         postgres_host=settings.postgres.host,
         postgres_port=settings.postgres.port,
         api_url=settings.api.url,
+        ip_address=settings.node.ip_address,
     )
 
 

@@ -323,7 +323,7 @@ class EtcdGateway:
         if self.closed:
             raise DcsUnavailableError("the DCS client is closed")
         if self._session is None:
-            connector = _MemberConnector(limit=0, ssl=self._ssl if self._ssl is not None else True)
+            connector = _MemberConnector(limit=0, use_dns_cache=False, ssl=self._ssl if self._ssl is not None else True)
             self._session = aiohttp.ClientSession(connector=connector)
         return self._session
 

@@ -389,7 +389,8 @@ class ConfigWriter:
                 is_remote = written == REGION_APPLICATION_NAME
                 host = str(options.get("host"))
                 port = int(options.get("port") or 5432)
-                upstream = Upstream(str(options.get("fallback_application_name") or ""), host, port, is_remote)
+                node = str(options.get("fallback_application_name") or "")
+                upstream = Upstream(node, host, port, is_remote, str(options.get("hostaddr") or "") or None)
                 application_name = written if is_remote or Member.parse(written) else None
                 runtime = replace(runtime, upstream=upstream, application_name=application_name)
             elif name == "primary_slot_name":
@@ -431,6 +432,7 @@ def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile:
     return make_conninfo(
         "",
         host=upstream.host,
+        hostaddr=upstream.ip_address,
         port=upstream.port,
         user=REPLICATION_ROLE,
         application_name=application_name,
@@ -449,14 +451,14 @@ def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile:
 
 @lru_cache(maxsize=16)
 def parse_upstream_address(conninfo: str) -> str | None:
-    """Return `host:port` of a `primary_conninfo`, or None if it is empty."""
+    """Return `host:port` of a `primary_conninfo` like `Upstream.address`, or None if it is empty."""
     if not conninfo.strip():
         return None
     try:
         options = conninfo_to_dict(conninfo)
     except ProgrammingError:
         return "unreadable"
-    return f"{options.get('host', '')}:{options.get('port', 5432)}"
+    return f"{options.get('hostaddr') or options.get('host', '')}:{options.get('port', 5432)}"
 
 
 def read_secret(path: Path, setting: str) -> str:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 
+from holdfast.system.resolver import ResolvingLoop
 
-class BootTimeLoop(asyncio.SelectorEventLoop):
+
+class BootTimeLoop(ResolvingLoop):
     """Event loop with a monotonic clock that includes the time for which the host was suspended."""
 
     def time(self) -> float:

@@ -6,7 +6,7 @@ import contextlib
 import re
 import tomllib
 from collections.abc import Mapping
-from ipaddress import IPv4Address, ip_network
+from ipaddress import IPv4Address, ip_address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
@@ -277,6 +277,10 @@ class ApiSettings(ListeningSection):
         return f"{self.scheme}://{host}:{self.port}"
 
 
+def _require_ip_address(text: str) -> str:
+    return _require_reachable(str(ip_address(text)))
+
+
 class NodeIdentity(Section):
     """``[node]``: identity of this node."""
 
@@ -286,6 +290,9 @@ class NodeIdentity(Section):
     """Availability zone of the node. The agent copies it to the policy's `NODE.zone` whenever that is not set."""
     state_dir: Path
     """Directory of the agent's persistent state. It must survive a reboot."""
+    ip_address: Annotated[str, AfterValidator(_require_ip_address)] | None = None
+    """Current address of `postgres.host` and `api.host`, such as that of a pod. The agents, standbys and proxies of
+    this region then connect to it without DNS, and still verify the names."""
 
 
 class ClusterSettings(Section):

@@ -471,6 +471,8 @@ class NodeRecord(JsonRecord):
     postgres_host: str
     postgres_port: int
     api_url: str
+    ip_address: str | None = None
+    """The node's ``node.ip_address``, which is valid only within its region."""
 
     def to_address_record(self) -> NodeRecord:
         return replace(self, state=NodeState.UNRESPONSIVE, epoch=0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.cluster_state import Member, NodeRecord
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
 RESTART_REQUESTED = "the operator has requested a restart"
@@ -39,10 +39,17 @@ class Upstream:
     port: int
     is_remote: bool = False
     """True if it is in the other region."""
+    ip_address: str | None = None
+    """The address to use instead of resolving ``host``."""
+
+    @classmethod
+    def from_record(cls, record: NodeRecord) -> Upstream:
+        """Describe a node of this region."""
+        return cls(record.member.node, record.postgres_host, record.postgres_port, ip_address=record.ip_address)
 
     @property
     def address(self) -> str:
-        return f"{self.host}:{self.port}"
+        return f"{self.ip_address or self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)

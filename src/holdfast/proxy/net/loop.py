@@ -10,6 +10,7 @@ from contextvars import Context
 from typing import Any, TypeVarTuple, Unpack
 
 from holdfast.proxy.net.reactor import IN, Reactor
+from holdfast.system.resolver import ResolvingLoop
 
 _Args = TypeVarTuple("_Args")
 
@@ -84,7 +85,7 @@ class _ExceptionReporter(AbstractContextManager[None]):
         return True
 
 
-class ProxyLoop(asyncio.SelectorEventLoop):
+class ProxyLoop(ResolvingLoop):
     """A `ReactorHost` that interrupts its selector whenever a callback is scheduled."""
 
     def __init__(self) -> None:

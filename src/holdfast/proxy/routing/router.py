@@ -29,6 +29,7 @@ from holdfast.dcs.interface import (
 from holdfast.proxy.net.tls import ServerTls
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.proxy.routing.route_cache import Versioned
+from holdfast.system.resolver import use_published_address
 from holdfast.system.security.tokens import Tokens
 
 log = structlog.get_logger(__name__)
@@ -177,10 +178,12 @@ class Routing(Versioned):
                 self._apply_remote_region(RemoteRegion.from_json(entry.value))
             elif entry.key.startswith(self._keys.nodes):
                 record = NodeRecord.from_json(entry.value)
+                use_published_address(record)
                 self._records[record.member.node] = record
                 self._live_nodes.add(record.member.node)
             elif entry.key.startswith(self._keys.addresses):
                 address = NodeRecord.from_json(entry.value)
+                use_published_address(address)
                 existing = self._records.get(address.member.node)
                 self._records[address.member.node] = existing.with_address(address) if existing is not None else address
         except StoredStateError as error:

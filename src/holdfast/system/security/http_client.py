@@ -38,5 +38,9 @@ def refuse_proxy(connection: Connection) -> None:
 
 def create_session(tls: TlsSettings | None, timeout: aiohttp.ClientTimeout) -> aiohttp.ClientSession:
     """Return a session that, with ``tls``, uses only mutual TLS. Raises `ConfigurationError` for unusable files."""
-    connector = None if tls is None else _TlsOnlyConnector(ssl=get_client_context(tls))
+    # aiohttp's cache would keep the address of a replaced host for ten more seconds.
+    if tls is None:
+        connector = aiohttp.TCPConnector(use_dns_cache=False)
+    else:
+        connector = _TlsOnlyConnector(use_dns_cache=False, ssl=get_client_context(tls))
     return aiohttp.ClientSession(connector=connector, timeout=timeout)
