@@ -286,6 +286,9 @@ class AgentApi:
         return await self._backend.control.approve()
 
     async def _handle_lease_grant(self, body: dict[str, Any]) -> ControlResult:
+        # Nodes can share a certificate, so TLS does not show that another one has taken over a voter's address.
+        if body.get("api_url", self._settings.url) != self._settings.url:
+            return False, f"the request is meant for another voter: this is {self._settings.url}"
         leader = Member.parse(str(body.get("leader")))
         epoch = body.get("epoch")
         duration_ms = body.get("duration_ms", 0)

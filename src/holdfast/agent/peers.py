@@ -91,7 +91,7 @@ class PeerMonitor:
     async def _poll(self, name: str, api_url: str) -> None:
         peer = previous = replace(self.states.get(name, PeerState()), last_poll_succeeded=False)
         try:
-            peer = await self._fetch_state(previous, api_url)
+            peer = await self._fetch_state(name, previous, api_url)
         except ConnectionRefusedError:
             peer = replace(previous, refused_ms=monotonic_ms())
         except (OSError, TimeoutError, StoredStateError):
@@ -100,8 +100,10 @@ class PeerMonitor:
             self.states[name] = replace(peer, polled_ms=monotonic_ms())
         self._on_update()
 
-    async def _fetch_state(self, state: PeerState, api_url: str) -> PeerState:
+    async def _fetch_state(self, name: str, state: PeerState, api_url: str) -> PeerState:
         report = await self._client.fetch_report(api_url)
+        if report.node != name:  # another node has taken over the address, and its vote must not count twice
+            return state
         now_ms = monotonic_ms()
         primary_ms = now_ms if report.status is ServerStatus.PRIMARY else state.seen_primary_ms
         return replace(state, report=report, responded_ms=now_ms, seen_primary_ms=primary_ms, last_poll_succeeded=True)

@@ -112,6 +112,7 @@ class HttpPeerClient:
 
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
         body = {"leader": leader.application_name, "epoch": epoch, "duration_ms": self._timeouts.leader_lease_ms}
+        body["api_url"] = api_url
         url = build_api_url(api_url, "/lease-grant")
         timeout = aiohttp.ClientTimeout(total=self._timeouts.peer_timeout_ms / 1000)  # the lease runs meanwhile
         try:
