@@ -58,6 +58,7 @@ from holdfast.ha.region import find_remote_primary, is_on_remote_history
 from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
 from holdfast.ha.restart_order import is_standby_ready
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
+from holdfast.ha.switchover import is_switchover_worth_retrying
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
 from holdfast.system import pacing, systemd
 from holdfast.system.clock import monotonic_ms
@@ -228,15 +229,32 @@ class Agent:
             return
         if o.cluster_state.phase is EpochPhase.STANDBY:
             return
-        if self.serves_writes() and self._dcs_cache.connected:
-            self._wake.set()  # the standbys may just have stopped, as when a whole cluster is shut down
-            while self._last_observation is o:  # noqa: ASYNC110 - the HA loop signals nothing
-                await asyncio.sleep(interval_s)
-            started, message = await self.control.switchover(None, force=True)
-            log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
+        await self._start_shutdown_switchover()
         async with asyncio.timeout(switchover_timeout_ms(o) / 1000):
-            while (state := self._dcs_cache.cluster_state) and state.switchover_target and not self.policy.paused:  # noqa: ASYNC110
+            while self._is_switching_over() and not self.policy.paused:  # noqa: ASYNC110
                 await asyncio.sleep(interval_s)
+
+    def _is_switching_over(self) -> bool:
+        state = self._dcs_cache.cluster_state
+        return state is not None and state.switchover_target is not None
+
+    async def _start_shutdown_switchover(self) -> None:
+        """Request a switchover, and repeat that while the agents may be changing to another member of etcd."""
+        deadline_ms = monotonic_ms() + self._timeouts.shutdown_dcs_timeout_ms
+        while self.serves_writes() and not self._is_switching_over():
+            previous = self._last_observation
+            self._wake.set()  # the standbys may just have stopped, as when a whole cluster is shut down
+            while (o := self._last_observation) is previous or o is None:  # noqa: ASYNC110 - the loop signals nothing
+                await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
+            started = False
+            message = "etcd is unavailable"
+            if self._dcs_cache.connected:
+                started, message = await self.control.switchover(None, force=True)
+            if started or monotonic_ms() >= deadline_ms or not is_switchover_worth_retrying(o):
+                log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
+                return
+            self._peers.poll_all()
+            await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
 
     async def _shut_down(self) -> None:
         await self._executor.cancel_job()

@@ -63,6 +63,13 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     return target, f"{target} streams {lag_bytes[target]} bytes behind"
 
 
+def is_switchover_worth_retrying(o: Observation) -> bool:
+    """Return whether a switchover has a target, or may have one once a running standby has reconnected to the DCS."""
+    reports = (peer.report for peer in o.peers.values() if peer.last_poll_succeeded and peer.report is not None)
+    is_reconnecting = any(report.streaming and not report.dcs_connected for report in reports)
+    return is_reconnecting or select_switchover_target(o, None)[0] is not None
+
+
 def find_ineligibility_reason(o: Observation, node: str) -> str | None:
     """Return why a node cannot be promoted even if it is streaming, as a phrase that follows its name.
 

@@ -317,6 +317,8 @@ class Timeouts(Section):
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
     remote_hold_margin_ms: ClassVar[int] = 60
     """Time for the other region's proxies to start holding, after its relay has confirmed a switchover."""
+    shutdown_dcs_timeout_ms: ClassVar[int] = 10_000
+    """Time for which the switchover after SIGTERM waits for etcd, which may be electing a leader."""
     max_stop_ms: ClassVar[int] = 300_000
     """Time after which a shutdown is ended by a kill although its checkpoint still makes progress."""
     short_checkpoint_ms: ClassVar[int] = 500
