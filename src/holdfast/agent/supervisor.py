@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -102,7 +101,7 @@ def _write(descriptor: int, data: bytes) -> None:
             data = data[os.write(descriptor, data) :]
 
 
-def _run_agent(command: Sequence[str]) -> tuple[int, bool]:
+def _run_agent(command: list[str]) -> tuple[int, bool]:
     """Return the exit status, which is negative after a signal, and whether the agent was asked to stop."""
     # In this process group, the agent could receive SIGTERM twice, which would cancel its switchover.
     pid = os.posix_spawn(command[0], command, os.environ, setpgroup=0, setsigmask=())
@@ -135,7 +134,7 @@ def _stop_server(data_dir: Path, logs: LogCopier) -> None:
     asyncio.run(stop())
 
 
-def _supervise(command: Sequence[str], data_dir: Path, logs: LogCopier) -> int:
+def _supervise(command: list[str], data_dir: Path, logs: LogCopier) -> int:
     delay_s = _MIN_RESTART_DELAY_S
     while True:
         started_s = time.monotonic()

@@ -25,7 +25,18 @@ from tests.support.ports import free_port
 from tests.support.project_files import ROOT
 from tests.support.proxy.cluster import until
 
-PUBLIC = {"/primary", "/replica", "/health", "/fresh", "/node", "/policy", "/metrics", "/openapi.json"}
+PUBLIC = {
+    "/live",
+    "/ready",
+    "/primary",
+    "/replica",
+    "/health",
+    "/fresh",
+    "/node",
+    "/policy",
+    "/metrics",
+    "/openapi.json",
+}
 RETURNS_DATA = {
     "/wal/segment",
     "/worker",
