@@ -19,8 +19,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import CONF_FILE, ConfigWriter, RuntimeConfig, quote_setting, read_settings
 from holdfast.postgres.connection_check import find_connection_failure
@@ -28,6 +26,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.session import NotAcceptingError
+from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.tasks import cancel_and_wait
@@ -168,9 +167,9 @@ async def _check_capacity(instance: Instance, installation: Installation, direct
         needed_mib = int(await read("shared_memory_size"))
     else:
         needed_mib = int(await read("shared_buffers")) // 128
-    if needed_mib > (total_mib := psutil.virtual_memory().total // 1024**2):
+    if needed_mib > (total_mib := read_memory_budget().total_bytes // 1024**2):
         raise ConfigurationError(
-            f"PostgreSQL would need {needed_mib} MB of shared memory, but the host has {total_mib} MB: "
+            f"PostgreSQL would need {needed_mib} MB of shared memory, but the host or cgroup has {total_mib} MB: "
             "lower shared_buffers or max_connections"
         )
     if needed_mib > (huge_mib := await run_in_thread(_read_huge_pages_mib)) and await read("huge_pages") == "on":

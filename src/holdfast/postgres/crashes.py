@@ -30,6 +30,7 @@ from holdfast.postgres.process import Postmaster, read_child_titles
 from holdfast.postgres.startup_errors import ServerLogCursor
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.system import pacing
+from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.procfs import read_counters, read_kernel_file
 
@@ -156,6 +157,9 @@ def _sample_memory(
             titles = read_child_titles(postmaster_pid, known=titles)
             history.record(sizes_bytes := read_private_bytes(titles), 1000 * now_s)
             on_scan(sizes_bytes)
+            budget = read_memory_budget(postmaster_pid)  # too expensive for every iteration
+            if 100 * budget.available_bytes < LOW_MEMORY_PERCENT * budget.total_bytes:
+                shortage_s = now_s
             scanned_s = now_s
             scanned_kib = used_kib
             credit_s = earned_s - (time.thread_time() - started_s)

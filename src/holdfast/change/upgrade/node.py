@@ -5,7 +5,7 @@ PostgreSQL manual, "pg_upgrade"; the recovery follows "pg_createsubscriber", "Ho
 
 from __future__ import annotations
 
-import os
+import math
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -36,6 +36,7 @@ from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.volumes import is_empty, list_entries, merge_missing, remove_entry
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name
+from holdfast.system.cgroups import count_cpus
 from holdfast.system.files import make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
 
@@ -164,7 +165,7 @@ class FirstNode:
         """Run pg_upgrade from `old_dir` into the empty cluster in `new_dir`. A failure includes its reports."""
         self.configure(self.new_dir, parameters)
         async with self._open_server(self.new, self.new_dir) as server:
-            command = ["pg_upgrade", "--link", f"--jobs={os.cpu_count() or 1}", f"--socketdir={server.socket_dir}"]
+            command = ["pg_upgrade", "--link", f"--jobs={math.ceil(count_cpus())}", f"--socketdir={server.socket_dir}"]
             command += ["-b", str(old.bin_dir), "-B", str(self.new.bin_dir), "-d", str(self.old_dir)]
             command += ["-D", str(self.new_dir), "--no-sync", f"--username={source.bootstrap_superuser}"]
             result = await self._run_restore(self.new, command)

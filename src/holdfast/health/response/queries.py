@@ -28,7 +28,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import read_child_titles
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
-from holdfast.system.procfs import read_counters
+from holdfast.system.cgroups import read_memory_budget
 
 _SAMPLES: Final = 5
 _SPACE_QUERY: Final = """
@@ -98,9 +98,9 @@ def read_volumes(layout: InstanceLayout) -> list[VolumeState]:
 
 
 def read_memory(postmaster_pid: int | None) -> MemoryState:
-    """Return the host's memory. The backends are examined only while it is low."""
-    available_kib, total_kib = read_counters("/proc/meminfo", b"MemAvailable:", b"MemTotal:")
-    memory = MemoryState(1024 * available_kib, 1024 * total_kib)
+    """Return the memory of the host or the cgroup. The backends are examined only while it is low."""
+    budget = read_memory_budget(postmaster_pid)
+    memory = MemoryState(budget.available_bytes, budget.total_bytes)
     if memory.is_low and postmaster_pid is not None:
         for pid, size_bytes in Counter(read_private_bytes(read_child_titles(postmaster_pid))).most_common(1):
             return MemoryState(memory.available_bytes, memory.total_bytes, pid, size_bytes)

@@ -12,6 +12,7 @@ import psutil
 from holdfast.core.model.cluster_state import Member
 from holdfast.health.statistics.metrics import Reading
 from holdfast.postgres.instance import Instance
+from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.procfs import read_kernel_file
 
 _CHECKPOINTER_VIEW_MAJOR: Final = 17
@@ -75,11 +76,11 @@ class HostReader:
 
     def read(self) -> list[Reading]:
         """Return the current values. Blocks while a volume is stalled, and raises OSError."""
-        memory = psutil.virtual_memory()
+        memory = read_memory_budget()
         counts = dict(line.split() for line in read_kernel_file("/proc/vmstat").splitlines())
         readings = [
-            Reading("memory_total_bytes", memory.total),
-            Reading("memory_available_bytes", memory.available),
+            Reading("memory_total_bytes", memory.total_bytes),
+            Reading("memory_available_bytes", memory.available_bytes),
             Reading("swap_used_bytes", psutil.swap_memory().used),
             Reading("swapped_pages_total", int(counts.get(b"pswpin", 0)) + int(counts.get(b"pswpout", 0))),
             Reading("cpu_busy_ratio", self._measure_cpu()),

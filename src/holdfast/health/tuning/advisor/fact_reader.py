@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Final
 
-import psutil
 from psycopg.conninfo import conninfo_to_dict
 
 from holdfast.core.config.timeouts import (
@@ -35,7 +34,7 @@ from holdfast.health.tuning.advisor.types import TableStats
 from holdfast.health.tuning.statements.queries import find_extension, read_texts
 from holdfast.health.tuning.workload.activity import count_cpus
 from holdfast.postgres.session import DATABASE, SuperuserSession
-from holdfast.system.procfs import read_kernel_file
+from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.tasks import cancel_and_wait
 
 SAMPLES: Final = 10
@@ -258,7 +257,7 @@ class FactReader:
             query = _SERVER_QUERY.format(checkpoints="checkpoints_timed, checkpoints_req", view="pg_stat_bgwriter")
         ((*values, pid),) = await fetch(query)
         try:
-            values += [_read_memory_limit(pid), count_cpus(pid)]
+            values += [read_memory_budget(pid).total_bytes, count_cpus(pid)]
         except OSError as error:
             raise PostgresError(f"could not inspect the server's process: {error.strerror}") from error
         values.append(tuple(DatabaseAge(*row) for row in await fetch(_DATABASES_QUERY)))
@@ -331,13 +330,3 @@ class FactReader:
 
 def _freeze(value: Any) -> Any:
     return tuple(map(_freeze, value)) if isinstance(value, list) else value
-
-
-def _read_memory_limit(pid: int) -> int:
-    """Return the bytes that a process may use, according to the host and its cgroups (version 2). Raises OSError."""
-    limit: int = psutil.virtual_memory().total
-    group = read_kernel_file(f"/proc/{pid}/cgroup").decode().rpartition("0::")[2].strip().rstrip("/").split("/")
-    for depth in range(len(group)):
-        with suppress(OSError, ValueError):  # there is no limit at this level
-            limit = min(limit, int(read_kernel_file(f"/sys/fs/cgroup{'/'.join(group[: depth + 1])}/memory.max")))
-    return limit

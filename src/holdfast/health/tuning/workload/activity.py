@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -18,7 +17,8 @@ from holdfast.core.model.errors import ConfigurationError, HoldfastError, Stored
 from holdfast.core.model.first_response import WriteRestriction
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity, ThrottleReport
 from holdfast.postgres.instance import Instance
-from holdfast.system.procfs import read_kernel_file, read_process_state
+from holdfast.system.cgroups import count_cpus
+from holdfast.system.procfs import read_process_state
 
 IO_LOAD: Final = 0.25
 """Load of a process that waits for a data file. Storage is assumed to serve four requests at a time for each CPU."""
@@ -53,17 +53,6 @@ async def sample_activity(instance: Instance) -> ServerActivity:
 def _read_cpu_time_ms(pid: int) -> float:
     """Read the clock of clock_getcpuclockid(3). The times in /proc have a resolution of only 10 ms."""
     return round(1000 * time.clock_gettime(~pid << 3 | _CPUCLOCK_SCHED), 2)
-
-
-def count_cpus(pid: int) -> float:
-    """Return the CPUs that a process may use, according to its affinity and its cgroups (version 2). Raises OSError."""
-    cpus: float = len(os.sched_getaffinity(pid))
-    group = read_kernel_file(f"/proc/{pid}/cgroup").decode().rpartition("0::")[2].strip().rstrip("/").split("/")
-    for depth in range(len(group)):
-        with suppress(OSError, ValueError):  # there is no limit at this level
-            quota, period = read_kernel_file(f"/sys/fs/cgroup{'/'.join(group[: depth + 1])}/cpu.max").split()
-            cpus = min(cpus, int(quota) / int(period))
-    return cpus
 
 
 def build_routes(
