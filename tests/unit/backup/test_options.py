@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.backup.engines.options import build_storage_options
+from holdfast.backup.engines.options import build_storage_options, build_variables
 from holdfast.core.config.settings import BackupSettings, RepositorySettings
 from holdfast.core.model.errors import ConfigurationError
 
@@ -41,3 +41,12 @@ def test_second_repository_has_its_own_location_and_key() -> None:
         BackupSettings(repository="/b/", second=second)
     with pytest.raises(ValueError, match="only the first repository would be encrypted"):
         BackupSettings(repository="/a", key_file=Path("/key"), second=RepositorySettings(repository="/b"))
+
+
+def test_s3_without_a_key_uses_the_web_identity_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::1:role/backup")
+    monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", "/token")
+    settings = RepositorySettings(repository="s3://bucket", s3_endpoint="https://s3.example.com")
+    variables = build_variables(build_storage_options(settings))
+    assert variables["PGBACKREST_REPO1_S3_KEY_TYPE"] == "web-id"
+    assert variables["AWS_WEB_IDENTITY_TOKEN_FILE"] == "/token"

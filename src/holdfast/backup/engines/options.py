@@ -32,7 +32,8 @@ def build_storage_options(settings: RepositorySettings) -> dict[str, str]:
     options = _build_s3_options(settings) if settings.is_s3 else {}
     options |= passed
     if settings.is_s3 and "repo1-s3-key" not in options:
-        options.setdefault("repo1-s3-key-type", "auto")
+        has_web_identity = os.environ.get("AWS_ROLE_ARN") and os.environ.get("AWS_WEB_IDENTITY_TOKEN_FILE")
+        options.setdefault("repo1-s3-key-type", "web-id" if has_web_identity else "auto")
     options["repo1-type"] = url.scheme
     options[f"repo1-{_AUTHORITY_OPTIONS[url.scheme]}"] = url.netloc
     options["repo1-path"] = url.path.rstrip("/") or "/"
