@@ -17,6 +17,7 @@ import aiohttp
 import psutil
 import psycopg
 import pytest
+from cpu_limit import find_controller, limit_each
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
@@ -230,6 +231,27 @@ async def test_replaced_nodes_rejoin_and_take_over_without_dns(pods: Pods) -> No
     lock_file.write_text(f"{pods.processes[primary].pid}\n" + lock_file.read_text().partition("\n")[2])
     await pods.wait_for("ready", *NODES)
     assert await fetch(dsn, "SELECT count(*) FROM t") == [(2,)]
+
+
+async def test_standbys_with_a_tenth_of_a_cpu_replace_a_killed_primary(pods: Pods) -> None:
+    try:
+        controller = find_controller()
+    except SystemExit as reason:
+        pytest.skip(str(reason))
+    primary = await pods.find_primary()
+    pids = [pods.processes[name].pid for name in (*NODES, *MEMBERS)]
+
+    async def has_primary() -> bool:
+        return 200 in [await pods.probe(name, "primary") for name in NODES]
+
+    with limit_each(controller, pids, 0.1):
+        for pid in pids:
+            for child in psutil.Process(pid).children(recursive=True):
+                with contextlib.suppress(ProcessLookupError):
+                    (controller.parent / f"holdfast-bench-{pid}" / "cgroup.procs").write_text(str(child.pid))
+        await pods.kill(primary)
+        assert await wait_until(has_primary, TIMEOUT_S, 0.5)
+        assert await fetch(pods.build_dsn(PROXIES[0]), "UPDATE t SET n = n + 1 RETURNING n") == [(2,)]
 
 
 async def test_all_pods_stop_together_and_return_at_new_addresses(pods: Pods) -> None:

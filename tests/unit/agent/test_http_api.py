@@ -11,6 +11,7 @@ import aiohttp
 import pytest
 
 from holdfast.agent.http_api import AgentApi
+from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
 from holdfast.agent.run import _run_until_stopped, build_service_routes
@@ -168,4 +169,23 @@ async def test_replica_check_applies_the_lag_limit(settings: WitnessSettings, mo
             async with client.get("/replica?lag=1TB") as response:
                 assert response.status == 503
     finally:
+        await api.stop()
+
+
+async def test_voter_at_the_address_of_another_neither_reports_nor_grants_for_it(
+    settings: WitnessSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    witness, api = compose(settings)
+    monkeypatch.setattr(witness, "has_polled", lambda: True)
+    monkeypatch.setattr(witness, "grant_lease", lambda *_: True)
+    client = HttpPeerClient(settings.timeouts.model_copy(update={"peer_timeout_ms": 10_000}), "operator")
+    monitor = PeerMonitor("n1", settings.timeouts, client, dict, lambda: None)
+    await api.start()
+    try:
+        for name, url in {"w": settings.api.url, "n2": f"http://localhost:{settings.api.port}"}.items():
+            await monitor._poll(name, url)
+            assert monitor.states[name].last_poll_succeeded is (name == "w")
+            assert await client.request_lease_grant(url, N1, 1) is (name == "w")
+    finally:
+        await monitor.close()
         await api.stop()

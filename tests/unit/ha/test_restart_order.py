@@ -8,7 +8,8 @@ import pytest
 
 from holdfast.core.model.cluster_config import NEW_BINARIES, ClusterConfig, NodeConfigStatus
 from holdfast.core.model.cluster_state import Member, Quorum
-from holdfast.ha.restart_order import is_needed_by_quorum, plan_rolling_restart
+from holdfast.ha.restart_order import is_needed_by_quorum, is_standby_ready, plan_rolling_restart
+from tests.support.ha.builders import N1, N2, at, observation, peer, report
 
 CURRENT = NodeConfigStatus(ClusterConfig())
 RAISED = replace(CURRENT, pending_restart=("max_connections",), pending_increases=("max_connections",))
@@ -40,3 +41,14 @@ def test_only_the_last_streaming_member_is_needed_by_the_quorum() -> None:
     assert not is_needed_by_quorum("b", quorum, [b, c])
     assert is_needed_by_quorum("b", quorum, [b])
     assert not is_needed_by_quorum("c", quorum, [b])
+
+
+def test_standby_is_ready_only_while_it_streams_has_caught_up_and_is_in_the_quorum() -> None:
+    o = observation(peers={"n1": replace(peer(N1), last_poll_succeeded=True)})
+    assert is_standby_ready(o, report(N2))
+    assert not is_standby_ready(o, report(N2, streaming=False))
+    assert not is_standby_ready(replace(o, peers={}), report(N2))
+    ahead = replace(peer(N1, position=at(1, 1 << 30)), last_poll_succeeded=True)
+    assert not is_standby_ready(replace(o, peers={"n1": ahead}), report(N2))
+    cloned = Member("n2", "0000000f")
+    assert not is_standby_ready(replace(o, member=cloned), report(cloned))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from holdfast.ha.observation import Observation
-from holdfast.ha.switchover import describe_switchover_steps, select_switchover_target
+from holdfast.ha.switchover import describe_switchover_steps, is_switchover_worth_retrying, select_switchover_target
 from tests.support.ha.builders import BOTH, N1, N2, N3, NOW_MS, observation, peer, primary, streaming
 
 
@@ -47,3 +49,9 @@ def test_unresponsive_target_is_refused_although_streaming() -> None:
         None,
         "only one standby streams: after the switchover no standby could confirm a commit",
     )
+
+
+def test_switchover_is_retried_for_a_reconnecting_standby_but_not_for_a_stopped_one() -> None:
+    for is_running in (True, False):
+        peers = {"n2": replace(peer(N2, dcs_connected=False), last_poll_succeeded=is_running)}
+        assert is_switchover_worth_retrying(leading(peers=peers)) is is_running

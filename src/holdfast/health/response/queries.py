@@ -19,7 +19,6 @@ from holdfast.health.response.types import (
     VolumeState,
 )
 from holdfast.health.response.usage import UsageHistory
-from holdfast.health.tuning.workload.activity import count_cpus
 from holdfast.health.tuning.workload.session_labels import describe_session
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.crashes import read_private_bytes
@@ -28,7 +27,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import read_child_titles
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
-from holdfast.system.cgroups import read_memory_budget
+from holdfast.system.cgroups import count_cpus, read_memory_budget
 
 _SAMPLES: Final = 5
 _SPACE_QUERY: Final = """

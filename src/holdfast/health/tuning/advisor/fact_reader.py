@@ -32,9 +32,8 @@ from holdfast.health.tuning.advisor.proposal import TABLE_BYTES_MIN
 from holdfast.health.tuning.advisor.queries import find_index, read_table
 from holdfast.health.tuning.advisor.types import TableStats
 from holdfast.health.tuning.statements.queries import find_extension, read_texts
-from holdfast.health.tuning.workload.activity import count_cpus
 from holdfast.postgres.session import DATABASE, SuperuserSession
-from holdfast.system.cgroups import read_memory_budget
+from holdfast.system.cgroups import count_cpus, read_memory_budget
 from holdfast.system.tasks import cancel_and_wait
 
 SAMPLES: Final = 10
