@@ -38,6 +38,8 @@ PROXY_CLIENT_COUNT_INTERVAL_S = 1
 """Interval at which a proxy compares the number of its clients with the one that it has published."""
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+BALANCED_PROXY_RECORD_LEASE_S = 30
+"""The same for a proxy behind a load balancer, whose replacement has another address."""
 SERVER_KEEPALIVE_IDLE_S = 5
 """Idle time after which a server sends a keepalive to a proxy."""
 SERVER_KEEPALIVE_COUNT = 10
@@ -321,6 +323,8 @@ class Timeouts(Section):
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
     remote_hold_margin_ms: ClassVar[int] = 60
     """Time for the other region's proxies to start holding, after its relay has confirmed a switchover."""
+    shutdown_dcs_timeout_ms: ClassVar[int] = 10_000
+    """Time for which the switchover after SIGTERM waits for etcd, which may be electing a leader."""
     max_stop_ms: ClassVar[int] = 300_000
     """Time after which a shutdown is ended by a kill although its checkpoint still makes progress."""
     short_checkpoint_ms: ClassVar[int] = 500
