@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from tools.artifacts.deb import build_deb
+from tools.artifacts.image import build_image
 from tools.artifacts.steps import ROOT, BuildError
 from tools.artifacts.wheel import build_wheel
 from tools.launcher.environment import LauncherError
@@ -21,6 +22,13 @@ def main() -> None:
     artifacts = parser.add_subparsers(required=True, metavar="ARTIFACT")
     artifacts.add_parser("wheel", parents=[common], help="a portable compiled wheel").set_defaults(build=build_wheel)
     artifacts.add_parser("deb", parents=[common], help="a package for this distribution").set_defaults(build=build_deb)
+    image = artifacts.add_parser("image", parents=[common], help="an image with PostgreSQL, pgBackRest and etcd")
+    image.add_argument("--tag", metavar="NAME", help="default: localhost/holdfast:VERSION")
+    image.add_argument("--base", metavar="IMAGE", help="default: docker.io/library/debian:12-slim")
+    image.add_argument("--postgresql", type=int, metavar="MAJOR", help="default: 15")
+    image.add_argument("--etcd-suite", metavar="NAME", help="the Debian release that provides etcd; default: forky")
+    image.add_argument("--deb", type=Path, metavar="FILE", help="use this package instead of building one")
+    image.set_defaults(build=build_image)
     options = vars(parser.parse_args())
     build = options.pop("build")
     os.umask(0o022)  # the modes of the files become part of the artifact
