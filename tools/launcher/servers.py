@@ -285,6 +285,11 @@ def fetch_from_conda(name: str, target: str, lock_fd: int) -> None:
         # This build locates its files by its installation path, so it cannot be copied elsewhere.
         hint = "the PostgreSQL user cannot access {}: set HOLDFAST_ENV_DIR to a world-readable directory"
         raise InstallError("installing from conda-forge", hint.format(target))
+    create_conda_environment([CONDA_PACKAGES[name]], target, lock_fd)
+
+
+def create_conda_environment(packages: "list[str]", target: str, lock_fd: int) -> None:
+    """Install packages from conda-forge in the new directory ``target``. Raises InstallError on failure."""
     work = target + ".packages"
     # A temporary HOME keeps conda from writing to the user's.
     settings = ["HOME=" + work, "CONDA_PKGS_DIRS=" + work, "MAMBA_ROOT_PREFIX=" + work]
@@ -293,7 +298,7 @@ def fetch_from_conda(name: str, target: str, lock_fd: int) -> None:
         settings.append("CONDARC=" + mirrors)
     conda = next(filter(None, map(which, CONDA_PROGRAMS)))
     create = [conda, "create", "--yes", "--prefix", target, "--override-channels", "--channel", "conda-forge"]
-    create.append(CONDA_PACKAGES[name])
+    create += packages
     os.makedirs(work, exist_ok=True)
     try:
         run_step("installing from conda-forge", ["env", *settings, *create], lock_fd)

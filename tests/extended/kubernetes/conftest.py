@@ -1,0 +1,5 @@
+"""Fixtures of the tests that run on Kubernetes."""
+
+from tests.support.kubernetes.fixtures import kubernetes
+
+__all__ = ["kubernetes"]
