@@ -78,7 +78,7 @@ def bootstrap(ctx: click.Context) -> None:
     from holdfast.system.files import make_directory, write_durably
 
     path = CONFIG_DIRECTORY / "agent.toml"
-    settings = parse_settings(read_config(path), NodeSettings, str(path))
+    settings = parse_settings(read_config(path), NodeSettings, str(path), os.environ)
     if not run_with_cluster(lambda cluster: may_create_database(settings, cluster, StepPrinter()), discover=False):
         return
     release = read_release()

@@ -110,10 +110,7 @@ postgres:
   socket_dir: /tmp/postgresql
   superuser_password_file: /etc/holdfast/superuser
   replication_password_file: /etc/holdfast/replication
-  # A pod connects from its own address, not from that of its Service.
-  hba:
-    - hostssl replication holdfast_replication all scram-sha-256
-    - hostssl all holdfast_replication all scram-sha-256
+  hba: []
 {{- with .Values.backup }}
 {{ include "holdfast.repositorySettings" (list . "backup") }}
 {{- end }}

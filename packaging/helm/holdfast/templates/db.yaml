@@ -6,6 +6,9 @@ env:
   - name: HOLDFAST__NODE__NAME
     valueFrom:
       fieldRef: {fieldPath: metadata.name}
+  - name: HOLDFAST__NODE__IP_ADDRESS
+    valueFrom:
+      fieldRef: {fieldPath: status.podIP}
   - {name: HOLDFAST__API__HOST, value: $(HOLDFAST__NODE__NAME)}
   - {name: HOLDFAST__POSTGRES__HOST, value: $(HOLDFAST__NODE__NAME)}
   # For commands that are run with `kubectl exec`.
