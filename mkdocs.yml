@@ -31,12 +31,14 @@ nav:
       - tutorial/quick-start.md
       - tutorial/first-failover.md
       - tutorial/three-hosts.md
+      - tutorial/kubernetes.md
   - Administration:
       - admin/index.md
       - Set up:
           - admin/installation.md
           - admin/setup.md
           - admin/one-address.md
+          - admin/kubernetes.md
           - admin/sizing.md
           - admin/adoption.md
           - admin/patroni.md
@@ -54,6 +56,7 @@ nav:
       - Operate:
           - admin/operations.md
           - admin/configuration.md
+          - admin/apply.md
           - admin/canary.md
           - admin/switchover.md
           - admin/membership.md

@@ -199,11 +199,11 @@ class ConfigWriter:
 
     def configure(self, settings: PostgresSettings, cluster_config: ClusterConfig) -> None:
         """Use these parameters and HBA rules from the next write on. Raises `ConfigurationError` without a change."""
-        shared = _validate_parameters(cluster_config.parameters, "the cluster-wide configuration")
+        shared = validate_parameters(cluster_config.parameters, "the cluster-wide configuration")
         for rule in cluster_config.hba:
             if not rule.isprintable() or rule.endswith("\\") or rule.startswith("include"):
                 raise ConfigurationError(f"invalid HBA rule {rule!r}: write one complete rule, separated by spaces")
-        self.node_parameters = _validate_parameters(settings.parameters, "postgres.parameters")
+        self.node_parameters = validate_parameters(settings.parameters, "postgres.parameters")
         shared = shared if self._trial_parameters is None else self._trial_parameters
         self._settings = settings
         self.cluster_config = cluster_config
@@ -211,7 +211,7 @@ class ConfigWriter:
 
     def set_trial_parameters(self, parameters: Mapping[str, str] | None) -> None:
         """Use a canary's parameters instead of the cluster-wide ones from the next write on; with None, stop that."""
-        self._trial_parameters = None if parameters is None else _validate_parameters(parameters, "the canary")
+        self._trial_parameters = None if parameters is None else validate_parameters(parameters, "the canary")
         self.configure(self._settings, self.cluster_config)
 
     def preview(self, settings: PostgresSettings, cluster_config: ClusterConfig) -> ConfigWriter:
@@ -389,7 +389,8 @@ class ConfigWriter:
                 is_remote = written == REGION_APPLICATION_NAME
                 host = str(options.get("host"))
                 port = int(options.get("port") or 5432)
-                upstream = Upstream(str(options.get("fallback_application_name") or ""), host, port, is_remote)
+                node = str(options.get("fallback_application_name") or "")
+                upstream = Upstream(node, host, port, is_remote, str(options.get("hostaddr") or "") or None)
                 application_name = written if is_remote or Member.parse(written) else None
                 runtime = replace(runtime, upstream=upstream, application_name=application_name)
             elif name == "primary_slot_name":
@@ -431,6 +432,7 @@ def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile:
     return make_conninfo(
         "",
         host=upstream.host,
+        hostaddr=upstream.ip_address,
         port=upstream.port,
         user=REPLICATION_ROLE,
         application_name=application_name,
@@ -449,14 +451,14 @@ def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile:
 
 @lru_cache(maxsize=16)
 def parse_upstream_address(conninfo: str) -> str | None:
-    """Return `host:port` of a `primary_conninfo`, or None if it is empty."""
+    """Return `host:port` of a `primary_conninfo` like `Upstream.address`, or None if it is empty."""
     if not conninfo.strip():
         return None
     try:
         options = conninfo_to_dict(conninfo)
     except ProgrammingError:
         return "unreadable"
-    return f"{options.get('host', '')}:{options.get('port', 5432)}"
+    return f"{options.get('hostaddr') or options.get('host', '')}:{options.get('port', 5432)}"
 
 
 def read_secret(path: Path, setting: str) -> str:
@@ -519,7 +521,8 @@ def quote_setting(value: str) -> str:
     return "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def _validate_parameters(parameters: Mapping[str, str], source: str) -> dict[str, str]:
+def validate_parameters(parameters: Mapping[str, str], source: str) -> dict[str, str]:
+    """Return the parameters by lower-case name. Raises `ConfigurationError` for one that Holdfast does not permit."""
     checked = {}
     for raw_name, value in parameters.items():
         name = raw_name.strip().lower()

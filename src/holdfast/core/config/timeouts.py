@@ -38,6 +38,8 @@ PROXY_CLIENT_COUNT_INTERVAL_S = 1
 """Interval at which a proxy compares the number of its clients with the one that it has published."""
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
+BALANCED_PROXY_RECORD_LEASE_S = 30
+"""The same for a proxy behind a load balancer, whose replacement has another address."""
 SERVER_KEEPALIVE_IDLE_S = 5
 """Idle time after which a server sends a keepalive to a proxy."""
 SERVER_KEEPALIVE_COUNT = 10
@@ -106,6 +108,12 @@ DELAYED_STANDBY_INTERVAL_S = 1.0
 DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
 STATISTICS_INTERVAL_S = 5
 """Interval at which an agent samples the server's statistics and the host for its metrics."""
+APPLY_READY_TIMEOUT_S = 120
+"""Time for which `holdfast apply` waits for a primary, a new agent, or a standby that its next step needs."""
+APPLY_POLL_INTERVAL_S = 0.5
+APPLY_LOCK_TIMEOUT_S = 30
+"""Limit on its waits for a lock, which any role can hold on its own catalog row."""
+
 INVENTORY_TIMEOUT_S = 60
 """Time for connecting to one database and listing its objects."""
 INVENTORY_REQUEST_TIMEOUT_MS = 600_000
@@ -315,6 +323,8 @@ class Timeouts(Section):
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
     remote_hold_margin_ms: ClassVar[int] = 60
     """Time for the other region's proxies to start holding, after its relay has confirmed a switchover."""
+    shutdown_dcs_timeout_ms: ClassVar[int] = 10_000
+    """Time for which the switchover after SIGTERM waits for etcd, which may be electing a leader."""
     max_stop_ms: ClassVar[int] = 300_000
     """Time after which a shutdown is ended by a kill although its checkpoint still makes progress."""
     short_checkpoint_ms: ClassVar[int] = 500
@@ -657,6 +667,16 @@ class UpgradeCopyTimeouts:
     poll_interval_ms: ClassVar[int] = 250
     follow_interval_ms: ClassVar[int] = 2000
     """Interval at which the source releases the WAL that the copy has received."""
+
+
+@dataclass(frozen=True, slots=True)
+class KubernetesTimeouts:
+    """Limits of the Helm chart's Jobs and pods. They are not settings."""
+
+    poll_interval_s: ClassVar[int] = 1
+    request_timeout_s: ClassVar[int] = 30
+    api_outage_timeout_s: ClassVar[int] = 300
+    """Time for which a request is repeated while the API server is unavailable."""
 
 
 @dataclass(frozen=True, slots=True)
