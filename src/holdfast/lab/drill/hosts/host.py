@@ -59,7 +59,7 @@ class BootOptions:
     programs: Sequence[Path]
     environment: Mapping[str, str]
     mounts_usr: bool = True
-    """Whether the host uses /usr of this machine."""
+    """True if the host uses /usr of this machine."""
 
 
 class Host(NamespaceHost):
