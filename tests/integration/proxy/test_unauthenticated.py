@@ -165,7 +165,7 @@ async def test_unknown_users_neither_delay_known_ones_nor_churn_backends(
 
 async def test_http_port_serves_only_the_listed_pages(cluster: Cluster) -> None:
     api = (await cluster.start()).ports.status_server
-    assert set(api.pages) == {"/health", "/status", "/metrics", "/openapi.json"}
+    assert set(api.pages) == {"/health", "/live", "/ready", "/status", "/metrics", "/openapi.json"}
     # test_cancel_forwarding.py checks that this route refuses anonymous requests.
     assert [(route.path, type(route.tokens)) for route in api.routes] == [("/peer", PeerTokens)]
 
