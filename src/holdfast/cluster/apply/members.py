@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -12,7 +13,7 @@ from holdfast.api.inventory import fetch_unlogged_relations
 from holdfast.api.procedure.runner import Procedure
 from holdfast.api.procedure.types import Progress
 from holdfast.cluster.apply.types import MemberChange
-from holdfast.cluster.ops.membership import change_node, plan_node_change
+from holdfast.cluster.ops.membership import NotAMemberError, change_node, plan_node_change
 from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
 from holdfast.core.config.timeouts import APPLY_POLL_INTERVAL_S, APPLY_READY_TIMEOUT_S
 from holdfast.core.model.cluster_state import ClusterState, NodeOperation
@@ -118,19 +119,16 @@ class MemberChanger:
             self._progress(f"switching over, because {change.node} is the primary")
             await wait_until_accepted(partial(dry_run_switchover, cluster, None), self._progress)
             self._progress(await switch_over(cluster, None))
-        try:
-            await self._change(change)
-        except ConfigurationError:
-            # An earlier run may have recorded an addition that it never requested.
-            if change.node in (*cluster.nodes, *cluster.witnesses):
-                raise
+        await self._change(change)
         self.removals.remove(change)
 
     async def _change(self, change: MemberChange) -> None:
         procedure = self._procedure
         arguments = self._cluster, change.operation, change.node
-        await wait_until_accepted(partial(plan_node_change, *arguments), self._progress)
-        begun = procedure.data | {change.node: [change.operation.value, change.is_witness]}
-        await procedure.update(data=begun, activity=f"{change.operation.value} {change.node}")
-        self._progress(await change_node(*arguments, self._progress))
-        await procedure.update(data={node: value for node, value in begun.items() if node != change.node})
+        others = {node: value for node, value in procedure.data.items() if node != change.node}
+        with contextlib.suppress(NotAMemberError):  # an earlier run recorded an addition, but did not request it
+            await wait_until_accepted(partial(plan_node_change, *arguments), self._progress)
+            begun = others | {change.node: [change.operation.value, change.is_witness]}
+            await procedure.update(data=begun, activity=f"{change.operation.value} {change.node}")
+            self._progress(await change_node(*arguments, self._progress))
+        await procedure.update(data=others)

@@ -116,7 +116,7 @@ class _ApplyRun:
             if changes_policy:
                 self._progress(await send_request(cluster, "/policy", self._declaration.policy or {}))
             await members.remove()
-            if self._declaration.members is not None:
+            if not self._procedure.data:  # else this file does not manage a member whose change is unfinished
                 await self._procedure.finish()
             if self._declaration.parameters is not None or self._declaration.hba is not None:
                 await self._wait_for_reload()

@@ -26,6 +26,10 @@ _QUORUM_WAIT_S = 5.0
 """Time for which a streaming node is expected to enter the quorum. The policy may keep it out."""
 
 
+class NotAMemberError(ConfigurationError):
+    """A request to remove or reinitialize a name that the cluster does not know."""
+
+
 async def plan_node_change(cluster: ClusterClient, operation: NodeOperation, node: str) -> list[str]:
     """Return a summary followed by the steps, and change nothing. Raises `HoldfastError` if it would be refused."""
     await _check_name(cluster, operation, node)
@@ -77,7 +81,7 @@ async def change_node(
 
 
 async def _check_name(cluster: ClusterClient, operation: NodeOperation, node: str) -> None:
-    """Raise `ConfigurationError` unless the node is a member or is to become one, or its removal is being repeated."""
+    """Raise `NotAMemberError` unless the node is a member or is to become one, or its removal is being repeated."""
     if operation is NodeOperation.ADD:
         return
     state = await cluster.read_cluster_state()
@@ -91,9 +95,7 @@ async def _check_name(cluster: ClusterClient, operation: NodeOperation, node: st
         for event in await cluster.events()
     ):
         return
-    raise ConfigurationError(
-        f"cannot {operation.value} {node}: it is not a member: name one of {', '.join(state.voters)}"
-    )
+    raise NotAMemberError(f"cannot {operation.value} {node}: it is not a member: name one of {', '.join(state.voters)}")
 
 
 async def _check_new_host(cluster: ClusterClient, node: str) -> None:
