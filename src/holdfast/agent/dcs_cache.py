@@ -71,6 +71,8 @@ class DcsCache:
         self._participants: dict[str, ElectionParticipant] = {}
         self.policy = DEFAULT_POLICY
         self.policy_revision = ABSENT_REVISION
+        self.is_policy_unreadable = False
+        """True if ``policy`` is not the stored one, which may pause the cluster or forbid a promotion."""
         self.config_entry: DcsEntry | None = None
         self.config_changed = asyncio.Event()
         self.backed_up_changes = 0
@@ -159,11 +161,17 @@ class DcsCache:
         self.lease_revision = ABSENT_REVISION
 
     def update_policy(self, entry: DcsEntry) -> None:
-        """Apply a policy unless a newer one is cached. An unreadable one raises StoredStateError and is not applied."""
+        """Apply a policy unless a newer one is cached. An unreadable one pauses and raises StoredStateError."""
         if entry.revision <= self.policy_revision:
             return
         self.policy_revision = entry.revision
-        self.policy = Policy.from_json(entry.value)
+        try:
+            self.policy = Policy.from_json(entry.value)
+        except StoredStateError:
+            self.policy = self.policy.model_copy(update={"paused": True})
+            self.is_policy_unreadable = True
+            raise
+        self.is_policy_unreadable = False
 
     def _reset(self, entries: tuple[DcsEntry, ...]) -> None:
         self.cluster_state = None
@@ -171,9 +179,9 @@ class DcsCache:
         self.parse_error = None
         self.policy_revision = ABSENT_REVISION
         self.approved_epoch = None
-        # an unreadable policy leaves the previous one in force
         if not any(entry.key == self._keys.policy for entry in entries):
             self.policy = DEFAULT_POLICY
+            self.is_policy_unreadable = False
         # After a resync, revisions cannot be compared with earlier ones.
         self.clear_lease()
         self._participants.clear()
@@ -265,6 +273,7 @@ class DcsCache:
             self.cluster_state_revision = ABSENT_REVISION
         elif key == self._keys.policy:
             self.policy = DEFAULT_POLICY
+            self.is_policy_unreadable = False
             self.policy_revision = ABSENT_REVISION
         elif key == self._keys.config:
             self.config_entry = None

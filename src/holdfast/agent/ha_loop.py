@@ -538,6 +538,7 @@ class Agent:
             cluster_state=self._dcs_cache.cluster_state,
             cluster_state_revision=self._dcs_cache.cluster_state_revision,
             unreadable=self._dcs_cache.parse_error is not None,
+            is_policy_unreadable=self._dcs_cache.is_policy_unreadable,
             participants=self._dcs_cache.list_participants(),
             nodes=self._dcs_cache.nodes,
             peers=self._peers.states,
@@ -705,6 +706,10 @@ class Agent:
             self._is_in_state(ObservedState.ATTACHED, GoalState.FOLLOW)
             or self._is_paused_as(ObservedState.ATTACHED, is_leader=False)
         )
+
+    @property
+    def is_policy_unreadable(self) -> bool:
+        return self._dcs_cache.is_policy_unreadable
 
     def enforces_limits(self) -> bool:
         o = self._last_observation

@@ -72,6 +72,7 @@ class PollResult:
     progress: str | None = None
     """The step of this agent's background job."""
     remote: RemoteView | None = None
+    is_policy_unreadable: bool = False
 
 
 @dataclass(slots=True)
@@ -221,7 +222,7 @@ class Observer:
             self._newest_state_version = poll.cluster_state.version
             if self._membership is None or self._membership.version != self._newest_state_version:
                 self._membership = poll.cluster_state.membership
-        return problem
+        return ClusterStateProblem.POLICY_UNREADABLE if problem is None and poll.is_policy_unreadable else problem
 
     def _track_retirement(self, poll: PollResult, member: Member | None) -> None:
         state = poll.cluster_state

@@ -13,12 +13,14 @@ from typing import Any, Protocol
 
 from pydantic import JsonValue
 
+from holdfast import __version__
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
+from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import (
     ConfigurationError,
@@ -337,6 +339,8 @@ class ClusterControl:
                 after = before.with_changes(changes)
                 if problems := validate_policy_change(before, after, cluster_state):
                     return False, "; ".join(problems)
+                if blocker := find_release_blocker(before, after, self._list_releases(cluster_state)):
+                    return False, f"policy {blocker}"
                 if after == before:
                     return True, _format_pause_message("already", changes) or "the policy already has these values"
                 timestamp = self._event_log.take_timestamp()
@@ -355,6 +359,14 @@ class ClusterControl:
         if after.durability is Durability.STRICT is not before.durability and is_async(cluster_state.committed.quorum):
             message += "; replication stays asynchronous until a standby returns, and is synchronous from then on"
         return True, message
+
+    def _list_releases(self, cluster_state: ClusterState) -> dict[str, str]:
+        """Return the version of every voter and running proxy, or "" if it is not known."""
+        releases = dict.fromkeys(cluster_state.voters, "")
+        if (o := self._last_observation()) is not None:
+            releases |= {n: p.report.version for n, p in o.peers.items() if p.report and p.last_poll_succeeded}
+            releases[o.node] = __version__
+        return releases | {f"proxy {p.process_name}": p.version for p in self._dcs_cache.proxy_addresses.values()}
 
     async def approve(self) -> tuple[bool, str]:
         """Approve the pending failover."""

@@ -14,10 +14,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from holdfast.core.model.cluster_state import ClusterStateVersion, Membership
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.json_record import StrictRecord, find_unknown_field, get_adapter
 from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_durably
@@ -30,7 +31,7 @@ PERSISTENT_STATE_FORMAT = 2
 
 
 @dataclass(frozen=True, slots=True)
-class PersistentState:
+class PersistentState(StrictRecord):
     """The promised epoch (the highest joined), its cluster, and the incarnation of the data directory.
 
     ``incarnation`` is None while there is no valid data directory. ``generation`` is that of the newest cluster state
@@ -52,9 +53,6 @@ class PersistentState:
     """Restored DCS values, by key below the cluster's prefix, that this node writes before it creates the cluster."""
     verified_postmaster: str | None = None
     """The ID of the last postmaster whose WAL was verified. It never matches a server that was started later."""
-
-
-_STATE_ADAPTER = TypeAdapter(PersistentState)
 
 
 class IdGenerator:
@@ -118,8 +116,12 @@ class PersistentStateFile(PersistentStateStore):
         except FileNotFoundError:
             return
         try:
-            state = _STATE_ADAPTER.validate_json(raw)
+            state = get_adapter(PersistentState).validate_json(raw)
         except ValidationError as error:
+            if name := find_unknown_field(error):
+                raise ConfigurationError(
+                    f"node.state_dir: {self._path} has the unknown field {name!r}: use the version that wrote it"
+                ) from error
             raise ConfigurationError(
                 f"node.state_dir: {self._path} is damaged ({error.errors()[0]['msg']}); if it cannot be restored, "
                 "remove it together with the data directory, and the node will be cloned again"
@@ -143,6 +145,6 @@ class PersistentStateFile(PersistentStateStore):
 
     async def save(self, state: PersistentState) -> None:
         # The executor rejects a call while an earlier one hangs, so a slow write cannot overwrite a later one.
-        write = partial(write_durably, self._path, _STATE_ADAPTER.dump_json(state), self._owner)
+        write = partial(write_durably, self._path, state.to_json(), self._owner)
         await self._disk.call("state", write, self._deadline_ms)
         self.current = state

@@ -16,8 +16,14 @@ from holdfast.agent.ha_loop import Agent
 from holdfast.agent.operator_requests import NOT_READY_MESSAGE
 from holdfast.agent.witness import Witness
 from holdfast.api.service import ServiceRoute, build_error_response
-from holdfast.core.config.reload import describe_deferred_settings, describe_failed_reload, merge_reloadable
+from holdfast.core.config.reload import (
+    describe_deferred_settings,
+    describe_failed_reload,
+    describe_retired_settings,
+    merge_reloadable,
+)
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
+from holdfast.core.model.compatibility import find_required_releases
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.ha.restart_order import find_agent_restart_blocker
 from holdfast.system import daemon, systemd
@@ -60,6 +66,7 @@ class ProcessControl:
         self._is_stopping = False
         self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[object]] = set()
+        self.voter.findings.replace("retired", describe_retired_settings(settings.retired))
 
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
@@ -112,6 +119,7 @@ class ProcessControl:
             raise
         self.settings = settings
         self.voter.reconfigure(settings)
+        self.voter.findings.replace("retired", describe_retired_settings(settings.retired))
         log.info("settings.reloaded", needs_restart=deferred)
         name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
         hint = f"Run `holdfast node restart {name} --agent`, which leaves PostgreSQL running."
@@ -155,6 +163,8 @@ class ProcessControl:
                 return f"the [postgres] section of its configuration file is invalid: {error}"
         timeouts = self.settings.timeouts
         command = [*daemon.get_own_command(), "--check"]
+        for name, release in find_required_releases(self.voter.dcs_cache.policy).items():
+            command += ["--requires", name, release]
         result = await run_command(command, {}, timeouts.config_check_timeout_ms / 1000, timeouts.kill_timeout_ms)
         return None if result.ok else f"the installed version of Holdfast would not start: {result.message}"
 

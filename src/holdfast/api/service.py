@@ -48,6 +48,10 @@ class AgentContext(Protocol):
     def policy(self) -> Policy:
         """The cluster's current policy."""
 
+    @property
+    def is_policy_unreadable(self) -> bool:
+        """True if ``policy`` is only a paused substitute for the stored one."""
+
     def serves_writes(self) -> bool:
         """Return whether this node is the primary and acknowledges commits."""
 

@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from holdfast import __version__
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import TerminatedError, run_async
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.system import daemon
 from holdfast.system.clock import BootTimeLoop
 
@@ -31,6 +33,24 @@ _config_option = click.option(
     "--config", "config", required=True, type=click.Path(path_type=Path), help="Configuration file (TOML)."
 )
 _check_option = click.option("--check", is_flag=True, help="Only check that this version can read the process's files.")
+
+
+def _check_required_releases(context: click.Context, option: click.Parameter, required: list[tuple[str, str]]) -> None:
+    """Refuse to replace a process of a later release while the policy has a setting that this one does not know."""
+    if not required:
+        return  # a daemon must reach `defer_sighup` before any slow import
+    from holdfast.core.model.compatibility import parse_release
+
+    for name, release in required:
+        if parse_release(__version__) < parse_release(release):
+            raise ConfigurationError(
+                f"policy {name} needs Holdfast {release}, but this is {__version__}: reset the setting first"
+            )
+
+
+_requires_option = click.option(
+    "--requires", nargs=2, multiple=True, hidden=True, expose_value=False, callback=_check_required_releases
+)
 
 
 def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
@@ -54,6 +74,7 @@ def _configure_logs(**context: str) -> None:
 @_config_option
 @click.option("--bootstrap", is_flag=True, help="Create the cluster if it does not exist in the DCS.")
 @_check_option
+@_requires_option
 def agent(config: Path, bootstrap: bool, check: bool) -> None:
     """Run the agent that manages one PostgreSQL server.
 
@@ -80,6 +101,7 @@ def agent(config: Path, bootstrap: bool, check: bool) -> None:
 @click.command()
 @_config_option
 @_check_option
+@_requires_option
 def witness(config: Path, check: bool) -> None:
     """Run a witness: a voter without PostgreSQL, such as the third voter of a two-node cluster."""
     daemon.defer_sighup()

@@ -35,6 +35,7 @@ class ClusterStateProblem(StrEnum):
     SUPERSEDED = "a forced failover has superseded the cluster state that this node knows"
     FORCED_TWICE = "two nodes were forced independently, and each may have commits that the other lacks"
     UNREADABLE = "the cluster state cannot be read"
+    POLICY_UNREADABLE = "the policy cannot be read"
     UNKNOWN_DATA_DIRECTORY = "there is a data directory, but neither agent state nor cluster state"
 
     @property
@@ -60,6 +61,8 @@ _HINTS = {
     ClusterStateProblem.FORCED_TWICE: "run `holdfast failover --force --to NODE` on the host of the node to keep",
     ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if the value is damaged or has an "
     "earlier format, run `holdfast cluster dcs rebuild`",
+    ClusterStateProblem.POLICY_UNREADABLE: "upgrade Holdfast on this host, or reset the setting that the agent's log "
+    "names; if the value is damaged, see docs/runbooks/dcs-loss.md",
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "
     "postgres.data_dir; to create a new cluster, move postgres.data_dir away",
 }

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Sized
 from dataclasses import replace
 
+from holdfast import __version__
 from holdfast.core.config.settings import ProxySettings
 from holdfast.core.config.timeouts import PROXY_CLIENT_COUNT_INTERVAL_S, PROXY_RECORD_LEASE_S
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -35,7 +36,9 @@ class AddressPublisher:
         if proxy.virtual_address is not None:
             address = replace(address, virtual_write_address=f"{proxy.virtual_address}:{proxy.write_port}")
         home_cluster = None if home is None else home.cluster.name
-        self._address = replace(address, home_cluster=home_cluster, process_id=process_id, worker=worker)
+        self._address = replace(
+            address, home_cluster=home_cluster, process_id=process_id, worker=worker, version=__version__
+        )
         self.service_name = address.name
         self.name = self._address.process_name
         self.key = DcsKeys(settings.cluster.name).proxy_address(self.name)

@@ -316,3 +316,9 @@ async def test_event_log_retries_in_order_after_dcs_outage(dcs: MemoryDcs, backe
     writing.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await writing
+
+
+async def test_unreadable_policy_pauses_until_a_readable_one_arrives(cache: DcsCache) -> None:
+    for value, is_unreadable in ((b'{"of": "tomorrow"}', True), (Policy().to_json(), False)):
+        cache._reset((DcsEntry(KEYS.policy, value, 8),))
+        assert cache.policy.paused == cache.is_policy_unreadable == is_unreadable

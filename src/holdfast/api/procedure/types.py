@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
-from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.json_record import JsonRecord, StrictRecord
 
 Progress = Callable[[str], None]
 """Receiver of one line of progress."""
@@ -58,7 +58,7 @@ class PlannedStep:
 
 
 @dataclass(frozen=True, slots=True)
-class ProcedureRecord(JsonRecord):
+class ProcedureRecord(StrictRecord):
     """The progress of an unfinished procedure."""
 
     kind: ProcedureKind

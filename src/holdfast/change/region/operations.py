@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import asdict
 from itertools import takewhile
 
 from holdfast.api.agent_client import AgentUnavailableError
@@ -369,7 +369,7 @@ async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest
     timeout_ms = _TIMEOUTS.progress_timeout_ms if needs_checkpoint else _TIMEOUTS.request_timeout_ms
     try:
         for _ in range(_MAX_ATTEMPTS):
-            reply = await agent.submit(REGION_PATH, asdict(request), timeout_ms)
+            reply = await agent.submit(REGION_PATH, json.loads(request.to_json()), timeout_ms)
             if "changed during the request" not in reply.message:
                 break
             await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.json_record import StrictRecord
 
 
 @dataclass(frozen=True, slots=True)
-class UpgradePlan(JsonRecord):
+class UpgradePlan(StrictRecord):
     """The facts of an upgrade that never change. They are stored with the procedure, in the source's DCS."""
 
     upgrade_id: str

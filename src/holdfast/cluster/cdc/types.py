@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from pydantic import StringConstraints
 
-from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import Lsn, WalPosition
 
 SLOTS_PATH: Final = "/slots"
@@ -105,7 +105,7 @@ class SlotGap:
 
 
 @dataclass(frozen=True, slots=True)
-class SlotRegistry(JsonRecord):
+class SlotRegistry(StrictRecord):
     """The DCS record of the slots that existed at ``position``, from which a new primary learns what it lacks."""
 
     position: WalPosition = field(default_factory=lambda: WalPosition(0, Lsn(0)))

@@ -165,13 +165,16 @@ class ClusterStatus:
     """For the read-write port; None if no proxy is known."""
     client_errors: tuple[ClientErrors, ...] = ()
     """The counts of each proxy that responds."""
+    versions: dict[str, str] = field(default_factory=dict)
+    """The version of Holdfast that each agent, witness and proxy runs, if it is known."""
 
     def list_findings(self) -> list[Finding]:
         """Return everything that the agents and the proxies report, each with its subject."""
         by_name = {node.name: node.findings for node in self.nodes} | self.findings
         named = [replace(finding, subject=name) for name, findings in by_name.items() for finding in findings]
         known = {(problem.code, problem.subject) for problem in self.problems}  # these say more, such as the log file
-        return [*self.problems, *(f for f in named if (f.code, f.subject) not in known), *self.proxy_restrictions]
+        others = [finding for finding in named if (finding.code, finding.subject) not in known]
+        return [*self.problems, *others, *self.proxy_restrictions, *describe_mixed_versions(self.versions)]
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -275,7 +278,25 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         region=region,
         relay=cluster_state.upstream_node if cluster_state and is_following else None,
         connection_strings=_describe_connection(cluster),
+        versions=_collect_versions(reports, responses),
     )
+
+
+def _collect_versions(reports: NodeReports, responses: Sequence[ProxyResponse]) -> dict[str, str]:
+    versions = {name: report.version for name, report in reports.items() if report is not None}
+    for response in responses:
+        if version := (response.status or {}).get("version", response.proxy.version):
+            versions[f"proxy {response.proxy.name}"] = str(version)
+    return versions
+
+
+def describe_mixed_versions(versions: Mapping[str, str]) -> list[Finding]:
+    """Return a warning if the processes, given with their versions, do not all run the same one."""
+    holders = {v: ", ".join(name for name in versions if versions[name] == v) for v in versions.values()}
+    message = "the processes run different versions of Holdfast"
+    detail = "\n".join(f"{version} on {names}" for version, names in sorted(holders.items()))
+    hint = "Install one version on every host, run `holdfast restart --rolling --agents`, and restart the proxies."
+    return [Finding("holdfast_versions", Severity.WARNING, message, detail, hint)] if len(holders) > 1 else []
 
 
 def _describe_connection(cluster: ClusterClient) -> ConnectionStrings | None:

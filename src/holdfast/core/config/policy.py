@@ -7,13 +7,16 @@ from enum import StrEnum
 from typing import Annotated, Any
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
+from pydantic_core import from_json
 
 from holdfast.core.config import traffic_classes, validation
 from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
+from holdfast.core.config.retired import RETIRED_FROM_POLICY, drop_retired
 from holdfast.core.model.cluster_state import NodeName
+from holdfast.core.model.compatibility import omit_unused_fields
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.first_response import IncidentKind
-from holdfast.core.model.json_record import check_format
+from holdfast.core.model.json_record import check_format, describe_invalid_record
 from holdfast.core.model.quarantine import FINGERPRINT_DIGITS
 
 POLICY_FORMAT = 2
@@ -22,10 +25,6 @@ DEFAULT_AVAILABILITY_PERCENT = 99.9
 MAX_OBJECTIVE_WINDOW_DAYS = 90
 LATENCY_OBJECTIVES_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000)
 """The bounds of the proxy's latency histogram that are whole milliseconds."""
-
-
-_REMOVED_SETTINGS = re.compile(rb',"(?:adaptive_concurrency|max_yield_ms)":\w+')
-"""Settings that a policy stored by an earlier version contains, and that throttling has replaced."""
 
 
 class Durability(StrEnum):
@@ -287,7 +286,7 @@ class Policy(validation.DynamicSettings):
         return self.durability is not Durability.STRICT
 
     def to_json(self) -> bytes:
-        return self.model_dump_json().encode()
+        return omit_unused_fields(self, self.model_dump_json().encode())
 
     @classmethod
     def from_json(cls, raw: bytes) -> Policy:
@@ -298,9 +297,12 @@ class Policy(validation.DynamicSettings):
         )
         check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
-            return cls.model_validate_json(_REMOVED_SETTINGS.sub(b"", raw))
+            document, _ = drop_retired(from_json(raw), RETIRED_FROM_POLICY)
+            return cls.model_validate(document)
         except ValidationError as error:
-            raise StoredStateError(f"the policy cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the policy cannot be read: {describe_invalid_record(error)}") from error
+        except ValueError as error:
+            raise StoredStateError(f"the policy cannot be read: invalid JSON: {error}") from error
 
     @field_validator("max_staleness_s_by_query")
     @classmethod

@@ -24,7 +24,7 @@ def merge_reloadable(
             "[tls] cannot be changed by a reload: stop and start the process, or replace the files it names"
         )
     needs_restart: list[str] = []
-    sections = {}
+    sections = dict(current)
     for section, new in requested:
         if new is not None:
             old = getattr(current, section)
@@ -32,7 +32,7 @@ def merge_reloadable(
             kept = {key: value for key, value in kept.items() if not is_reloadable(f"{section}.{key}")}
             needs_restart += [f"{section}.{key}" for key in kept]
             sections[section] = new.model_copy(update=kept)
-    return current.model_copy(update=sections), needs_restart  # type: ignore[return-value]  # the same class
+    return requested.model_copy(update=sections), needs_restart  # type: ignore[return-value]  # the same class
 
 
 def describe_failed_reload(error: Exception) -> list[Finding]:
@@ -46,3 +46,10 @@ def describe_deferred_settings(names: Sequence[str], hint: str) -> list[Finding]
     message = "changed settings are not in effect"
     detail = f"A reload does not apply {', '.join(names)}."
     return [Finding("settings_need_restart", Severity.WARNING, message, detail, hint)] if names else []
+
+
+def describe_retired_settings(names: Sequence[str]) -> list[Finding]:
+    """Return the finding for the retired settings in a process's file; none if there are no such names."""
+    message = "the configuration file has settings that no longer exist"
+    detail = f"This version ignores {', '.join(names)}."
+    return [Finding("settings_retired", Severity.WARNING, message, detail, "Remove them, and reload.")] if names else []

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.json_record import JsonRecord, StrictRecord
 
 MAX_HISTORY: Final = 50
 """Number of changes that are kept, which bounds the size of the DCS key."""
@@ -25,7 +25,7 @@ class ConfigChange:
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterConfig(JsonRecord):
+class ClusterConfig(StrictRecord):
     """The parameters and HBA rules of all nodes, with their recent changes, oldest first."""
 
     parameters: dict[str, str] = field(default_factory=dict)

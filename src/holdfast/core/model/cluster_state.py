@@ -7,9 +7,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, ConfigDict
+from pydantic import AfterValidator
 
-from holdfast.core.model.json_record import JsonRecord, check_format, get_adapter
+from holdfast.core.model.compatibility import omit_unused_fields
+from holdfast.core.model.json_record import JsonRecord, StrictRecord, check_format, get_adapter
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
 CLUSTER_STATE_FORMAT = 2
@@ -201,7 +202,7 @@ class Membership:
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterState(JsonRecord):
+class ClusterState(StrictRecord):
     """State of the leadership protocol, changed only by compare-and-swap.
 
     While ``switchover_target`` is set, proxies hold new statements and ``committed.leader`` is still the primary.
@@ -232,8 +233,6 @@ class ClusterState(JsonRecord):
     """The epoch that the last ``holdfast failover --force`` opened. A state with a lower value is superseded."""
     may_serve_alone: bool = False
     """True from a forced failover until replication is synchronous again: the committed leader needs no standby."""
-
-    __pydantic_config__ = ConfigDict(extra="forbid")
 
     def __post_init__(self) -> None:
         if (self.phase is EpochPhase.PROMOTING) != (self.candidate is not None):
@@ -416,7 +415,7 @@ class ClusterState(JsonRecord):
         """Serialize the state, omitting the fields that are usually empty when they are."""
         optional = ("failed_candidates", "deposed_leaders", "node_change", "region", "forced_epoch", "may_serve_alone")
         exclude = {name for name in optional if not getattr(self, name)}
-        return get_adapter(ClusterState).dump_json(self, exclude=exclude)
+        return omit_unused_fields(self, get_adapter(ClusterState).dump_json(self, exclude=exclude))
 
     @classmethod
     def from_json(cls, raw: bytes) -> ClusterState:
@@ -427,7 +426,7 @@ class ClusterState(JsonRecord):
 
 
 @dataclass(frozen=True, slots=True)
-class ElectionParticipant(JsonRecord):
+class ElectionParticipant(StrictRecord):
     """Record of a member that has joined an election: it has stopped streaming, and its WAL ends at ``position``.
 
     ``history`` lists the earlier timelines, so that others can check for divergence. ``receive_idle_ms`` is the time

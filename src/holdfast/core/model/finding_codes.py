@@ -44,7 +44,8 @@ GROUPS: Final = (
     CodeGroup(
         "operator_required process_failing storage_stalled process_stopped agent_unreachable dcs_not_writable "
         "ha_loop_stalled proxy_unavailable configuration_invalid locale_missing tablespace_missing not_a_member "
-        "promoted_externally repair_failing rebuild_blocked restart_required standby_ahead wal_unverified",
+        "promoted_externally repair_failing rebuild_blocked restart_required standby_ahead wal_unverified "
+        "policy_unreadable",
         Area.NOW,
         "runbooks/findings.md",
         "See the logs of the agent and of the server on that node.",
@@ -193,7 +194,7 @@ GROUPS: Final = (
     CodeGroup(
         "config_rejected config_not_copied reload_failed settings_need_restart restart_needed setting_overridden "
         "parameter_raised hba_edited unreadable_file upkeep_failed zone_not_applied collation_version_mismatch "
-        "agent_token_invalid certificate_invalid certificate_expiring proxy_warning",
+        "agent_token_invalid certificate_invalid certificate_expiring proxy_warning settings_retired",
         Area.SETUP,
         "runbooks/findings.md",
         "Correct the configuration, then reload or restart the process.",

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Self
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ConfigDict, TypeAdapter, ValidationError
 
+from holdfast.core.model.compatibility import omit_unused_fields
 from holdfast.core.model.errors import StoredStateError
 
 get_adapter: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
@@ -21,7 +22,7 @@ class JsonRecord:
 
     def to_json(self) -> bytes:
         """Serialize the record."""
-        return get_adapter(type(self)).dump_json(self)
+        return omit_unused_fields(self, get_adapter(type(self)).dump_json(self))
 
     @classmethod
     def from_json(cls, raw: bytes) -> Self:
@@ -30,8 +31,27 @@ class JsonRecord:
             record: Self = get_adapter(cls).validate_json(raw)
         except ValidationError as error:
             name = re.sub(r"(?<!^)(?=[A-Z])", " ", cls.__name__).lower()
-            raise StoredStateError(f"the {name} cannot be read: {error.errors()[0]['msg']}") from error
+            raise StoredStateError(f"the {name} cannot be read: {describe_invalid_record(error)}") from error
         return record
+
+
+class StrictRecord(JsonRecord):
+    """Base of records that are unreadable with an unknown field at any depth, so that it is never ignored or erased."""
+
+    __slots__ = ()
+    __pydantic_config__ = ConfigDict(extra="forbid")
+
+
+def find_unknown_field(error: ValidationError) -> str | None:
+    """Return the dotted name of the first field that this version does not know."""
+    kinds = ("extra_forbidden", "unexpected_keyword_argument")
+    return next((".".join(map(str, e["loc"])) for e in error.errors() if e["type"] in kinds), None)
+
+
+def describe_invalid_record(error: ValidationError) -> str:
+    if name := find_unknown_field(error):
+        return f"its field {name!r} is unknown: use the version of Holdfast that wrote it"
+    return error.errors()[0]["msg"]
 
 
 def check_format(raw: bytes, name: str, supported: int, upgrade_hint: str) -> None:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from pydantic import ConfigDict
-
 from holdfast.core.model.cluster_state import Member
-from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.json_record import StrictRecord
 from holdfast.core.model.lsn import Lsn
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseRecord(JsonRecord):
+class LeaseRecord(StrictRecord):
     """Permission to acknowledge commits without a standby. Renewal is a compare-and-swap, so it fails once revoked.
 
     ``lsn`` is the holder's flush LSN at the last renewal, against which a candidate's lag is measured. ``epoch`` is the
@@ -27,8 +25,6 @@ class LeaseRecord(JsonRecord):
     """Revision of the last renewal of a revoked lease, so that others can tell whether they missed one."""
     duration_ms: int = 0
     """The holder's ``leader_lease_ms``, which may differ from a candidate's."""
-
-    __pydantic_config__ = ConfigDict(extra="forbid")
 
     def revoke(self, epoch: int, revision: int) -> LeaseRecord:
         """Return the lease at ``revision`` as revoked by ``epoch``."""

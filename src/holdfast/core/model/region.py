@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from pydantic import ConfigDict
-
 from holdfast.core.model.cluster_state import (
     NO_INCARNATION,
     NO_QUORUM,
@@ -20,7 +18,7 @@ from holdfast.core.model.cluster_state import (
     NodeRecord,
     Region,
 )
-from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
 from holdfast.core.model.region_health import RegionHealth
 from holdfast.core.model.server_view import ServerStatus
@@ -106,7 +104,7 @@ class RegionOperation(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class RegionRequest(JsonRecord):
+class RegionRequest(StrictRecord):
     """The body of ``POST /region``."""
 
     operation: RegionOperation
@@ -121,8 +119,6 @@ class RegionRequest(JsonRecord):
     """For ``promote``, how the other region was fenced, or ``forced``. It is required, and is recorded."""
     force: bool = False
     """For ``switchover``, the contents of unlogged tables may be lost."""
-
-    __pydantic_config__ = ConfigDict(extra="forbid")
 
 
 def build_standby_state(

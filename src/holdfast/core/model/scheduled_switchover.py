@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pydantic import ConfigDict
-
 from holdfast.core.model.cluster_state import NodeName
-from holdfast.core.model.json_record import JsonRecord, get_adapter
+from holdfast.core.model.json_record import StrictRecord, get_adapter
 
 
 @dataclass(frozen=True, slots=True)
-class PlannedSwitchover(JsonRecord):
+class PlannedSwitchover(StrictRecord):
     """Target (None for the best standby at that time) and start time in Unix milliseconds."""
 
     target: NodeName | None
     at_ms: int
     force: bool = False
     """Logical slots and the contents of unlogged tables may be lost."""
-
-    __pydantic_config__ = ConfigDict(extra="forbid")
 
     def to_json(self) -> bytes:
         """Omit the default of ``force``, so that agents that predate the field can read the record."""

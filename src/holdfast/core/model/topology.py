@@ -49,6 +49,8 @@ class ProxyRecord(JsonRecord):
     """The approximate number of its sessions, on both ports."""
     worker: int = field(default=0, compare=False)
     """The number of the worker, each of which publishes a record; 0 if the proxy is a single process."""
+    version: str = field(default="", compare=False)
+    """The version of Holdfast; empty if it is not known."""
 
     @property
     def process_name(self) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.inventory import DatabaseInventory
-from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
 from holdfast.core.model.role_lookup import HbaRule
 from holdfast.core.model.server_view import Upstream
@@ -101,7 +101,7 @@ class ServerFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class AdoptionRecord(JsonRecord):
+class AdoptionRecord(StrictRecord):
     """The primary of an unfinished adoption, against which each standby is checked."""
 
     cluster_id: str

@@ -16,6 +16,7 @@ from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, EpochPhase, Member, NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.region import RemoteRegion
 from holdfast.dcs.interface import (
     DcsEntry,
@@ -87,6 +88,7 @@ class Routing(Versioned):
         self._changed = asyncio.Event()
         self.cluster_state: ClusterState | None = None
         self.policy = DEFAULT_POLICY
+        self.is_policy_unreadable = False
         self.agent_token = AgentToken()
         self.agent_tls: TlsSettings | None = None
         self.auth_tokens = Tokens()
@@ -120,6 +122,7 @@ class Routing(Versioned):
                 self._revision = 0
                 if not any(entry.key == self._keys.policy for entry in snapshot.entries):
                     self.policy = DEFAULT_POLICY
+                    self.is_policy_unreadable = False
                 for entry in snapshot.entries:
                     self._apply_put(entry)
                 self.is_dcs_connected = True
@@ -136,6 +139,13 @@ class Routing(Versioned):
         if not isinstance(change, KeyPut):
             return False
         return change.entry.key == self._keys.cluster_state and change.entry.revision == self._revision
+
+    def list_findings(self) -> list[Finding]:
+        if not self.is_policy_unreadable:
+            return []
+        detail = "It applies the last policy that it could read, or else the defaults."
+        hint = "Upgrade the proxy, or reset the setting that its log names."
+        return [Finding("policy_unreadable", Severity.ERROR, "the proxy cannot read the policy", detail, hint)]
 
     def notify_changed(self) -> None:
         self.version += 1
@@ -172,7 +182,9 @@ class Routing(Versioned):
                     self._revision = entry.revision
                     self._apply_cluster_state(ClusterState.from_json(entry.value))
             elif entry.key == self._keys.policy:
+                self.is_policy_unreadable = True
                 self.policy = Policy.from_json(entry.value)
+                self.is_policy_unreadable = False
             elif entry.key == self._keys.remote_region:
                 self._apply_remote_region(RemoteRegion.from_json(entry.value))
             elif entry.key.startswith(self._keys.nodes):
@@ -223,6 +235,7 @@ class Routing(Versioned):
             )
         elif key == self._keys.policy:
             self.policy = DEFAULT_POLICY
+            self.is_policy_unreadable = False
         elif key.startswith(self._keys.nodes):
             self._live_nodes.discard(key.removeprefix(self._keys.nodes))
 

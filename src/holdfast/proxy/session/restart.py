@@ -316,7 +316,8 @@ def _is_synchronous(session: SessionView, server: ServerConnection) -> bool:
     committed = routing.primary_state.committed if routing.primary_state is not None else None
     if committed is None or committed.quorum.num_sync == 0:
         return False
-    if committed.epoch != server.target.epoch and (routing.policy.allows_async_commit or server.target.is_remote):
+    may_be_async = routing.policy.allows_async_commit or routing.is_policy_unreadable
+    if committed.epoch != server.target.epoch and (may_be_async or server.target.is_remote):
         return False  # the quorum of the lost epoch is not known
     return not (session.requests.commit_flags | server.commit_flags) & SKIPS_WAIT
 
