@@ -1,0 +1,65 @@
+"""This version can run together with the last release, and be replaced by it (docs/internals/formats.md)."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Any, Literal
+
+import pytest
+from pydantic import Field, create_model
+
+from holdfast.core.model.compatibility import AddedIn
+from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, find_incompatibilities
+
+REVIEWED: dict[str, str] = {}
+"""Reported changes that are compatible, each with the reason. A release empties this."""
+
+RULES = {"strict", "fixed", "report", "file"}
+FIELDS = {"mode": (Literal["a", "b"], "a"), "count": (int, Field(1, le=9))}
+
+
+def test_formats_are_compatible_with_the_last_release() -> None:
+    problems = find_incompatibilities(json.loads(SNAPSHOT.read_text()), describe_formats())
+    lines = [f"{name} {problem}" for name, problem in problems.items() if name not in REVIEWED]
+    assert not lines, "\n".join([*lines, "See docs/internals/formats.md."])
+    assert REVIEWED.keys() <= problems.keys()
+
+
+def describe(release: str, rule: str, fields: dict[str, Any]) -> Formats:
+    inner = create_model("Inner", **{name: field for name, field in fields.items() if field is not None})
+    outer = create_model("Outer", inner=(inner | None, None))
+    return {"release": {"value": release}} | describe_type("Outer", outer, rule)
+
+
+@pytest.mark.parametrize(
+    ("name", "field", "allowed"),
+    [
+        ("count", FIELDS["count"], RULES),
+        ("count", None, set()),
+        ("count", (str, "1"), set()),
+        ("count", (int, Field(le=9)), set()),
+        ("count", (int, Field(1, le=5)), set()),
+        ("count", (int, Field(1, le=99)), {"file"}),
+        ("count", (int, Field(2, le=9)), {"file"}),
+        ("mode", (Literal["a", "b", "c"], "a"), {"file"}),
+        ("mode", (Literal["a"], "a"), set()),
+        ("added", (int, ...), set()),
+        ("added", (int, 0), {"report", "file"}),
+        ("added", (Annotated[int, AddedIn("1.0.0")], 0), {"report", "file"}),
+        ("added", (Annotated[int, AddedIn("1.1.0")], 0), {"report", "file", "strict"}),
+    ],
+)
+def test_change_of_a_nested_field_is_reported_unless_its_rule_allows_it(
+    name: str, field: Any, allowed: set[str]
+) -> None:
+    for rule in RULES:
+        new = describe("1.1.0", rule, FIELDS | {name: field})
+        problems = find_incompatibilities(describe("1.0.0", rule, FIELDS), new)
+        assert list(problems) == ([] if rule in allowed else [f"Outer.inner.{name}"]), rule
+
+
+def test_changed_key_and_removed_route_are_reported() -> None:
+    old = json.loads(SNAPSHOT.read_text())
+    new = old | {"key policy": {"value": "/other"}, "agent GET /new": {}}
+    del new["agent GET /node"]
+    assert list(find_incompatibilities(old, new)) == ["agent GET /node", "key policy"]
