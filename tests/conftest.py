@@ -26,6 +26,7 @@ from tools.launcher.building import start_build
 build_cache.uninstall()  # tests patch the sources; the processes that they start use the compiled proxy
 
 import tests.support.ports as _ports  # noqa: E402 - claims a port range before any test allocates a port
+from tests.support import ci  # noqa: E402
 from tests.support.installations import oldest_and_newest, version_id  # noqa: E402
 
 if TYPE_CHECKING:
@@ -57,7 +58,8 @@ _AGENT_LOG_LINES = 40
 _SHARD = re.compile(r"\[(?:.*-)?(pg\d+\.\d+|seeds\d+)\b")
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(ci)
     group = parser.getgroup("tiers")
     group.addoption("--fast", action="store_true", help="Run only tests that need no server: lint, unit and sim.")
     group.addoption("--all", action="store_true", help="Also run the extended tier and the older PostgreSQL version.")

@@ -22,7 +22,7 @@ EXPENSIVE = "SELECT count(md5(n::text)) FROM generate_series(1, 500000) AS n"
 CLIENTS = 3 * len(os.sched_getaffinity(0)) + 2
 
 
-@pytest.mark.skipif(CLIENTS > 100, reason="saturating this machine takes too many connections")
+@pytest.mark.skipif(CLIENTS > 100, reason="not applicable: saturating this machine takes too many connections")
 @pytest.mark.parametrize("port", ["write", "read"])
 async def test_status_names_the_query_that_saturates_a_server(cluster: LocalCluster, port: str) -> None:
     stop = asyncio.Event()

@@ -165,7 +165,7 @@ def faulty_disk_directory(installation: Installation) -> Iterator[Path]:
     if os.geteuid() != 0:
         pytest.skip("only root can mount a small disk")
     if not installation.bin_dir.is_relative_to("/usr/lib"):
-        pytest.skip("disk faults are tested with the system PostgreSQL only")
+        pytest.skip("not applicable: disk faults are tested with the system PostgreSQL only")
     next_window()
     cluster = LocalCluster.create(make_temporary_root(3, find_server_user()), nodes=3, temporary=True)
     disk = cluster.layout.node("n1")

@@ -106,7 +106,7 @@ async def test_worker_terminated_in_commit_wait_confirms_nothing(
     lab: Lab, subscriber: Subscriber, option: str, min_major: int
 ) -> None:
     if lab.installation.major < min_major:
-        pytest.skip(f"needs PostgreSQL {min_major}")
+        pytest.skip(f"not applicable: needs PostgreSQL {min_major}")
     async with subscriber.run_service():
         await subscriber.subscribe(f"copy_data = false, {option}")
         await lab.until_rows("a", SENDS_FEEDBACK)

@@ -12,6 +12,7 @@ from holdfast.health.tuning.workload.deadlock_log import parse_deadlocks
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.crash_attribution import find_crashed_backend
+from tests.support.installations import skip_for_extension
 from tests.support.postgres.lab import Lab
 
 pytestmark = [pytest.mark.live, pytest.mark.extended]
@@ -26,7 +27,7 @@ LOG:  server process (PID 1) was terminated by signal 11: Segmentation fault
 async def test_pgaudit_logs_clients_but_not_the_agent_and_misleads_no_log_reader(lab: Lab) -> None:
     primary = await lab.primary("a")
     if not await lab.execute("a", "SELECT 1 FROM pg_available_extensions WHERE name = 'pgaudit'"):
-        pytest.skip("this PostgreSQL has no pgaudit")
+        skip_for_extension(lab.installation, "pgaudit")
     instance = primary.instance
     for name, value, message in (
         ("shared_preload_libraries", "pgaudt", 'could not access file "pgaudt"'),

@@ -170,7 +170,7 @@ async def test_rewind_requests_checkpoint_on_newly_promoted_source(lab: Lab) -> 
 async def test_verify_rewound_rejects_real_pg_rewind_that_misses_divergence(lab: Lab) -> None:
     """Uses the actual output of pg_rewind for a source that has not checkpointed since its promotion."""
     if lab.installation.major >= 16:
-        pytest.skip("pg_rewind of PostgreSQL 16 and later is not misled")
+        pytest.skip("not applicable: pg_rewind of PostgreSQL 16 and later is not misled")
     old, new = await promoted_without_a_checkpoint(lab)
     outcome = await pg_rewind(lab, "a", "b", "--dry-run")
     assert outcome.status == 0

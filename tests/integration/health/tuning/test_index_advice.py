@@ -8,6 +8,7 @@ from holdfast.health.tuning.advisor.explain import PlanUnavailableError, build_p
 from holdfast.health.tuning.advisor.queries import suggest_index
 from holdfast.health.tuning.advisor.types import IndexProposal
 from holdfast.postgres.server import Server
+from tests.support.installations import skip_for_extension
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live
@@ -130,7 +131,7 @@ async def test_literals_do_not_appear_in_errors_or_server_log(lab: Lab) -> None:
 async def test_suggestion_is_verified_when_hypopg_is_installed(lab: Lab) -> None:
     primary = await start_shop(lab)
     if not await lab.execute("a", "SELECT 1 FROM pg_available_extensions WHERE name = 'hypopg'"):
-        pytest.skip("this PostgreSQL has no hypopg")
+        skip_for_extension(lab.installation, "hypopg")
     text = """SELECT * FROM "Order" WHERE "customer no" = $1"""
     before = await suggest(primary, text)
     await lab.execute("a", 'CREATE SCHEMA "Tools"; CREATE EXTENSION hypopg SCHEMA "Tools"')
