@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from holdfast.backup.service import BackupService
-from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
 
 
 async def test_two_test_restores_do_not_count_on_the_same_space(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,3 +25,11 @@ async def test_two_test_restores_do_not_count_on_the_same_space(monkeypatch: pyt
                 pass
     async with second._reserve_space(backup):
         pass
+
+
+async def test_backups_do_not_expire_while_the_policy_is_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = BackupService(Mock(is_policy_unreadable=True), Mock(), Mock(number=1), Mock(), Mock(), Mock())
+    monkeypatch.setattr(service, "read_listing", AsyncMock())
+    monkeypatch.setattr(service, "_get_time_ms", Mock())
+    with pytest.raises(HoldfastError, match="retention period"):
+        await service._expire(Mock(), Mock())
