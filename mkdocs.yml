@@ -129,6 +129,7 @@ nav:
       - reference/metrics.md
       - reference/events.md
       - reference/http-routes.md
+      - reference/compatibility.md
   - Internals:
       - internals/protocol.md
       - internals/rejoin.md
@@ -145,4 +146,6 @@ nav:
       - internals/generated-sessions.md
       - internals/drills.md
       - internals/benchmarks.md
+      - internals/formats.md
+      - internals/releases.md
       - Decision records: internals/decisions/index.md
