@@ -21,6 +21,7 @@ T = TypeVar("T")
 
 PRIMARY_REGION_COMMANDS = frozenset(
     {
+        "apply",
         "backup create",
         "backup expire",
         "backup mark",
@@ -88,7 +89,7 @@ def read_voter_settings() -> NodeSettings | WitnessSettings | None:
     from holdfast.core.config.settings import parse_voter_settings
 
     source, path = _select_source()
-    return None if source == "--dir" else parse_voter_settings(read_config(path, source), path)
+    return None if source == "--dir" else parse_voter_settings(read_config(path, source), path, os.environ)
 
 
 def read_node_settings() -> NodeSettings | None:
@@ -145,4 +146,4 @@ def _open_cluster(source: str, path: Path) -> ClusterClient:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import parse_client_settings
 
-    return ClusterClient(parse_client_settings(read_config(path, source), path))
+    return ClusterClient(parse_client_settings(read_config(path, source), path, os.environ))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import re
 import tomllib
-from ipaddress import IPv4Address, ip_network
+from collections.abc import Mapping
+from ipaddress import IPv4Address, ip_address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_validator, model_validator
 
+from holdfast.core.config.overrides import SettingPath, apply_overrides
 from holdfast.core.config.retired import RETIRED_FROM_FILES, drop_retired
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
@@ -26,7 +28,7 @@ from holdfast.core.config.validation import (
 )
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.topology import ClusterTopology
+from holdfast.core.model.topology import DNS_NAME, ClusterTopology
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -283,6 +285,10 @@ class ApiSettings(ListeningSection):
         return f"{self.scheme}://{host}:{self.port}"
 
 
+def _require_ip_address(text: str) -> str:
+    return _require_reachable(str(ip_address(text)))
+
+
 class NodeIdentity(Section):
     """``[node]``: identity of this node."""
 
@@ -292,6 +298,9 @@ class NodeIdentity(Section):
     """Availability zone of the node. The agent copies it to the policy's `NODE.zone` whenever that is not set."""
     state_dir: Path
     """Directory of the agent's persistent state. It must survive a reboot."""
+    ip_address: Annotated[str, AfterValidator(_require_ip_address)] | None = None
+    """Current address of `postgres.host` and `api.host`, such as that of a pod. The agents, standbys and proxies of
+    this region then connect to it without DNS, and still verify the names."""
 
 
 class ClusterSettings(Section):
@@ -582,8 +591,8 @@ class CertificateSettings(Section):
     """Private key of the certificate."""
 
 
-def _require_ipv4(text: str) -> str:
-    return str(IPv4Address(text))
+def _require_ipv4_or_name(text: str) -> str:
+    return text if DNS_NAME.fullmatch(text) else str(IPv4Address(text))
 
 
 class ListenerSettings(ListeningSection):
@@ -595,8 +604,10 @@ class ListenerSettings(ListeningSection):
     """Read-only port, routed to a standby or, if none is available, to the primary."""
     api_port: Port | None = Field(None, ge=1, le=65535)
     """HTTP port for /health, /metrics and /v1/status. `holdfast status` needs it to check the proxy."""
-    virtual_address: Annotated[str, AfterValidator(_require_ipv4)] | None = None
-    """IPv4 address that moves between the proxies' hosts. The proxy also listens on it, whichever host holds it."""
+    virtual_address: Annotated[str, AfterValidator(_require_ipv4_or_name)] | None = None
+    """IPv4 address that moves between the proxies' hosts. The proxy also listens on it, whichever host holds it.
+    Alternatively, the DNS name of a load balancer with the same ports, such as a Kubernetes Service, for proxies that
+    share a certificate and have no lasting addresses."""
     workers: int = Field(1, ge=1, le=32)
     """Number of processes that serve clients, each on up to one CPU core. They share the ports and the limits."""
     agent_token_file: Path | None = None
@@ -723,6 +734,11 @@ class ListenerSettings(ListeningSection):
         return self
 
     @property
+    def virtual_ip_address(self) -> str | None:
+        """`virtual_address`, unless it names a load balancer."""
+        return None if DNS_NAME.fullmatch(self.virtual_address or "") else self.virtual_address
+
+    @property
     def looks_up_users(self) -> bool:
         """True if credentials come from the servers, through the agents or `auth_query`."""
         return self.auth_token_file is not None or self.auth_user is not None
@@ -786,39 +802,49 @@ class ClientSettings(ProcessSettings):
 
 
 SettingsT = TypeVar("SettingsT", bound=BaseModel)
+_FILE_MODELS = (NodeSettings, WitnessSettings, ProxySettings, VipSettings, ClientSettings)
 
 
-def parse_settings(text: str, model: type[SettingsT], origin: str) -> SettingsT:
-    """Parse TOML; raise `ConfigurationError` that names ``origin`` and every invalid setting."""
+def parse_settings(
+    text: str, model: type[SettingsT], origin: str, environment: Mapping[str, str] | None = None
+) -> SettingsT:
+    """Parse TOML; raise `ConfigurationError` that names ``origin`` and every invalid setting.
+
+    Variables in ``environment`` override the text. Omit it for a file that describes another cluster.
+    """
     try:
-        document, retired = drop_retired(tomllib.loads(text), RETIRED_FROM_FILES)
+        document = tomllib.loads(text)
+        variables = apply_overrides(document, model, environment or {}, _FILE_MODELS)
+        document, retired = drop_retired(document, RETIRED_FROM_FILES)
         settings = model.model_validate(document)
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{origin}: not valid TOML: {error}") from error
     except ValidationError as error:
-        problems = "; ".join(_format_error(model, e) for e in error.errors())
+        problems = "; ".join(_format_error(model, e) + _name_variables(variables, e) for e in error.errors())
         raise ConfigurationError(f"{origin}: {problems}") from error
     if isinstance(settings, ProcessSettings):
         settings._retired = tuple(retired)
     return settings
 
 
-def parse_voter_settings(text: str, path: Path) -> NodeSettings | WitnessSettings | None:
+def parse_voter_settings(
+    text: str, path: Path, environment: Mapping[str, str] | None = None
+) -> NodeSettings | WitnessSettings | None:
     """Parse the file of an agent or a witness; return None for a client's file. Raises `ConfigurationError`."""
     sections: set[str] = set()
     with contextlib.suppress(tomllib.TOMLDecodeError):  # reported when it is parsed as a client's file
         sections = set(tomllib.loads(text))
     if "proxy" in sections:
         raise ConfigurationError(f"{path} configures a proxy, which lacks the cluster's token: use an agent's file")
-    if "node" in sections:
-        return parse_settings(text, NodeSettings, str(path))
-    return parse_settings(text, WitnessSettings, str(path)) if "witness" in sections else None
+    if sections & {"node", "postgres"}:
+        return parse_settings(text, NodeSettings, str(path), environment)
+    return parse_settings(text, WitnessSettings, str(path), environment) if "witness" in sections else None
 
 
-def parse_client_settings(text: str, path: Path) -> ClientSettings:
+def parse_client_settings(text: str, path: Path, environment: Mapping[str, str] | None = None) -> ClientSettings:
     """Parse the file at ``path``, which may also be that of an agent or a witness. Raises `ConfigurationError`."""
-    if (voter := parse_voter_settings(text, path)) is None:
-        client = parse_settings(text, ClientSettings, str(path))
+    if (voter := parse_voter_settings(text, path, environment)) is None:
+        client = parse_settings(text, ClientSettings, str(path), environment)
         api = ClientApiSettings(token_file=path.parent / client.api.token_file, urls=client.api.urls)
         tls = client.tls and TlsSettings(**{name: path.parent / file for name, file in client.tls})
         files = {
@@ -832,6 +858,12 @@ def build_client_settings(voter: NodeSettings | WitnessSettings) -> ClientSettin
     """Return the settings of a client that uses the credentials of an agent or a witness."""
     api = ClientApiSettings(token_file=voter.api.token_file, urls=(voter.api.url,))
     return ClientSettings(cluster=voter.cluster, api=api, dcs=voter.dcs, tls=voter.tls)
+
+
+def _name_variables(variables: Mapping[SettingPath, str], error: ErrorDetails) -> str:
+    location = error["loc"]
+    names = [name for path, name in variables.items() if path[: len(location)] == location[: len(path)]]
+    return f" (with {', '.join(names)} from the environment)" if names else ""
 
 
 def _format_error(model: type[BaseModel], error: ErrorDetails) -> str:
