@@ -20,6 +20,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from holdfast import __version__
 from holdfast.agent.worker import ALLOWED_METHODS
 from holdfast.api.worker import get_method_types
+from holdfast.cluster.apply.types import Declaration
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.retired import RETIRED_FROM_FILES, RETIRED_FROM_POLICY
 from holdfast.core.config.settings import ClientSettings, NodeSettings, ProxySettings, VipSettings, WitnessSettings
@@ -69,7 +70,12 @@ def describe_formats() -> Formats:
     for name, kind in records.items():
         is_strict = issubclass(kind, StrictRecord | Policy)
         formats |= describe_type(name, kind, "strict" if is_strict else "fixed" if name in FIXED else "report")
-    files: dict[str, type] = {**FILES, "HostInventory": Inventory, "ClusterFile": ClusterFile}
+    files: dict[str, type] = {
+        **FILES,
+        "HostInventory": Inventory,
+        "ClusterFile": ClusterFile,
+        "Declaration": Declaration,
+    }
     for name, kind in files.items():
         formats |= describe_type(name, kind, "file")
     return formats | _describe_worker() | _describe_routes(records)

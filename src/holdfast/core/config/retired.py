@@ -45,6 +45,8 @@ def drop_retired(document: Any, patterns: Sequence[str], prefix: str = "") -> tu
         if any(fnmatchcase(name, pattern) for pattern in patterns):
             dropped.append(name)
         else:
-            kept[key], nested = drop_retired(value, patterns, f"{name}.")
+            rest, nested = drop_retired(value, patterns, f"{name}.")
+            if rest or not nested:  # a section may have existed only for the retired settings
+                kept[key] = rest
             dropped += nested
     return kept, dropped

@@ -65,10 +65,13 @@ def test_only_the_first_use_of_a_release_needs_every_process(release: str, is_bl
 
 
 def test_retired_setting_is_ignored_but_an_unknown_one_is_refused() -> None:
-    text = '[proxy]\nwrite_port = 1\nread_port = 2\n[dcs]\nendpoints = ["http://127.0.0.1:2379"]\n[timeouts]\n'
+    text = '[proxy]\nwrite_port = 1\nread_port = 2\nusers_file = "/users"\n'
+    text += '[dcs]\nendpoints = ["http://127.0.0.1:2379"]\n[timeouts]\n'
     settings = parse_settings(text + "loop_interval_ms = 7", ProxySettings, "file")
     assert settings.retired == ("timeouts.loop_interval_ms",)
     assert settings.timeouts.loop_interval_ms != 7
+    environment = {"HOLDFAST__THRESHOLDS__OVERLOAD_SESSIONS_PERCENT": "90"}
+    assert parse_settings(text, ProxySettings, "file", environment).retired == ("thresholds.overload_sessions_percent",)
     reloaded, _ = merge_reloadable(settings, parse_settings(text, ProxySettings, "file"), lambda name: False)
     assert reloaded.retired == ()
     with pytest.raises(ConfigurationError, match="unknown setting"):
