@@ -71,7 +71,7 @@ _FIXED_NAMES = re.compile(
 standard term for a queue of visitors."""
 _WORD_BOUNDARY = re.compile(r"_|(?<=[a-z])(?=[A-Z][a-z])")
 _QUESTION = re.compile(r"(What|Who|Whose|Whom|Whether|Which|How|Where|When|Why)\b")
-_GENERATED = re.compile(r"\.(png|lock)$|\.min\.|LICENSE")
+_GENERATED = re.compile(r"\.(png|lock)$|\.min\.|LICENSE|^released_formats")
 
 
 def find_retired_words(text: str) -> Iterator[tuple[int, str]]:
