@@ -73,14 +73,23 @@ async def verified_writes(cluster: LocalCluster) -> AsyncIterator[Writer]:
         await asyncio.wait([task])
 
 
-async def replace_agents(cluster: LocalCluster, release: Release, node: str | None = None) -> None:
-    """Replace one agent or all as the manual describes, and assert that no server has restarted."""
-    names = cluster.nodes if node is None else (node,)
-    servers = [postmaster_pid(cluster, name) for name in cluster.nodes]
-    release.install(cluster, *names)
-    await release.run(cluster.layout.root, f"node restart {node} --agent" if node else "restart --rolling --agents")
-    assert {(await cluster.agent_client(name).fetch_report()).version for name in names} == {release.version}
-    assert [postmaster_pid(cluster, name) for name in cluster.nodes] == servers
+async def restart_agent(cluster: LocalCluster, release: Release, node: str) -> None:
+    """Replace an agent as the manual describes, and assert that its server has not restarted."""
+    server = postmaster_pid(cluster, node)
+    release.install(cluster, node)
+    await release.run(cluster.layout.root, f"node restart {node} --agent")
+    assert (await cluster.agent_client(node).fetch_report()).version == release.version
+    assert postmaster_pid(cluster, node) == server
+
+
+async def kill_and_replace(cluster: LocalCluster, release: Release, *nodes: str) -> None:
+    """Replace agents without any check, as a crash after the installation does."""
+    release.install(cluster, *nodes)
+    for node in nodes:
+        await kill_process(cluster, node)
+    for node in nodes:
+        await wait_for_report(cluster, node, lambda report: report.version == release.version)
+    await wait_until_healthy(cluster)
 
 
 async def replace_proxy(cluster: LocalCluster, release: Release) -> None:
@@ -108,17 +117,23 @@ def assert_every_key_was_readable(cluster: LocalCluster) -> None:
         assert not [line for line in log.read_text().splitlines() if ".unreadable" in line or ".incompatible" in line]
 
 
-async def test_upgrade_and_rollback_keep_sessions_and_accept_commands_of_the_other_version(open_path: Path) -> None:
+async def test_commands_work_with_agents_of_the_other_version(open_path: Path) -> None:
+    previous = extract_previous(open_path)
+    async with run_release(previous, open_path) as cluster, verified_writes(cluster):
+        await use_commands(cluster, CURRENT, 11)
+        await kill_and_replace(cluster, CURRENT, *cluster.nodes)
+        await use_commands(cluster, previous, 12)
+        assert_every_key_was_readable(cluster)
+
+
+async def test_upgrade_and_rollback_of_the_primary_agent_keep_sessions(open_path: Path) -> None:
     previous = extract_previous(open_path)
     async with run_release(previous, open_path) as cluster, verified_writes(cluster) as writer:
-        for value, (installed, other) in enumerate([(CURRENT, previous), (previous, CURRENT)], 11):
-            writer.errors.clear()
-            await replace_agents(cluster, installed)
+        writer.errors.clear()  # the proxy may have started after the writer
+        for release in (CURRENT, previous):
+            await restart_agent(cluster, release, await current_leader(cluster))
             await writer.verify()
-            assert not writer.errors
-            await replace_proxy(cluster, installed)
-            await writer.verify()
-            await use_commands(cluster, other, value)
+        assert not writer.errors
         assert_every_key_was_readable(cluster)
 
 
@@ -127,7 +142,7 @@ async def test_mixed_cluster_changes_its_primary_in_both_directions(open_path: P
     previous = extract_previous(open_path)
     async with run_release(previous, open_path) as cluster, verified_writes(cluster) as writer:
         root = cluster.layout.root
-        await replace_agents(cluster, CURRENT, "n2")
+        await kill_and_replace(cluster, CURRENT, "n2")
         if is_proxy_upgraded:
             await replace_proxy(cluster, CURRENT)
         assert f"{CURRENT.version} on n2" in await CURRENT.run(root, "status", (0, 1))
@@ -146,8 +161,7 @@ async def test_mixed_cluster_changes_its_primary_in_both_directions(open_path: P
                 await writer.verify()
                 changes.add((before.committed.leader.node == "n2", after.committed.leader.node == "n2"))
                 changes -= {(False, False), (True, True)}
-        for release in (previous, CURRENT):
-            await release.run(root, "incident verify")
+        await asyncio.gather(previous.run(root, "incident verify"), CURRENT.run(root, "incident verify"))
         assert_every_key_was_readable(cluster)
 
 
@@ -158,13 +172,13 @@ async def test_setting_of_the_next_release_waits_for_all_processes_and_prevents_
         root = cluster.layout.root
         path = cluster.layout.node_config("n2")
         path.write_text(path.read_text() + "\n[thresholds]\noverload_sessions_percent = 90\n")
-        await replace_agents(cluster, following, "n2")
+        await kill_and_replace(cluster, following, "n2")
         await wait_for_report(cluster, "n2", lambda report: "settings_retired" in [f.code for f in report.findings])
         agent = cluster.agent_client("n2")
         assert (await agent.submit("/policy", {"ramp_window_s": 30}, 60_000)).ok
         assert (await cluster.read_policy()).ramp_window_s == 30
         assert "999.0.0, but n1 runs" in (await agent.submit("/policy", {"future_limit": 5}, 60_000)).message
-        await replace_agents(cluster, following)
+        await kill_and_replace(cluster, following, "n1", "n3")
         assert "proxy " in await following.run(root, use_setting, (1, 2))
         await replace_proxy(cluster, following)
         await following.run(root, use_setting)

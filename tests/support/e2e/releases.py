@@ -125,5 +125,6 @@ async def run_release(release: Release, directory: Path) -> AsyncIterator[LocalC
             finally:
                 await cluster.close()
         finally:
-            await release.run(root, "down")
+            if ClusterLayout(root).exists():
+                await LocalCluster.open(root).stop()
             remove_cluster(ClusterLayout(root))
