@@ -35,6 +35,7 @@ nav:
   - Administration:
       - admin/index.md
       - Set up:
+          - admin/installation.md
           - admin/setup.md
           - admin/one-address.md
           - admin/kubernetes.md
