@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from holdfast.deploy.sandbox.etcd_installation import find_etcd
+from tests.support.ci import NOT_APPLICABLE
 from tests.support.kubernetes.supervisor import list_cgroups
 from tools.launcher.environment import PROGRAMS_DIR
 from tools.launcher.installing import acquire_lock, choose_env_root
@@ -38,7 +39,7 @@ def find_missing_prerequisite() -> str | None:
         return f"the Kubernetes node requires the packages {', '.join(missing)}"
     groups = list_cgroups()
     if "memory" not in groups or not all(os.access(group, os.W_OK) for group in groups.values()):
-        return "the Kubernetes node requires writable cgroups of version 1"
+        return f"{NOT_APPLICABLE} the Kubernetes node requires writable cgroups of version 1"
     command = ["unshare", "--net", "--cgroup", "--pid", "--fork", "--mount-proc", "ip", "link", "add", "type", "bridge"]
     probe = subprocess.run(command, capture_output=True, text=True, check=False)
     if probe.returncode != 0:

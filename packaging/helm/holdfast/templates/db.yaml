@@ -11,10 +11,6 @@ env:
       fieldRef: {fieldPath: status.podIP}
   - {name: HOLDFAST__API__HOST, value: $(HOLDFAST__NODE__NAME)}
   - {name: HOLDFAST__POSTGRES__HOST, value: $(HOLDFAST__NODE__NAME)}
-  # Agents, standbys and proxies use this address, so that a failover needs neither DNS nor a Service.
-  - name: HOLDFAST__NODE__IP_ADDRESS
-    valueFrom:
-      fieldRef: {fieldPath: status.podIP}
   # For commands that are run with `kubectl exec`.
   - {name: HOLDFAST_CONFIG, value: /etc/holdfast/agent.toml}
   - {name: PGHOST, value: /tmp/postgresql}

@@ -87,7 +87,7 @@ class ApiServer:
         )
 
     async def list_claims(self, stateful_set: str) -> dict[str, Object]:
-        """Return the volume claims that a StatefulSet would use, whoever has created them."""
+        """Return the volume claims that a StatefulSet would use, with or without its labels."""
         claims = {claim["metadata"]["name"]: claim for claim in (await self.get("persistentvolumeclaims"))["items"]}
         prefix = f"data-{stateful_set}-"
         return {name: claims[name] for name in claims if name.startswith(prefix) and name[len(prefix) :].isdigit()}

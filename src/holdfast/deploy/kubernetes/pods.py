@@ -1,4 +1,4 @@
-"""What a pod does with an empty volume. Pods do not use the Kubernetes API; they read `ReleaseState` as files."""
+"""The start of a pod with an empty volume. Pods do not use the Kubernetes API, but read `ReleaseState` as files."""
 
 from __future__ import annotations
 

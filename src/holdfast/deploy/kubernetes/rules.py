@@ -1,4 +1,4 @@
-"""When a release may create a cluster, and in which order its pods are replaced."""
+"""The conditions for creating a cluster, and the order in which its pods are replaced."""
 
 from __future__ import annotations
 

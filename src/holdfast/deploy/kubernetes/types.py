@@ -73,4 +73,4 @@ class Pod:
     """True if a container runs, including one that restores a backup."""
     is_terminating: bool
     reason: str = ""
-    """Why it does not run, according to Kubernetes."""
+    """The reason why it does not run, according to Kubernetes."""
