@@ -39,7 +39,7 @@ def find_missing_prerequisite() -> str | None:
         return f"the Kubernetes node requires the packages {', '.join(missing)}"
     groups = list_cgroups()
     if "memory" not in groups or not all(os.access(group, os.W_OK) for group in groups.values()):
-        return f"{NOT_APPLICABLE} the Kubernetes node requires writable cgroups of version 1"
+        return f"{NOT_APPLICABLE}the Kubernetes node requires writable cgroups of version 1"
     command = ["unshare", "--net", "--cgroup", "--pid", "--fork", "--mount-proc", "ip", "link", "add", "type", "bridge"]
     probe = subprocess.run(command, capture_output=True, text=True, check=False)
     if probe.returncode != 0:
