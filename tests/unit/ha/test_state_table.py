@@ -292,7 +292,10 @@ def test_invalid_cluster_state_only_raises_alarm() -> None:
             assert actions_for(observation(state_problem=problem, server=server, stopped_end_of_wal=at(1, 5))) == (
                 a.RaiseAlarm(problem.description),
             )
-        assert "dcs.endpoints" in problem.description or "`holdfast cluster dcs rebuild`" in problem.description
+        if problem is ClusterStateProblem.POLICY_UNREADABLE:
+            assert "upgrade Holdfast" in problem.description
+        else:
+            assert "dcs.endpoints" in problem.description or "`holdfast cluster dcs rebuild`" in problem.description
 
 
 def test_leader_without_data_directory_waits_for_new_leader() -> None:
