@@ -61,6 +61,7 @@ OPERATIONS: Final = {
     "GET /live": Operation("Return 200 while the process responds, whatever the state of PostgreSQL and etcd."),
     "GET /ready": Operation(
         "Return 200 for a serving primary, or a caught-up standby that is in the quorum if it belongs there, else 503."
+        " No node of a paused cluster is ready."
     ),
     "GET /metrics": Operation("Return Prometheus metrics.", media_type="text/plain"),
     "GET /fresh": Operation("Return the `epoch` and, as `fresh_for_ms`, how long no other node can be primary."),

@@ -752,6 +752,8 @@ class Agent:
         o = self._last_observation
         if o is None or self._stopping:
             return False
+        if self.policy.paused:  # a member that is stopped now would be neither replaced nor started again
+            return False
         return self.serves_writes() or (self.serves_reads() and is_standby_ready(o, self.build_report()))
 
     def _is_paused_as(self, observed_state: ObservedState, *, is_leader: bool) -> bool:

@@ -13,6 +13,7 @@ import click
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import StepPrinter
+from holdfast.core.model.errors import HoldfastError
 
 _DEFAULT_HBA = ["hostssl all all all scram-sha-256"]
 
@@ -43,7 +44,7 @@ def prepare() -> None:
 @kubernetes.command()
 @click.pass_context
 def apply(ctx: click.Context) -> None:
-    """Update the volumes, the members and the pods, and then run `holdfast apply`."""
+    """Update the volumes, the members and the pods, and run `holdfast apply`."""
     from holdfast.api.client import ClusterClient
     from holdfast.cli.apply import apply as apply_file
     from holdfast.cluster.ops.cluster_config import read_config as read_cluster_config
@@ -53,17 +54,31 @@ def apply(ctx: click.Context) -> None:
 
     release = read_release()
     declaration = dict(release.declaration)
+    progress = StepPrinter()
 
-    async def run(cluster: ClusterClient) -> None:
+    async def find_primary(cluster: ClusterClient) -> str | None:
         async with aclosing(ApiServer(release.namespace)) as api:
-            await ReleaseJobs(release, api, cluster, StepPrinter()).update_pods()
+            await ReleaseJobs(release, api, cluster, progress).wait_for_cluster()
+        await cluster.discover()
         if not (await read_cluster_config(cluster)).config.hba:  # the default must not widen restored rules
             declaration.setdefault("hba", _DEFAULT_HBA)
+        return await cluster.find_serving_primary()
 
-    run_with_cluster(run, discover=False)
+    async def update_pods(cluster: ClusterClient) -> None:
+        async with aclosing(ApiServer(release.namespace)) as api:
+            await ReleaseJobs(release, api, cluster, progress).update_pods()
+
+    primary = run_with_cluster(find_primary, discover=False)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "values.json")
         path.write_text(json.dumps(declaration))
+        # A pod may need the new values to become ready, and the values may need the new pods.
+        if primary is not None:
+            try:
+                _invoke(ctx, apply_file, str(path))
+            except HoldfastError as error:
+                progress(f"could not apply the values yet, so the pods are updated first: {error}")
+        run_with_cluster(update_pods, discover=False)
         _invoke(ctx, apply_file, str(path), "--restart")
 
 

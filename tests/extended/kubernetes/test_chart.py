@@ -48,17 +48,17 @@ def test_tutorial_reaches_a_serving_tls_cluster(release: HelmRelease) -> None:
     assert "database system is ready" in release.shell("kubectl logs pg-db-1")
 
 
-def test_invalid_and_unchanged_values_change_nothing(release: HelmRelease, tmp_path: Path) -> None:
+def test_invalid_and_unchanged_values_change_nothing(release: HelmRelease) -> None:
     pods = release.list_uids()
     secrets = release.get("secrets --selector app.kubernetes.io/part-of=pg")
-    release.shell(f"helm get values pg --output yaml > {tmp_path}/values.yaml")
+    release.shell("helm get values pg --output yaml >values.yaml")
     for value, message in (
         ("proxy.settings.proxy.pool_mod=session", "proxy.pool_mod"),
         ("policy.durability=none", "policy.durability"),
         ("restore.claim=backups", "a restore overwrites nothing"),
     ):
         assert message in _refuse(release, f"upgrade pg {CHART} --reuse-values --set {value}")
-    release.shell(read_commands("admin/kubernetes.md")[0].replace("values.yaml", f"{tmp_path}/values.yaml"))
+    release.shell(read_commands("admin/kubernetes.md")[0])
     assert release.list_uids() == pods
     assert release.get("secrets --selector app.kubernetes.io/part-of=pg") == secrets
 
@@ -72,6 +72,15 @@ def test_eviction_of_primary_causes_no_error_and_blocks_the_next(release: HelmRe
         assert "disruption budget" in release.shell(f"! {_evict(standby)} 2>&1")
         wait_until(lambda: release.list_uids("db") - pods)
     assert not history.errors
+
+
+def test_paused_cluster_refuses_evictions(release: HelmRelease) -> None:
+    primary = release.wait_until_ready()["primary"]
+    release.shell("kubectl exec pg-db-0 -- holdfast pause")
+    wait_until(lambda: release.get("poddisruptionbudget pg-db")["status"]["currentHealthy"] == 0)
+    assert "disruption budget" in release.shell(f"! {_evict(primary)} 2>&1")
+    assert release.sql("SELECT 1") == "1"
+    release.shell("kubectl exec pg-db-0 -- holdfast resume")
 
 
 def test_new_image_causes_one_switchover_and_no_error(release: HelmRelease) -> None:
@@ -108,9 +117,11 @@ def test_scaling_to_four_and_back_causes_no_error(release: HelmRelease) -> None:
 def test_pod_that_cannot_start_stops_the_upgrade_until_a_rollback(release: HelmRelease) -> None:
     pods = release.list_uids()
     with release.writing() as history:
-        # Helm gives up at once, and the Job continues.
-        release.shell(f"! helm upgrade pg {CHART} --reuse-values --set db.image=localhost/absent:1 --timeout 1m")
+        # Helm gives up, and the Job continues.
+        values = "db.image=localhost/absent:1,parameters.temp_buffers=9MB"
+        release.shell(f"! helm upgrade pg {CHART} --reuse-values --set {values} --timeout 1m")
         wait_until(lambda: "ImagePull" in release.shell("kubectl logs job/pg-apply || true"))
+        assert release.sql("SHOW temp_buffers") == "9MB"
         release.shell("helm rollback pg --timeout 15m")
     assert not history.errors
     assert len(pods - release.list_uids()) == 1
@@ -137,12 +148,14 @@ def test_first_node_is_cloned_after_losing_its_volume_as_primary(release: HelmRe
     if release.wait_until_ready()["primary"] != "pg-db-0":
         release.shell("kubectl exec pg-db-0 -- holdfast switchover --to pg-db-0")
         release.wait_until_ready()
-    volume = release.get("pvc data-pg-db-0")["spec"]["volumeName"]
+    former = release.get("pvc data-pg-db-0")["spec"]
     with release.writing():
         release.shell("kubectl delete pvc/data-pg-db-0 --wait=false")
         release.node.kill_container("default", "pg-db-0")
         release.shell("kubectl delete pod/pg-db-0")
-    assert release.get("pvc data-pg-db-0")["spec"]["volumeName"] != volume
+    claim = release.get("pvc data-pg-db-0")["spec"]
+    assert claim["volumeName"] != former["volumeName"]
+    assert claim["resources"] == former["resources"]
 
 
 def test_etcd_member_replaces_itself_after_losing_its_volume(release: HelmRelease) -> None:
@@ -184,6 +197,25 @@ def test_backup_is_restored_into_a_new_release(release: HelmRelease, tmp_path: P
     with copy.writing():
         assert copy.sql("SHOW work_mem") == "16MB"
     release.shell("helm uninstall copy --wait")
+
+
+def test_external_etcd_serves_a_release_and_prevents_a_second_creation(release: HelmRelease, tmp_path: Path) -> None:
+    data = release.get("secret pg-db-tls")["data"] | {
+        "password": release.get("secret pg-credentials")["data"]["etcd-root"]
+    }
+    release.shell(
+        "kubectl apply -f -",
+        json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "etcd"}, "data": data}),
+    )
+    client = {"secret": "etcd", "user": "root"}
+    external = {"endpoints": [f"https://pg-etcd-{i}:2379" for i in range(3)], "db": client, "proxy": client}
+    values = json.dumps({"image": IMAGE, "etcd": {"external": external}})
+    install = f"helm install other {CHART} --values - --timeout 15m"
+    release.shell(install, values)
+    assert HelmRelease(release.node, "other", tmp_path).sql("SELECT current_user") == "app"
+    release.shell(read_commands("admin/kubernetes.md", "Uninstalling")[0].replace("pg", "other"))
+    release.shell(f"! {install}", values)
+    assert "already has the cluster" in release.shell("kubectl logs job/other-prepare")
 
 
 def test_installation_without_the_former_volumes_is_refused(release: HelmRelease) -> None:

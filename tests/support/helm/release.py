@@ -16,6 +16,7 @@ from typing import Any
 
 from tests.support.helm.writer import CLIENTS
 from tests.support.kubernetes.node import KubernetesNode
+from tests.support.project_files import ROOT
 from tests.support.regions import read_commands
 
 CHART = "packaging/helm/holdfast"
@@ -69,17 +70,18 @@ class HelmRelease:
         self.name = name
         self.directory = directory
         self.acknowledged: set[str] = set()
+        (directory / "packaging").symlink_to(ROOT / "packaging")
 
     def shell(self, script: str, stdin: str = "") -> str:
         """Run commands, which must succeed, and return their output."""
-        argv = ("bash", "-euo", "pipefail", "-c", script)
+        argv = ("env", f"--chdir={self.directory}", "bash", "-euo", "pipefail", "-c", script)
         result = self.node.run(*argv, input=stdin, env={"IMAGE": IMAGE}, check=False, timeout_s=2 * _TIMEOUT_S)
         assert result.returncode == 0, f"{script}\n{result.stdout}\n{result.stderr}"
         return result.stdout
 
     def follow_manual(self, heading: str) -> str:
         (commands,) = read_commands("admin/kubernetes.md", heading)
-        return self.shell(commands)
+        return self.shell(f"helm get values pg --output yaml >values.yaml\n{commands}")
 
     def upgrade(self, values: str) -> None:
         self.shell(f"helm upgrade {self.name} {CHART} --reuse-values --timeout {_TIMEOUT_S}s --set '{values}'")

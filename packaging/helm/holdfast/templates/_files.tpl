@@ -147,6 +147,9 @@ proxy:
 
 {{/* The declared roles, including the application's, as JSON. */}}
 {{- define "holdfast.roles" -}}
+{{- if hasKey (get .Values.roles .Values.application.user | default dict) "passwordSecret" -}}
+{{- fail (printf "the application's role cannot have a passwordSecret: set its password in the Secret %s-app" .Release.Name) -}}
+{{- end -}}
 {{- $role := dict "login" true "passwordSecret" (printf "%s-app" .Release.Name) -}}
 {{ mergeOverwrite (dict .Values.application.user $role) (deepCopy .Values.roles) | toJson }}
 {{- end }}

@@ -39,8 +39,8 @@ affinity: {{ toJson . }}
 topologySpreadConstraints:
   - topologyKey: kubernetes.io/hostname
     maxSkew: 1
-    whenUnsatisfiable: DoNotSchedule
-    nodeTaintsPolicy: Honor
+    # A member waits for a drained host instead of joining another member on its host.
+    whenUnsatisfiable: {{ ternary "ScheduleAnyway" "DoNotSchedule" (eq (last .) "proxy") }}
     labelSelector:
       matchLabels: {{- include "holdfast.selector" . | nindent 8 }}
   - topologyKey: topology.kubernetes.io/zone
@@ -112,14 +112,8 @@ livenessProbe:
   failureThreshold: 20
 {{- end }}
 
-{{/* A StatefulSet's claim template is immutable, so it keeps its first size, and the Job enlarges the claims. */}}
 {{- define "holdfast.claimTemplate" -}}
-{{- $root := first . -}}
-{{- $storage := (get $root.Values (last .)).storage -}}
-{{- $size := $storage.size -}}
-{{- with lookup "apps/v1" "StatefulSet" $root.Release.Namespace (printf "%s-%s" $root.Release.Name (last .)) -}}
-{{- $size = (first .spec.volumeClaimTemplates).spec.resources.requests.storage -}}
-{{- end -}}
+{{- $storage := (get (first .).Values (last .)).storage -}}
 - metadata: {name: data}
   spec:
     accessModes: [ReadWriteOnce]
@@ -127,7 +121,7 @@ livenessProbe:
     storageClassName: {{ quote . }}
     {{- end }}
     resources:
-      requests: {storage: {{ $size }}}
+      requests: {storage: {{ $storage.size }}}
 {{- end }}
 
 {{/*

@@ -41,6 +41,7 @@ rules:
       - {{ $name }}-{{ . }}
     {{- end }}
   - {apiGroups: [batch], resources: [jobs], resourceNames: [{{ $name }}-apply], verbs: [get, delete]}
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}-db, {{ $name }}-etcd], verbs: [get, delete]}
   {{- else }}
   {{- $pods := list }}
   {{- $claims := list }}

@@ -51,6 +51,11 @@ class ReleaseJobs:
         name = self.release.name
         claims = [*await self.api.list_claims(f"{name}-db"), *await self.api.list_claims(f"{name}-etcd")]
         plan_state(self.release, await self._read_state(), claims)
+        if not claims and not self.release.has_etcd and await self.cluster.read_cluster_state() is not None:
+            raise ConfigurationError(
+                f"the external etcd already has the cluster {self.cluster.name}, but its volumes have no claims. "
+                f"Restore the claims. If that cluster is gone, delete the keys below /holdfast/{self.cluster.name}/"
+            )
         existing = await self._read_secrets()
         secrets = plan_secrets(self.release, existing, has_volumes=bool(claims))
         await self.api.delete(f"jobs/{name}-apply", propagationPolicy="Foreground")
@@ -66,15 +71,19 @@ class ReleaseJobs:
                 await self._write("secrets", suffix, {"stringData": changes}, exists=suffix in existing)
         data = state.model_dump() | {"nodes": str(self.release.node_count)}
         await self._write("configmaps", "state", {"data": data}, exists=stored is not None)
+        await self._wait(self._orphan_resized_sets)
 
-    async def update_pods(self) -> None:
-        """Enlarge the volumes, add the new members and replace the outdated pods, and wait until all are ready."""
+    async def wait_for_cluster(self) -> None:
+        """Enlarge the volumes, wait until the cluster exists, and record that."""
         await self._enlarge_claims()  # first, because a full disk can be the reason for the lack of a primary
         await self._wait(self._check_dcs)
         if self.release.has_etcd:
             await self._write("configmaps", "state", {"data": {"etcd": "created"}})
         await self._wait(self._check_creation)
         await self._write("configmaps", "state", {"data": {"database": "created"}})
+
+    async def update_pods(self) -> None:
+        """Add the new members and replace the outdated pods, and wait until all are ready."""
         await self._wait(self._check_rollouts)
         await self._wait(self._add_members)
         await self._wait(self._replace_pods)
@@ -146,6 +155,16 @@ class ReleaseJobs:
         targets = [node for node in self.release.nodes if policy.is_promotable(node) and reports.get(node)]
         self.progress(await switch_over(self.cluster, (targets or self.release.nodes)[0]))
 
+    async def _orphan_resized_sets(self) -> str | None:
+        """Delete the StatefulSets whose immutable claim template changes. Helm's new ones adopt the running pods."""
+        for component, size in self.release.storage.items():
+            path = f"statefulsets/{self.release.name}-{component}"
+            for template in (await self.api.get(path)).get("spec", {}).get("volumeClaimTemplates", ()):
+                if parse_quantity(template["spec"]["resources"]["requests"]["storage"]) != parse_quantity(size):
+                    await self.api.delete(path, propagationPolicy="Orphan")
+                    return f"{path} to release its pods"
+        return None
+
     async def _enlarge_claims(self) -> None:
         for component, size in self.release.storage.items():
             claims = await self.api.list_claims(f"{self.release.name}-{component}")
@@ -172,10 +191,16 @@ class ReleaseJobs:
         await self.cluster.read_cluster_state()
 
     async def _check_creation(self) -> str | None:
-        first, *_ = await self._read_pods()
-        if await self.cluster.read_cluster_state() is None:
-            return f"the cluster state: see `kubectl logs --all-containers {first.name}`"
-        return None
+        pods = await self._read_pods()
+        if await self.cluster.read_cluster_state() is not None:
+            return None
+        state = await self._read_state()
+        if state is None or state.database == "created":
+            return 'the cluster state, which etcd has lost: see "Loss of etcd" in the manual'
+        for pod in pods:
+            if pod.is_outdated:  # nothing serves yet, possibly because of the former values
+                await self.api.delete(f"pods/{pod.name}", preconditions={"uid": pod.uid})
+        return f"the creation of the cluster: see `kubectl logs {pods[0].name}`, also with `-c bootstrap`"
 
     async def _check_rollouts(self) -> str | None:
         """Wait for what Kubernetes replaces by itself, because a switchover needs both etcd and the proxies."""
@@ -199,15 +224,14 @@ class ReleaseJobs:
                 continue
             if pod.name not in records:
                 return _describe([pod])
-            await self._enlarge_claims()  # a new claim has the size with which the release was installed
             self.progress(await change_node(self.cluster, NodeOperation.ADD, pod.name, self.progress))
         return None
 
     async def _replace_pods(self) -> str | None:
         pods = await self._read_pods()
         await self.cluster.discover()
-        if (await self.cluster.read_policy()).paused and any(pod.is_outdated for pod in pods):
-            return "`holdfast resume`, because a new pod would not start PostgreSQL"
+        if (await self.cluster.read_policy()).paused:
+            return "`holdfast resume`, because no pod may be replaced while the cluster is paused"
         primary = await self.cluster.find_serving_primary()
         pod = choose_pod_to_replace(pods, primary)
         if pod is None or not pod.is_running:
@@ -230,4 +254,7 @@ def _is_observed(workload: Object) -> bool:
 
 
 def _describe(pods: list[Pod]) -> str:
-    return ", ".join(f"{pod.name} ({pod.reason or 'not ready: see `holdfast status`'})" for pod in pods)
+    text = ", ".join(f"{pod.name} ({pod.reason or 'not ready'})" for pod in pods)
+    if any(pod.is_outdated and not pod.is_terminating for pod in pods):
+        return f"{text}: see `holdfast status`. If a pod needs the new values to recover, delete it"
+    return text

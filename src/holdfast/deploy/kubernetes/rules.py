@@ -39,11 +39,9 @@ def plan_state(release: Release, stored: ReleaseState | None, claims: Collection
         )
     if release.origin in ("", stored.origin):
         return stored
-    if is_restoring:  # the correction of a restore that has failed
-        return stored.model_copy(update={"origin": release.origin})
     raise ConfigurationError(
-        f"cannot restore into {release.name}: it has volumes, and a restore overwrites nothing. "
-        "Install a release with another name, or remove `restore` from the values"
+        f"cannot restore into {release.name}: it has volumes, and a restore overwrites nothing. Revert `restore` in "
+        "the values. To restore from another source or to another target, install a release with another name"
     )
 
 

@@ -55,9 +55,9 @@ def test_restore_is_refused_unless_it_takes_place_or_already_has() -> None:
     pending = plan_state(RESTORING, None, [])
     restored = pending.model_copy(update={"database": "created"})
     other = RESTORING.model_copy(update={"restore_options": ("--to-name=release",)})
-    assert plan_state(other, pending, CLAIMS).origin == other.origin
+    assert plan_state(other, pending, []).origin == other.origin
     assert plan_state(RESTORING, restored, CLAIMS) == plan_state(RELEASE, restored, CLAIMS) == restored
-    for stored in (None, CREATED, restored, plan_state(RELEASE, None, [])):
+    for stored in (None, CREATED, pending, restored, plan_state(RELEASE, None, [])):
         with pytest.raises(ConfigurationError, match="overwrites nothing"):
             plan_state(other, stored, CLAIMS)
     with pytest.raises(ConfigurationError, match="has not been restored"):
@@ -176,6 +176,7 @@ def test_servers_get_only_the_access_that_they_need() -> None:
         ({"backup": {"repository": "/tmp/backups"}}, "repository"),
         ({"db": {"settings": {"postgres": {"data_dir": "/tmp/data"}}}}, "data_dir is set by the chart"),
         ({"proxy": {"settings": {"proxy": {"workers": 0}}}}, "proxy.workers"),
+        ({"roles": {"app": {"passwordSecret": "other"}}}, "pg-app"),
         ({"roles": {"report": {"logn": True}}}, "roles.report.logn"),
     ],
 )
