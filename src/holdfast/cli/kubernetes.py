@@ -98,7 +98,8 @@ def bootstrap(ctx: click.Context) -> None:
         return
     release = read_release()
     if release.restore_source:
-        _invoke(ctx, restore, f"--config={path}", f"--from={CONFIG_DIRECTORY}/restore.toml", *release.restore_options)
+        source = CONFIG_DIRECTORY / "restore.toml"
+        _invoke(ctx, restore, "--in-pod", f"--config={path}", f"--from={source}", *release.restore_options)
     else:
         make_directory(settings.node.state_dir, None)
         write_durably(settings.node.state_dir / REQUEST_FILE, "", None)

@@ -55,6 +55,7 @@ class _Options:
     capture: Path | None
     identity: Path | None
     dry_run: bool
+    in_pod: bool
     as_json: bool
 
 
@@ -92,6 +93,7 @@ class _Options:
 )
 @click.option("--identity", type=_FILE, help="File with the age private key of an encrypted capture.")
 @click.option("--dry-run", is_flag=True, help="Check the repository and the destination, and show the plan.")
+@click.option("--in-pod", is_flag=True, hidden=True, help="Omit the manual steps, which the Helm chart performs.")
 @json_option
 def restore(
     to_time: str | None,
@@ -407,7 +409,7 @@ def _print_report(report: RestoreReport, options: _Options, target: RestoreTarge
         echo("\nThe WAL has no gap up to the target. Nothing was changed: omit --dry-run to restore.")
     elif options.directory is not None:
         echo(expand_commands(f"\nStart the cluster with `holdfast up --dir {shlex.quote(str(options.directory))}`."))
-    else:
+    elif not options.in_pod:
         echo(
             "\nRemove any keys of the former cluster from etcd, and empty the other nodes' data and state directories. "
             "Then start the agents, this one first. Take a backup as soon as the cluster is running."
