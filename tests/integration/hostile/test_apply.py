@@ -102,3 +102,10 @@ async def test_names_are_quoted_and_secrets_are_not_logged(setup: Setup, lab: La
         assert "SCRAM-SHA-256$" not in text
     assert await setup.manager.has_locale("C")
     assert not await setup.manager.has_locale("absent")
+
+
+@pytest.mark.extended
+async def test_role_that_another_created_first_is_reported(setup: Setup) -> None:
+    await setup.as_superuser("CREATE ROLE maker CREATEROLE; SET ROLE maker; CREATE ROLE made; GRANT made TO maker")
+    plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"made": {"bypassrls": True}}}), {})
+    assert list(map(str, plan.kept)) == ["roles.made: its grant to 'maker' is not in the file"]

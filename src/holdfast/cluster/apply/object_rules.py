@@ -8,6 +8,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
 from holdfast.cluster.apply.types import (
+    OWN_ROLE_PREFIX,
     ROLE_FLAGS,
     DatabaseChange,
     DeclaredDatabase,
@@ -44,19 +45,17 @@ def plan_roles(
     declared: Mapping[str, DeclaredRole], existing: Mapping[str, ExistingRole], secrets: Mapping[str, str]
 ) -> list[RoleChange]:
     """Return the roles that differ. ``secrets`` has a new secret for each role whose password does not match."""
-    memberships = {name: role.member_of for name, role in existing.items()}
+    memberships = {name: role.member_of + role.admin_of for name, role in existing.items()}
     changes = []
     for name, role in declared.items():
         current = existing.get(name, ExistingRole())
         if current.is_superuser:
             raise ConfigurationError(f"roles.{name}: superusers are not managed: remove the entry")
         groups = current.member_of if role.member_of is None else role.member_of
-        memberships[name] = groups
+        memberships[name] = groups + current.admin_of
         grants = tuple(group for group in groups if group not in current.member_of)
         for group in grants:
             _require_role(f"roles.{name}.member_of", group, {*declared, *existing})
-            if group in existing and existing[group].is_superuser:
-                raise ConfigurationError(f'roles.{name}.member_of: role "{group}" is a superuser: remove it')
         change = RoleChange(
             name,
             is_new=name not in existing,
@@ -69,7 +68,25 @@ def plan_roles(
         if change != RoleChange(name):
             changes.append(change)
     check_memberships(memberships)
+    reserved = {name for name, role in existing.items() if role.is_superuser or name.startswith(OWN_ROLE_PREFIX)}
+    for change in changes:
+        for group in change.grants:
+            for name in sorted(reserved & _find_reachable_roles(group, memberships)):
+                raise ConfigurationError(
+                    f'roles.{change.name}.member_of: "{group}" gives access to role "{name}", which is a superuser or '
+                    "reserved for Holdfast: remove it"
+                )
     return changes
+
+
+def _find_reachable_roles(role: str, member_of: Mapping[str, Sequence[str]]) -> set[str]:
+    """Return a role and those of which it is a direct or indirect member."""
+    found: set[str] = set()
+    pending = {role}
+    while pending:
+        found |= pending
+        pending = {group for name in pending for group in member_of.get(name, ())} - found
+    return found
 
 
 def _require_role(key: str, role: str, known: Collection[str]) -> None:
@@ -98,6 +115,18 @@ def find_kept_privileges(name: str, declared: DeclaredRole, current: ExistingRol
             yield Difference(f"roles.{name}.{flag}", "true is not in the file")
     if declared.member_of is None:
         yield from (Difference(f"roles.{name}.member_of", f"{g} is not in the file") for g in current.member_of)
+
+
+def find_kept_members(
+    declared: Mapping[str, DeclaredRole], existing: Mapping[str, ExistingRole]
+) -> Iterator[Difference]:
+    """Yield the other roles that get the privileges of a declared one, for example because they created it first."""
+    for name, role in sorted(existing.items()):
+        if role.is_superuser:
+            continue
+        groups = role.admin_of if name in declared else role.member_of + role.admin_of
+        for group in sorted(declared.keys() & groups):
+            yield Difference(f"roles.{group}", f"its grant to {name!r} is not in the file")
 
 
 def plan_database(

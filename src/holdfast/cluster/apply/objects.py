@@ -50,6 +50,7 @@ async def plan_objects(manager: ObjectManager, declaration: Declaration, passwor
     plan = ObjectPlan(object_rules.plan_roles(declaration.roles, catalog.roles, new_secrets), [], [])
     for name, role in declaration.roles.items():
         plan.kept.extend(object_rules.find_kept_privileges(name, role, catalog.roles.get(name, ExistingRole())))
+    plan.kept.extend(object_rules.find_kept_members(declaration.roles, catalog.roles))
     for name, database in declaration.databases.items():
         change = object_rules.plan_database(name, database, catalog, declaration.roles)
         if database.extensions:

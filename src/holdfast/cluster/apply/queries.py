@@ -46,14 +46,14 @@ _UNLOGGED_SETTINGS: Final = {
 """Settings for statements that contain a SCRAM secret, which would allow guessing the password offline."""
 
 # Since PostgreSQL 16, the creator of a role is a member with only the ADMIN option, which must not be revoked.
-_MEMBERSHIPS: Final = """
-pg_auth_members m WHERE NOT to_jsonb(m) @> '{"inherit_option": false, "set_option": false}'
-"""
+_IS_ADMIN_ONLY: Final = """to_jsonb(m) @> '{"inherit_option": false, "set_option": false}'"""
+_MEMBERSHIPS: Final = f"pg_auth_members m WHERE NOT {_IS_ADMIN_ONLY}"
 _ROLES_QUERY: Final = f"""
 SELECT rolname, ARRAY[rolcanlogin, rolinherit, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls],
        rolsuper, rolconnlimit,
        ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) FROM {_MEMBERSHIPS} AND member = a.oid ORDER BY 1),
-       CASE WHEN rolname = ANY(%s) AND NOT rolsuper THEN coalesce(rolpassword, '') ELSE '' END
+       CASE WHEN rolname = ANY(%s) AND NOT rolsuper THEN coalesce(rolpassword, '') ELSE '' END,
+       ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) FROM pg_auth_members m WHERE {_IS_ADMIN_ONLY} AND member = a.oid)
   FROM pg_authid a
 """
 _GRANTORS_QUERY: Final = f"""
@@ -147,9 +147,9 @@ class ObjectManager:
                 raise PostgresError("could not list the roles and databases: the server is no longer the primary")
             roles = {}
             rows = await _fetch(connection, _ROLES_QUERY, roles_with_password)
-            for name, values, is_superuser, limit, groups, secret in rows:
+            for name, values, is_superuser, limit, groups, secret, admin_of in rows:
                 flags = tuple(flag for flag, is_set in zip(ROLE_FLAGS, values, strict=True) if is_set)
-                roles[name] = ExistingRole(flags, is_superuser, limit, tuple(groups), secret)
+                roles[name] = ExistingRole(flags, is_superuser, limit, tuple(groups), secret, tuple(admin_of))
             databases = {
                 name: ExistingDatabase(owner, limit, encoding, tuple(locales), is_open)
                 for name, owner, limit, encoding, locales, is_open in await _fetch(connection, _DATABASES_QUERY)

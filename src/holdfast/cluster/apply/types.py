@@ -100,6 +100,8 @@ class ExistingRole:
     member_of: tuple[str, ...] = ()
     secret: str = field(default="", repr=False)
     """``rolpassword``, if it was requested."""
+    admin_of: tuple[str, ...] = ()
+    """The roles for which it has a grant with neither ``INHERIT`` nor ``SET``, as their creator does."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -144,3 +144,16 @@ def test_extensions_follow_their_requirements_and_are_never_updated() -> None:
     assert object_rules.plan_extensions("app", declared[1:], outdated) == ()
     (kept,) = object_rules.find_kept_versions("app", declared, outdated)
     assert kept.description == "base 1 is not updated to 2"
+
+
+@pytest.mark.parametrize("reserved", ["dba", "holdfast_replication"])
+def test_reserved_role_is_not_granted_through_other_roles(reserved: str) -> None:
+    existing = {
+        reserved: ExistingRole(is_superuser=reserved == "dba"),
+        "admins": ExistingRole(member_of=(reserved,)),
+        "staff": ExistingRole(member_of=("admins",)),
+    }
+    declared = {"app": DeclaredRole(member_of=("staff",))}
+    with pytest.raises(ConfigurationError, match=f'roles.app.member_of: "staff" gives access to role "{reserved}"'):
+        object_rules.plan_roles(declared, existing, {})
+    assert object_rules.plan_roles(declared | {"staff": DeclaredRole(member_of=())}, existing, {})
