@@ -109,3 +109,23 @@ async def test_role_that_another_created_first_is_reported(setup: Setup) -> None
     await setup.as_superuser("CREATE ROLE maker CREATEROLE; SET ROLE maker; CREATE ROLE made; GRANT made TO maker")
     plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"made": {"bypassrls": True}}}), {})
     assert list(map(str, plan.kept)) == ["roles.made: its grant to 'maker' is not in the file"]
+
+
+@pytest.mark.extended
+async def test_change_of_inherit_applies_to_existing_memberships(setup: Setup, lab: Lab) -> None:
+    for inherits in (True, False, True):
+        await setup.apply(roles={"app": {"inherit": inherits, "member_of": ["pg_read_all_data"]}})
+        assert await lab.execute("a", "SELECT pg_has_role('app', 'pg_read_all_data', 'USAGE')") == [(inherits,)]
+
+
+@pytest.mark.extended
+async def test_creator_of_a_role_becomes_its_member(setup: Setup, lab: Lab) -> None:
+    await setup.as_superuser("CREATE ROLE maker CREATEROLE; SET ROLE maker; CREATE ROLE made")
+    await setup.apply(roles={"maker": {"member_of": ["made"]}})
+    assert await lab.execute("a", "SELECT pg_has_role('maker', 'made', 'USAGE')") == [(True,)]
+
+
+@pytest.mark.extended
+async def test_membership_that_was_passed_on_is_revoked_from_both(setup: Setup) -> None:
+    await setup.as_superuser("CREATE ROLE a; CREATE ROLE b; CREATE ROLE g ADMIN a; SET ROLE a; GRANT g TO b")
+    await setup.apply(roles={"a": {"member_of": []}, "b": {"member_of": []}})

@@ -56,8 +56,8 @@ SELECT rolname, ARRAY[rolcanlogin, rolinherit, rolcreatedb, rolcreaterole, rolre
        ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) FROM pg_auth_members m WHERE {_IS_ADMIN_ONLY} AND member = a.oid)
   FROM pg_authid a
 """
-_GRANTORS_QUERY: Final = f"""
-SELECT pg_get_userbyid(grantor) FROM {_MEMBERSHIPS} AND pg_get_userbyid(roleid) = %s AND pg_get_userbyid(member) = %s
+_GRANTS_QUERY: Final = f"""
+SELECT pg_get_userbyid(roleid), pg_get_userbyid(grantor) FROM {_MEMBERSHIPS} AND pg_get_userbyid(member) = %s
 """
 _DATABASES_QUERY: Final = """
 SELECT datname, pg_get_userbyid(datdba), datconnlimit, pg_encoding_to_char(encoding),
@@ -177,11 +177,9 @@ class ObjectManager:
             await connection.execute("BEGIN")
             for change in changes:
                 await connection.execute(_build_role_statement(change))
-                for group in change.revocations:
-                    await _revoke(connection, group, change.name)
+            await _revoke(connection, changes)
             for change in changes:
-                for group in change.grants:
-                    await connection.execute(SQL("GRANT {} TO {}").format(Identifier(group), Identifier(change.name)))
+                await _grant(connection, change)
             await connection.execute("COMMIT")
 
     async def change_database(self, change: DatabaseChange) -> None:
@@ -223,12 +221,39 @@ def _build_role_statement(change: RoleChange) -> Composed:
     return SQL(" ").join(words)
 
 
-async def _revoke(connection: _Connection, group: str, member: str) -> None:
-    for (grantor,) in await _fetch(connection, _GRANTORS_QUERY, group, member):
+async def _revoke(connection: _Connection, changes: Sequence[RoleChange]) -> None:
+    """Revoke the memberships, each after those that its member has granted."""
+    pending = []
+    for change in changes:
+        for group, grantor in await _fetch(connection, _GRANTS_QUERY, change.name):
+            if group in change.revocations:
+                pending.append((group, change.name, grantor))
+    while pending:
+        grantors = {(group, grantor) for group, _, grantor in pending}
+        index = next((index for index, grant in enumerate(pending) if grant[:2] not in grantors), 0)
+        group, member, grantor = pending.pop(index)
         statement = SQL("REVOKE {} FROM {}").format(Identifier(group), Identifier(member))
         if connection.info.server_version >= 160_000:  # each grantor's grant is separate
             statement += SQL(" GRANTED BY {}").format(Identifier(grantor))
         await connection.execute(statement)
+
+
+async def _grant(connection: _Connection, change: RoleChange) -> None:
+    """Grant the memberships, with the same effect on every version.
+
+    Since PostgreSQL 16, ``INHERIT`` belongs to each grant, and a plain GRANT leaves a creator's grant as it is.
+    """
+    member = Identifier(change.name)
+    options: Composable = SQL("")
+    if connection.info.server_version >= 160_000:
+        ((inherits,),) = await _fetch(connection, "SELECT rolinherit FROM pg_roles WHERE rolname = %s", change.name)
+        options = SQL(" WITH INHERIT {}, SET true").format(inherits)
+        if "inherit" in change.flags:
+            statement = SQL("GRANT {} TO {} WITH INHERIT {} GRANTED BY {}")
+            for group, grantor in await _fetch(connection, _GRANTS_QUERY, change.name):
+                await connection.execute(statement.format(Identifier(group), member, inherits, Identifier(grantor)))
+    for group in change.grants:
+        await connection.execute(SQL("GRANT {} TO {}{}").format(Identifier(group), member, options))
 
 
 async def _read_extensions(connection: _Connection) -> ExtensionCatalog:
