@@ -32,13 +32,13 @@ _Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 _SETTINGS: Final = {
     **SUPERUSER_SETTINGS,
     "synchronous_commit": "on",
+    "log_transaction_sample_rate": "0",  # the choice is made before a transaction can turn off its logging
     "lock_timeout": f"{APPLY_LOCK_TIMEOUT_S}s",
 }
 _UNLOGGED_SETTINGS: Final = {
     "log_statement": "none",
     "log_min_duration_statement": "-1",
     "log_min_duration_sample": "-1",
-    "log_transaction_sample_rate": "0",
     "log_min_error_statement": "panic",
     "log_min_messages": "panic",
     "track_activities": "off",
@@ -119,14 +119,11 @@ class ObjectManager:
         yield cls(dsn)
 
     @asynccontextmanager
-    async def _connect(
-        self, action: str, database: str = DATABASE, *, has_secrets: bool = False
-    ) -> AsyncIterator[_Connection]:
-        settings = _SETTINGS | (_UNLOGGED_SETTINGS if has_secrets else {})
+    async def _connect(self, action: str, database: str = DATABASE) -> AsyncIterator[_Connection]:
         try:
             # A cancel request would end the wait for the standbys, and the next run would take the change as done.
             connection = await connect(
-                self._dsn, settings, dbname=database, application_name="holdfast_apply", close_on_cancel=True
+                self._dsn, _SETTINGS, dbname=database, application_name="holdfast_apply", close_on_cancel=True
             )
             try:
                 yield connection
@@ -172,14 +169,14 @@ class ObjectManager:
 
     async def change_roles(self, changes: list[RoleChange]) -> None:
         """Make all changes in one transaction."""
-        has_secrets = any(change.secret for change in changes)
-        async with self._connect("change the roles", has_secrets=has_secrets) as connection:
+        async with self._connect("change the roles") as connection:
             await connection.execute("BEGIN")
             for change in changes:
                 await connection.execute(_build_role_statement(change))
             await _revoke(connection, changes)
             for change in changes:
                 await _grant(connection, change)
+            await _set_passwords(connection, [change for change in changes if change.secret is not None])
             await connection.execute("COMMIT")
 
     async def change_database(self, change: DatabaseChange) -> None:
@@ -216,9 +213,17 @@ def _build_role_statement(change: RoleChange) -> Composed:
     words += [SQL(flag if is_set else f"no{flag}") for flag, is_set in change.flags.items()]
     if change.connection_limit is not None:
         words.append(SQL("CONNECTION LIMIT {}").format(change.connection_limit))
-    if change.secret is not None:
-        words.append(SQL("PASSWORD {}").format(change.secret))
     return SQL(" ").join(words)
+
+
+async def _set_passwords(connection: _Connection, changes: Sequence[RoleChange]) -> None:
+    """Set the secrets. The session logs nothing afterwards, so statements that an audit needs must come first."""
+    if not changes:
+        return
+    for name, value in _UNLOGGED_SETTINGS.items():
+        await connection.execute("SELECT set_config(%s, %s, false)", (name, value))
+    for change in changes:
+        await connection.execute(SQL("ALTER ROLE {} PASSWORD {}").format(Identifier(change.name), change.secret))
 
 
 async def _revoke(connection: _Connection, changes: Sequence[RoleChange]) -> None:
