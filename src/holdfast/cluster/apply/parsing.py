@@ -23,6 +23,8 @@ from holdfast.postgres.config import validate_parameters
 
 _JSON_SCALAR: Final = re.compile(r"true|false|null|-?(0|[1-9][0-9]*)(\.[0-9]*[1-9])?(e[-+]?[0-9]+)?")
 """A fraction that ends in zero stays text, because it may be a version such as 1.10."""
+_QUOTED_YAML_TEXT: Final = re.compile(r"((?<=alias)|(?<=handle)) .*")
+"""The name in an error about an alias or a tag, which may be a password that begins with ``*`` or ``!``."""
 
 
 class _Pairs(list[tuple[str, Any]]):
@@ -58,7 +60,8 @@ def _parse(text: str, suffix: str) -> Any:
         return tomllib.loads(text)
     except yaml.MarkedYAMLError as error:
         place = "" if error.problem_mark is None else f" (at line {error.problem_mark.line + 1})"
-        raise ConfigurationError(f"invalid syntax: {error.problem}{place}") from None
+        problem = _QUOTED_YAML_TEXT.sub("", error.problem or "")
+        raise ConfigurationError(f"invalid syntax: {problem}{place}") from None
     except (yaml.YAMLError, ValueError) as error:
         raise ConfigurationError(f"invalid syntax: {error}") from None
 

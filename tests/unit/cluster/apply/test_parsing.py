@@ -50,6 +50,8 @@ def test_yaml_scalars_keep_their_meaning(tmp_path: Path) -> None:
         ("roles: {a: {login: true, login: false}}", "roles.a.login: the key is given twice"),
         ("roles: {a: {password: hunter2}}", "roles.a.password: the key is not known"),
         ("roles: {a: {password: 'hunter2}}", "invalid syntax"),
+        ("roles: {a: {password: *hunter2}}", "undefined alias"),
+        ("roles: {a: {password: !hunter2!x }}", "undefined tag handle"),
         ("roles: {a: hunter2}", "roles.a: should be names with values"),
         ("roles: {a: {connection_limit: true}}", "roles.a.connection_limit"),
         ("roles: {postgres: {}}", "roles.postgres: the name is reserved"),
