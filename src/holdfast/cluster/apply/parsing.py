@@ -56,7 +56,7 @@ def _parse(text: str, suffix: str) -> Any:
             return json.loads(text, object_pairs_hook=_Pairs)
         if suffix in (".yaml", ".yml"):
             root = yaml.compose(text, yaml.BaseLoader)
-            return {} if root is None else _convert_yaml(root)
+            return {} if root is None else _convert_yaml(root, ())
         return tomllib.loads(text)
     except yaml.MarkedYAMLError as error:
         place = "" if error.problem_mark is None else f" (at line {error.problem_mark.line + 1})"
@@ -66,17 +66,22 @@ def _parse(text: str, suffix: str) -> Any:
         raise ConfigurationError(f"invalid syntax: {error}") from None
 
 
-def _convert_yaml(node: yaml.Node) -> Any:
+def _convert_yaml(node: yaml.Node, path: tuple[str, ...]) -> Any:
     """Give scalars the types of JSON. YAML 1.1 would change the meaning of ``off``, ``no``, ``0600`` and ``12:30``."""
     if isinstance(node, yaml.SequenceNode):
-        return [_convert_yaml(item) for item in node.value]
+        return [_convert_yaml(item, path) for item in node.value]
     if isinstance(node, yaml.ScalarNode):
+        is_table = len(path) < 2 or path[:-1] in (("roles",), ("databases",))
+        if not node.value and node.style is None and not is_table:  # as a template's unset variable leaves it
+            raise ConfigurationError(
+                f"{'.'.join(path)}: has no value: write one, [] for an empty list, or null to reset a setting"
+            )
         word = "null" if node.value in ("", "~") else node.value.lower()
         return json.loads(word) if node.style is None and _JSON_SCALAR.fullmatch(word) else node.value
     for key, _ in node.value:
         if not isinstance(key, yaml.ScalarNode) or key.value == "<<":
             raise ValueError(f"merge keys and complex keys are not supported (at line {key.start_mark.line + 1})")
-    return _Pairs((key.value, _convert_yaml(value)) for key, value in node.value)
+    return _Pairs((key.value, _convert_yaml(value, (*path, key.value))) for key, value in node.value)
 
 
 def _build_value(value: Any, prefix: str) -> Any:

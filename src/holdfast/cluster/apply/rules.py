@@ -92,6 +92,11 @@ def _check_policy_changes(changes: dict[str, Any]) -> Policy:
         for name, value in entries.items():
             if not (isinstance(value, dict) or (value is None and section == "classes")):
                 raise ConfigurationError(f"policy.{section}.{name}: should be names with values")
+            if section == "nodes" and value and "zone" in value and not value["zone"]:
+                raise ConfigurationError(
+                    f"policy.nodes.{name}.zone: cannot be empty, because the agent would publish its zone again after "
+                    f"each run: omit the key, or run `holdfast config policy set {name}.zone=` once"
+                )
     return DEFAULT_POLICY.with_changes(changes)
 
 
