@@ -10,6 +10,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from holdfast.cluster.apply import queries
 from holdfast.cluster.apply.objects import plan_objects
 from holdfast.cluster.apply.queries import ObjectManager
 from holdfast.cluster.apply.types import DatabaseChange, Declaration
@@ -82,7 +83,9 @@ async def test_extension_scripts_do_not_see_objects_of_the_owner(setup: Setup) -
         await setup.apply(databases={DATABASE: {"extensions": ["hstore"]}})
 
 
-async def test_names_are_quoted_and_secrets_are_not_logged(setup: Setup, lab: Lab) -> None:
+async def test_names_are_quoted_and_secrets_are_not_logged(
+    setup: Setup, lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     password = "Tr0ub4dor '\\ ü\u00a0%s"
     roles = {TABLE: {"login": True, "member_of": [COLUMN, OWNER], "connection_limit": 3}, COLUMN: {"createdb": True}}
     extensions = ["earthdistance", "cube"] if lab.installation.major >= 15 else []
@@ -92,11 +95,10 @@ async def test_names_are_quoted_and_secrets_are_not_logged(setup: Setup, lab: La
     await setup.apply({TABLE: password}, roles=roles)
     await (await connect(setup.dsn, user=TABLE, password=password, dbname=COLUMN)).close()
 
-    plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"late": {}}}), {"late": password})
-    await setup.as_superuser("CREATE ROLE late")
-    with pytest.raises(PostgresError, match="already exists") as failure:
+    monkeypatch.setitem(queries._SETTINGS, "session_preload_libraries", "passwordcheck")  # fails the secret's statement
+    plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"late": {}}}), {"late": "late"})
+    with pytest.raises(PostgresError, match="must not equal user name") as failure:
         await setup.manager.change_roles(plan.roles)
-    await setup.as_superuser("DROP ROLE late")
     for text in (lab.server_log("a"), str(failure.value), repr(plan)):
         assert "Tr0ub4dor" not in text
         assert "SCRAM-SHA-256$" not in text
