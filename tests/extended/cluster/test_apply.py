@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
 from holdfast.api.procedure.runner import list_procedures
+from holdfast.api.requests import send_request
 from holdfast.cluster.apply.operations import apply_declaration
 from holdfast.cluster.apply.types import Declaration
+from holdfast.cluster.ops.cluster_config import read_config
+from holdfast.core.model.errors import HoldfastError
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
@@ -31,7 +35,7 @@ pytestmark = pytest.mark.live
 
 @pytest.fixture
 def root(installation: Installation) -> Iterator[Path]:
-    with run_cluster(installation, {}, tls=True) as directory:
+    with run_cluster(installation, {"wal_level": "logical"}, tls=True) as directory:
         yield directory
 
 
@@ -98,3 +102,29 @@ async def test_failover_fails_the_run_and_the_next_one_completes(sandbox: LocalC
     assert_refused(await run, "run the command again", status=1)
     assert (await apply(sandbox, tmp_path, document))["changes"][0] == {"key": "roles.first", "description": "create"}
     assert (await apply(sandbox, tmp_path, document))["changes"] == []
+
+
+async def test_step_that_is_known_to_fail_is_refused_before_any_change(sandbox: LocalCluster) -> None:
+    await apply_declaration(sandbox, Declaration.model_validate({"members": {"nodes": [*sandbox.nodes, "n4"]}}), print)
+    primary = await current_leader(sandbox)
+    standbys = sorted({*sandbox.nodes} - {primary})
+    removal = Declaration.model_validate({"members": {"nodes": standbys}})
+    async with contextlib.AsyncExitStack() as stack:
+        for node in standbys:  # leave no room for a copy of the logical slot
+            connection = await stack.enter_async_context(await connect(sandbox.superuser_dsn(node, "postgres")))
+            await connection.execute(
+                "SELECT pg_create_physical_replication_slot('filler' || n, temporary => true) FROM generate_series("
+                "(SELECT count(*) + 1 FROM pg_replication_slots), current_setting('max_replication_slots')::int) n"
+            )
+        connection = await stack.enter_async_context(await connect(sandbox.superuser_dsn(primary, "postgres")))
+        await connection.execute("SELECT pg_create_logical_replication_slot('consumer', 'pgoutput')")
+        with pytest.raises(HoldfastError, match="would lose logical slots"):
+            await apply_declaration(sandbox, removal, print, dry_run=True)
+        await connection.execute("CREATE UNLOGGED TABLE cache AS SELECT 1")
+        with pytest.raises(HoldfastError, match="would empty unlogged tables"):
+            await apply_declaration(sandbox, removal, print)
+
+    await send_request(sandbox, "/policy", {"paused": True})
+    with pytest.raises(HoldfastError, match="paused"):
+        await apply_declaration(sandbox, Declaration(parameters={"max_files_per_process": "900"}), print, restart=True)
+    assert "max_files_per_process" not in (await read_config(sandbox)).config.parameters

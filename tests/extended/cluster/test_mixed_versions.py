@@ -12,6 +12,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from holdfast.cluster.ops.cluster_config import read_config
 from holdfast.cluster.ops.status import read_status
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.deploy.sandbox.layout import PROXY_NAME
@@ -178,6 +179,10 @@ async def test_setting_of_the_next_release_waits_for_all_processes_and_prevents_
         assert (await agent.submit("/policy", {"ramp_window_s": 30}, 60_000)).ok
         assert (await cluster.read_policy()).ramp_window_s == 30
         assert "999.0.0, but n1 runs" in (await agent.submit("/policy", {"future_limit": 5}, 60_000)).message
+        declaration = open_path / "declaration.toml"
+        declaration.write_text("policy.future_limit = 5\nparameters.jit = false")
+        assert "policy.future_limit needs" in await following.run(root, f"apply {declaration}", (1,))
+        assert "jit" not in (await read_config(cluster)).config.parameters
         await kill_and_replace(cluster, following, "n1", "n3")
         assert "proxy " in await following.run(root, use_setting, (1, 2))
         await replace_proxy(cluster, following)

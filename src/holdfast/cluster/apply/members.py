@@ -64,7 +64,7 @@ class MemberChanger:
         self.additions = [change for change in changes if change.operation is NodeOperation.ADD]
         self.removals = [change for change in changes if change.operation is NodeOperation.REMOVE]
 
-    async def check(self, state: ClusterState) -> None:
+    async def check(self, state: ClusterState, *, changes_policy: bool) -> None:
         """Refuse the changes if one is known to fail, and change nothing."""
         cluster = self._cluster
         if not self.additions and not self.removals:
@@ -75,8 +75,7 @@ class MemberChanger:
             raise HoldfastError(f"members: cannot change while {pending.node} is being reinitialized: wait for that")
         for change in self.additions:
             if change.node not in state.voters:
-                check = partial(self._check_addition, change, is_next=pending is None)
-                await (check() if self._procedure.dry_run else wait_until_accepted(check, self._progress))
+                await self._require(partial(self._check_addition, change, is_next=pending is None))
         primary = state.committed.leader.node
         is_leaving = any(change.node == primary for change in self.removals)
         if is_leaving and (names := await fetch_unlogged_relations(cluster.agent_client(primary))):
@@ -84,6 +83,16 @@ class MemberChanger:
                 f"members.nodes: cannot remove the primary {primary}: a switchover would empty unlogged tables "
                 f"({format_names(names)}). To accept that, run `holdfast switchover --force` first"
             )
+        if self.additions or changes_policy or pending is not None:  # each can make a removal possible
+            return
+        if is_leaving:
+            await self._require(partial(dry_run_switchover, cluster, None))
+        first = await self._select_removal()
+        if first.node != primary and first.node in state.voters:
+            await self._require(partial(plan_node_change, cluster, first.operation, first.node))
+
+    async def _require(self, check: Callable[[], Awaitable[object]]) -> None:
+        await (check() if self._procedure.dry_run else wait_until_accepted(check, self._progress))
 
     async def _check_addition(self, change: MemberChange, *, is_next: bool) -> None:
         record = (await self._cluster.node_records()).get(change.node)
@@ -107,10 +116,12 @@ class MemberChanger:
     async def remove(self) -> None:
         """Remove the members in turn: first those that are down, and the primary last, after one switchover."""
         while self.removals:
-            primary = await self._cluster.find_serving_primary()
-            reports = await self._cluster.fetch_voter_reports()
-            order = {c: (c.node == primary, reports.get(c.node) is not None) for c in self.removals}
-            await self._remove(min(order, key=order.__getitem__))
+            await self._remove(await self._select_removal())
+
+    async def _select_removal(self) -> MemberChange:
+        primary = await self._cluster.find_serving_primary()
+        reports = await self._cluster.fetch_voter_reports()
+        return min(self.removals, key=lambda change: (change.node == primary, reports.get(change.node) is not None))
 
     async def _remove(self, change: MemberChange) -> None:
         cluster = self._cluster

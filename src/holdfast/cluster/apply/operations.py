@@ -30,8 +30,10 @@ from holdfast.cluster.ops.cluster_config import (
     wait_until_applied,
 )
 from holdfast.cluster.ops.restart import restart_rolling
+from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_config import ClusterConfig
 from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.compatibility import find_release_blocker, find_required_releases
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, PostgresError
 from holdfast.core.model.inventory import format_names
 from holdfast.postgres.session import DATABASE
@@ -105,9 +107,12 @@ class _ApplyRun:
         state = await self._read_state()
         members = await self._check_members(state)
         changes_policy = await self._check_policy()
+        await members.check(state, changes_policy=changes_policy)
         changes_objects = await self._check_objects(state, members)
         base = await read_config(cluster)
         config = await self._check_config(state, base)
+        if restart and self.report.pending_restart and (await cluster.read_policy()).paused:
+            raise HoldfastError("cannot restart while the cluster is paused: run `holdfast resume`, or omit --restart")
         if self._procedure.dry_run:
             return
         try:
@@ -150,7 +155,6 @@ class _ApplyRun:
             policy = await self._cluster.read_policy()
             rules.check_policy(policy, self._declaration.policy or {}, state.data_nodes, state.witnesses, changes)
         members = MemberChanger(self._cluster, self._procedure, changes)
-        await members.check(state)
         for change in changes:
             description = f"{change.operation.value} {change.node}"
             if change in members.removals and change.node == state.committed.leader.node:
@@ -162,10 +166,22 @@ class _ApplyRun:
     async def _check_policy(self) -> bool:
         if self._declaration.policy is None:
             return False
-        changes, kept = rules.compare_policy(await self._cluster.read_policy(), self._declaration.policy)
+        current = await self._cluster.read_policy()
+        changes, kept = rules.compare_policy(current, self._declaration.policy)
+        await self._check_releases(current, current.with_changes(self._declaration.policy))
         self.report.changes += changes
         self.report.kept += kept
         return bool(changes)
+
+    async def _check_releases(self, current: Policy, changed: Policy) -> None:
+        cluster = self._cluster
+        if find_required_releases(changed) == find_required_releases(current):
+            return
+        reports = await cluster.fetch_required_reports(*cluster.nodes, *cluster.witnesses)
+        releases = {name: "" if report is None else report.version for name, report in reports.items()}
+        releases |= {f"proxy {proxy.name}": proxy.version for proxy in cluster.topology.proxies if proxy.version}
+        if blocker := find_release_blocker(current, changed, releases):
+            raise HoldfastError(f"policy.{blocker}")
 
     async def _check_config(self, state: ClusterState, base: ConfigSnapshot) -> ClusterConfig:
         current = base.config.parameters
