@@ -147,7 +147,7 @@ class AgentApi:
             "/ready": lambda: self._build_status_response(backend.is_ready, {HealthCondition.HA_LOOP_STALLED}),
             "/fresh": self._handle_fresh,
             "/node": self._after_first_poll(lambda: web.json_response(body=backend.build_report().to_json())),
-            "/policy": self._after_first_poll(lambda: web.json_response(body=backend.control.policy().to_json())),
+            "/policy": self._after_first_poll(self._handle_policy),
             "/metrics": self._after_first_poll(lambda: web.Response(body=self._exposition(), headers=HEADERS)),
         }
 
@@ -217,6 +217,12 @@ class AgentApi:
     def _after_first_poll(self, page: PublicHandler) -> PublicHandler:
         text = "the agent has not polled its server yet\n"
         return lambda: page() if self._backend.has_polled() else web.Response(status=503, text=text)
+
+    def _handle_policy(self) -> web.Response:
+        control = self._backend.control
+        if control.is_policy_unreadable:
+            return web.Response(status=503, text="the agent cannot read the policy: see its log\n")
+        return web.json_response(body=control.policy().to_json())
 
     async def _handle_events(self, request: web.Request) -> web.StreamResponse:
         lines = b"\n".join(event.to_json() for event in self._backend.recent_events())

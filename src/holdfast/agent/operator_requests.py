@@ -326,6 +326,10 @@ class ClusterControl:
     def policy(self) -> Policy:
         return self._dcs_cache.policy
 
+    @property
+    def is_policy_unreadable(self) -> bool:
+        return self._dcs_cache.is_policy_unreadable
+
     async def set_policy(self, changes: dict[str, Any]) -> tuple[bool, str]:
         """Validate and apply ``changes``, retrying if the policy is changed concurrently."""
         cluster_state = self._dcs_cache.cluster_state

@@ -194,5 +194,7 @@ async def test_setting_of_the_next_release_waits_for_all_processes_and_prevents_
         await kill_process(cluster, "n3")
         await wait_for_report(cluster, "n3", lambda report: "the policy cannot be read" in (report.alarm or ""))
         assert not (await cluster.agent_client("n3").submit("/policy", {"paused": False}, 60_000)).ok
+        async with cluster.http().get(f"{cluster.api_url('n3')}/v1/policy") as response:
+            assert response.status == 503
         await following.run(root, "config policy set future_limit=")
         await wait_for_report(cluster, "n3", lambda report: report.alarm is None)
