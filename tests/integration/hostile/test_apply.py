@@ -102,7 +102,7 @@ async def test_names_are_quoted_and_secrets_are_not_logged(
     for text in (lab.server_log("a"), str(failure.value), repr(plan)):
         assert "Tr0ub4dor" not in text
         assert "SCRAM-SHA-256$" not in text
-    assert "createdb" in lab.server_log("a")  # set in the same transaction as a password
+    assert '" createdb' in lab.server_log("a")  # set in the same transaction as a password
     assert await setup.manager.has_locale("C")
     assert not await setup.manager.has_locale("absent")
 
