@@ -110,7 +110,7 @@ async def test_step_that_is_known_to_fail_is_refused_before_any_change(sandbox: 
     standbys = sorted({*sandbox.nodes} - {primary})
     removal = Declaration.model_validate({"members": {"nodes": standbys}})
     async with contextlib.AsyncExitStack() as stack:
-        for node in standbys:  # leave no room for a copy of the logical slot
+        for node in standbys:  # leave no free slot for a copy of the logical slot
             connection = await stack.enter_async_context(await connect(sandbox.superuser_dsn(node, "postgres")))
             await connection.execute(
                 "SELECT pg_create_physical_replication_slot('filler' || n, temporary => true) FROM generate_series("
