@@ -10,6 +10,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from holdfast.cluster.apply import queries
 from holdfast.cluster.apply.objects import plan_objects
 from holdfast.cluster.apply.queries import ObjectManager
 from holdfast.cluster.apply.types import DatabaseChange, Declaration
@@ -82,7 +83,9 @@ async def test_extension_scripts_do_not_see_objects_of_the_owner(setup: Setup) -
         await setup.apply(databases={DATABASE: {"extensions": ["hstore"]}})
 
 
-async def test_names_are_quoted_and_secrets_are_not_logged(setup: Setup, lab: Lab) -> None:
+async def test_names_are_quoted_and_secrets_are_not_logged(
+    setup: Setup, lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
     password = "Tr0ub4dor '\\ ü\u00a0%s"
     roles = {TABLE: {"login": True, "member_of": [COLUMN, OWNER], "connection_limit": 3}, COLUMN: {"createdb": True}}
     extensions = ["earthdistance", "cube"] if lab.installation.major >= 15 else []
@@ -92,13 +95,40 @@ async def test_names_are_quoted_and_secrets_are_not_logged(setup: Setup, lab: La
     await setup.apply({TABLE: password}, roles=roles)
     await (await connect(setup.dsn, user=TABLE, password=password, dbname=COLUMN)).close()
 
-    plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"late": {}}}), {"late": password})
-    await setup.as_superuser("CREATE ROLE late")
-    with pytest.raises(PostgresError, match="already exists") as failure:
+    monkeypatch.setitem(queries._SETTINGS, "session_preload_libraries", "passwordcheck")  # fails the secret's statement
+    plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"late": {}}}), {"late": "late"})
+    with pytest.raises(PostgresError, match="must not equal user name") as failure:
         await setup.manager.change_roles(plan.roles)
-    await setup.as_superuser("DROP ROLE late")
     for text in (lab.server_log("a"), str(failure.value), repr(plan)):
         assert "Tr0ub4dor" not in text
         assert "SCRAM-SHA-256$" not in text
+    assert '" createdb' in lab.server_log("a")  # set in the same transaction as a password
     assert await setup.manager.has_locale("C")
     assert not await setup.manager.has_locale("absent")
+
+
+@pytest.mark.extended
+async def test_role_that_another_created_first_is_reported(setup: Setup) -> None:
+    await setup.as_superuser("CREATE ROLE maker CREATEROLE; SET ROLE maker; CREATE ROLE made; GRANT made TO maker")
+    plan = await plan_objects(setup.manager, Declaration.model_validate({"roles": {"made": {"bypassrls": True}}}), {})
+    assert list(map(str, plan.kept)) == ["roles.made: its grant to 'maker' is not in the file"]
+
+
+@pytest.mark.extended
+async def test_change_of_inherit_applies_to_existing_memberships(setup: Setup, lab: Lab) -> None:
+    for inherits in (True, False, True):
+        await setup.apply(roles={"app": {"inherit": inherits, "member_of": ["pg_read_all_data"]}})
+        assert await lab.execute("a", "SELECT pg_has_role('app', 'pg_read_all_data', 'USAGE')") == [(inherits,)]
+
+
+@pytest.mark.extended
+async def test_creator_of_a_role_becomes_its_member(setup: Setup, lab: Lab) -> None:
+    await setup.as_superuser("CREATE ROLE maker CREATEROLE; SET ROLE maker; CREATE ROLE made")
+    await setup.apply(roles={"maker": {"member_of": ["made"]}})
+    assert await lab.execute("a", "SELECT pg_has_role('maker', 'made', 'USAGE')") == [(True,)]
+
+
+@pytest.mark.extended
+async def test_membership_that_was_passed_on_is_revoked_from_both(setup: Setup) -> None:
+    await setup.as_superuser("CREATE ROLE a; CREATE ROLE b; CREATE ROLE g ADMIN a; SET ROLE a; GRANT g TO b")
+    await setup.apply(roles={"a": {"member_of": []}, "b": {"member_of": []}})

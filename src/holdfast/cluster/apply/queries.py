@@ -32,13 +32,13 @@ _Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 _SETTINGS: Final = {
     **SUPERUSER_SETTINGS,
     "synchronous_commit": "on",
+    "log_transaction_sample_rate": "0",  # the choice is made before a transaction can turn off its logging
     "lock_timeout": f"{APPLY_LOCK_TIMEOUT_S}s",
 }
 _UNLOGGED_SETTINGS: Final = {
     "log_statement": "none",
     "log_min_duration_statement": "-1",
     "log_min_duration_sample": "-1",
-    "log_transaction_sample_rate": "0",
     "log_min_error_statement": "panic",
     "log_min_messages": "panic",
     "track_activities": "off",
@@ -46,18 +46,18 @@ _UNLOGGED_SETTINGS: Final = {
 """Settings for statements that contain a SCRAM secret, which would allow guessing the password offline."""
 
 # Since PostgreSQL 16, the creator of a role is a member with only the ADMIN option, which must not be revoked.
-_MEMBERSHIPS: Final = """
-pg_auth_members m WHERE NOT to_jsonb(m) @> '{"inherit_option": false, "set_option": false}'
-"""
+_IS_ADMIN_ONLY: Final = """to_jsonb(m) @> '{"inherit_option": false, "set_option": false}'"""
+_MEMBERSHIPS: Final = f"pg_auth_members m WHERE NOT {_IS_ADMIN_ONLY}"
 _ROLES_QUERY: Final = f"""
 SELECT rolname, ARRAY[rolcanlogin, rolinherit, rolcreatedb, rolcreaterole, rolreplication, rolbypassrls],
        rolsuper, rolconnlimit,
        ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) FROM {_MEMBERSHIPS} AND member = a.oid ORDER BY 1),
-       CASE WHEN rolname = ANY(%s) AND NOT rolsuper THEN coalesce(rolpassword, '') ELSE '' END
+       CASE WHEN rolname = ANY(%s) AND NOT rolsuper THEN coalesce(rolpassword, '') ELSE '' END,
+       ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) FROM pg_auth_members m WHERE {_IS_ADMIN_ONLY} AND member = a.oid)
   FROM pg_authid a
 """
-_GRANTORS_QUERY: Final = f"""
-SELECT pg_get_userbyid(grantor) FROM {_MEMBERSHIPS} AND pg_get_userbyid(roleid) = %s AND pg_get_userbyid(member) = %s
+_GRANTS_QUERY: Final = f"""
+SELECT pg_get_userbyid(roleid), pg_get_userbyid(grantor) FROM {_MEMBERSHIPS} AND pg_get_userbyid(member) = %s
 """
 _DATABASES_QUERY: Final = """
 SELECT datname, pg_get_userbyid(datdba), datconnlimit, pg_encoding_to_char(encoding),
@@ -119,14 +119,11 @@ class ObjectManager:
         yield cls(dsn)
 
     @asynccontextmanager
-    async def _connect(
-        self, action: str, database: str = DATABASE, *, has_secrets: bool = False
-    ) -> AsyncIterator[_Connection]:
-        settings = _SETTINGS | (_UNLOGGED_SETTINGS if has_secrets else {})
+    async def _connect(self, action: str, database: str = DATABASE) -> AsyncIterator[_Connection]:
         try:
             # A cancel request would end the wait for the standbys, and the next run would take the change as done.
             connection = await connect(
-                self._dsn, settings, dbname=database, application_name="holdfast_apply", close_on_cancel=True
+                self._dsn, _SETTINGS, dbname=database, application_name="holdfast_apply", close_on_cancel=True
             )
             try:
                 yield connection
@@ -147,9 +144,9 @@ class ObjectManager:
                 raise PostgresError("could not list the roles and databases: the server is no longer the primary")
             roles = {}
             rows = await _fetch(connection, _ROLES_QUERY, roles_with_password)
-            for name, values, is_superuser, limit, groups, secret in rows:
+            for name, values, is_superuser, limit, groups, secret, admin_of in rows:
                 flags = tuple(flag for flag, is_set in zip(ROLE_FLAGS, values, strict=True) if is_set)
-                roles[name] = ExistingRole(flags, is_superuser, limit, tuple(groups), secret)
+                roles[name] = ExistingRole(flags, is_superuser, limit, tuple(groups), secret, tuple(admin_of))
             databases = {
                 name: ExistingDatabase(owner, limit, encoding, tuple(locales), is_open)
                 for name, owner, limit, encoding, locales, is_open in await _fetch(connection, _DATABASES_QUERY)
@@ -172,16 +169,14 @@ class ObjectManager:
 
     async def change_roles(self, changes: list[RoleChange]) -> None:
         """Make all changes in one transaction."""
-        has_secrets = any(change.secret for change in changes)
-        async with self._connect("change the roles", has_secrets=has_secrets) as connection:
+        async with self._connect("change the roles") as connection:
             await connection.execute("BEGIN")
             for change in changes:
                 await connection.execute(_build_role_statement(change))
-                for group in change.revocations:
-                    await _revoke(connection, group, change.name)
+            await _revoke(connection, changes)
             for change in changes:
-                for group in change.grants:
-                    await connection.execute(SQL("GRANT {} TO {}").format(Identifier(group), Identifier(change.name)))
+                await _grant(connection, change)
+            await _set_passwords(connection, [change for change in changes if change.secret is not None])
             await connection.execute("COMMIT")
 
     async def change_database(self, change: DatabaseChange) -> None:
@@ -218,17 +213,52 @@ def _build_role_statement(change: RoleChange) -> Composed:
     words += [SQL(flag if is_set else f"no{flag}") for flag, is_set in change.flags.items()]
     if change.connection_limit is not None:
         words.append(SQL("CONNECTION LIMIT {}").format(change.connection_limit))
-    if change.secret is not None:
-        words.append(SQL("PASSWORD {}").format(change.secret))
     return SQL(" ").join(words)
 
 
-async def _revoke(connection: _Connection, group: str, member: str) -> None:
-    for (grantor,) in await _fetch(connection, _GRANTORS_QUERY, group, member):
+async def _set_passwords(connection: _Connection, changes: Sequence[RoleChange]) -> None:
+    """Set the secrets. The session logs nothing afterwards, so statements that an audit needs must come first."""
+    if not changes:
+        return
+    for name, value in _UNLOGGED_SETTINGS.items():
+        await connection.execute("SELECT set_config(%s, %s, false)", (name, value))
+    for change in changes:
+        await connection.execute(SQL("ALTER ROLE {} PASSWORD {}").format(Identifier(change.name), change.secret))
+
+
+async def _revoke(connection: _Connection, changes: Sequence[RoleChange]) -> None:
+    """Revoke the memberships, each after those that its member has granted."""
+    pending = []
+    for change in changes:
+        for group, grantor in await _fetch(connection, _GRANTS_QUERY, change.name):
+            if group in change.revocations:
+                pending.append((group, change.name, grantor))
+    while pending:
+        grantors = {(group, grantor) for group, _, grantor in pending}
+        index = next((index for index, grant in enumerate(pending) if grant[:2] not in grantors), 0)
+        group, member, grantor = pending.pop(index)
         statement = SQL("REVOKE {} FROM {}").format(Identifier(group), Identifier(member))
         if connection.info.server_version >= 160_000:  # each grantor's grant is separate
             statement += SQL(" GRANTED BY {}").format(Identifier(grantor))
         await connection.execute(statement)
+
+
+async def _grant(connection: _Connection, change: RoleChange) -> None:
+    """Grant the memberships, with the same effect on every version.
+
+    Since PostgreSQL 16, ``INHERIT`` belongs to each grant, and a plain GRANT leaves a creator's grant as it is.
+    """
+    member = Identifier(change.name)
+    options: Composable = SQL("")
+    if connection.info.server_version >= 160_000:
+        ((inherits,),) = await _fetch(connection, "SELECT rolinherit FROM pg_roles WHERE rolname = %s", change.name)
+        options = SQL(" WITH INHERIT {}, SET true").format(inherits)
+        if "inherit" in change.flags:
+            statement = SQL("GRANT {} TO {} WITH INHERIT {} GRANTED BY {}")
+            for group, grantor in await _fetch(connection, _GRANTS_QUERY, change.name):
+                await connection.execute(statement.format(Identifier(group), member, inherits, Identifier(grantor)))
+    for group in change.grants:
+        await connection.execute(SQL("GRANT {} TO {}{}").format(Identifier(group), member, options))
 
 
 async def _read_extensions(connection: _Connection) -> ExtensionCatalog:
