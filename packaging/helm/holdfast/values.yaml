@@ -2,7 +2,7 @@
 image: ""
 imagePullSecrets: []
 
-# The number of PostgreSQL nodes, from 3 to 9. Do not change it with `kubectl scale`.
+# The number of PostgreSQL nodes, from 3 to 9, each on its own Kubernetes node. Do not change it with `kubectl scale`.
 nodes: 3
 
 # The role and the database whose URI is in the Secret RELEASE-app.

@@ -16,6 +16,8 @@ from holdfast.cli.output import StepPrinter
 from holdfast.core.model.errors import HoldfastError
 
 _DEFAULT_HBA = ["hostssl all all all scram-sha-256"]
+_OWN_SETTINGS = Path("/tmp/agent.toml")
+"""The pod's copy of the agent's file. An upgrade changes the original, which may then need another image or volume."""
 
 
 @click.group(hidden=True)
@@ -94,6 +96,8 @@ def bootstrap(ctx: click.Context) -> None:
 
     path = CONFIG_DIRECTORY / "agent.toml"
     settings = parse_settings(read_config(path), NodeSettings, str(path), os.environ)
+    if not _OWN_SETTINGS.exists():
+        write_durably(_OWN_SETTINGS, read_config(path), None)
     if not run_with_cluster(lambda cluster: may_create_database(settings, cluster, StepPrinter()), discover=False):
         return
     release = read_release()

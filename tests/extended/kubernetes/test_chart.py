@@ -103,6 +103,9 @@ def test_replacement_of_proxies_aborts_no_transaction(release: HelmRelease) -> N
 def test_scaling_to_four_and_back_causes_no_error(release: HelmRelease) -> None:
     pods = release.list_uids()
     with release.writing() as history:
+        rejected = "db.storage.size=12Gi,db.resources.limits.memory=1Mi"
+        assert "memory limit" in release.shell(f"! helm upgrade pg {CHART} --reuse-values --set {rejected} 2>&1")
+        assert release.get("statefulset pg-db")["spec"]["replicas"] == 3
         release.upgrade("nodes=4,db.storage.size=11Gi")
         assert len(release.wait_until_ready(4)["nodes"]) == 4
         release.shell("kubectl exec pg-db-0 -- holdfast switchover --to pg-db-3")
@@ -163,6 +166,16 @@ def test_etcd_member_replaces_itself_after_losing_its_volume(release: HelmReleas
         release.follow_manual("Lost volumes")
     assert not history.errors
     assert "dcs.member_replaced" in release.shell("kubectl logs pg-etcd-1")
+
+
+def test_removed_node_is_cloned_again_when_its_wal_is_gone(release: HelmRelease) -> None:
+    primary = release.wait_until_ready()["primary"]
+    with release.writing() as history:
+        release.shell(f"kubectl exec {primary} -- psql -c 'SELECT pg_switch_wal()' -c CHECKPOINT")
+        release.upgrade("nodes=4")
+        assert "clone.started" in release.shell("kubectl logs pg-db-3")
+        release.upgrade("nodes=3")
+    assert not history.errors
 
 
 def test_reinstallation_starts_the_same_cluster(release: HelmRelease) -> None:

@@ -60,7 +60,7 @@ spec:
             {{- end }}
       containers:
         - name: db
-          args: [holdfast, run, agent, --supervised, --config, /etc/holdfast/agent.toml]
+          args: [holdfast, run, agent, --supervised, --config, /tmp/agent.toml]
           {{- include "holdfast.dbContainer" . | nindent 10 }}
           ports:
             - {name: postgresql, containerPort: 5432}

@@ -8,6 +8,7 @@ spec:
   replicas: 3
   serviceName: {{ $name }}-etcd
   podManagementPolicy: Parallel
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {{- include "holdfast.selector" $component | nindent 6 }}
   volumeClaimTemplates: {{- include "holdfast.claimTemplate" $component | nindent 4 }}

@@ -41,12 +41,12 @@ rules:
       - {{ $name }}-{{ . }}
     {{- end }}
   - {apiGroups: [batch], resources: [jobs], resourceNames: [{{ $name }}-apply], verbs: [get, delete]}
-  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}-db, {{ $name }}-etcd], verbs: [get, delete]}
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}-db, {{ $name }}-etcd], verbs: [get, delete, create, patch]}
   {{- else }}
   {{- $pods := list }}
   {{- $claims := list }}
   {{- range until (int $.Values.nodes) }}
-  {{- $pods = append $pods (printf "%s-db-%d" $name .) }}
+  {{- $pods = concat $pods (list (printf "%s-db-%d" $name .) (printf "%s-etcd-%d" $name .)) }}
   {{- $claims = concat $claims (list (printf "data-%s-db-%d" $name .) (printf "data-%s-etcd-%d" $name .)) }}
   {{- end }}
   - {apiGroups: [""], resources: [pods], resourceNames: {{ toJson $pods }}, verbs: [get, delete]}

@@ -51,7 +51,13 @@ class ApiServer:
         await self._request("POST", resource, body)
 
     async def patch(self, path: str, changes: Object) -> None:
-        await self._request("PATCH", path, changes)
+        await self._request("PATCH", path, changes, content_type="application/merge-patch+json")
+
+    async def create_again(self, path: str, deleted: Object) -> None:
+        """Create an object like a deleted one, with fields that Helm may change ("Server-Side Apply")."""
+        body = {key: deleted[key] for key in ("apiVersion", "kind", "spec")}
+        body["metadata"] = {key: deleted["metadata"].get(key) for key in ("name", "labels", "annotations")}
+        await self._request("PATCH", f"{path}?fieldManager=helm", body, content_type="application/apply-patch+yaml")
 
     async def delete(self, path: str, **options: object) -> None:
         await self._request("DELETE", path, options, {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT})
@@ -92,9 +98,15 @@ class ApiServer:
         prefix = f"data-{stateful_set}-"
         return {name: claims[name] for name in claims if name.startswith(prefix) and name[len(prefix) :].isdigit()}
 
-    async def _request(self, method: str, path: str, body: Object | None, empty_on: Collection[int] = ()) -> Object:
+    async def _request(
+        self,
+        method: str,
+        path: str,
+        body: Object | None,
+        empty_on: Collection[int] = (),
+        content_type: str = "application/json",
+    ) -> Object:
         url = f"/{_GROUPS.get(path.partition('/')[0], 'api/v1')}/namespaces/{self._namespace}/{path}"
-        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
         deadline = time.monotonic() + KubernetesTimeouts.api_outage_timeout_s
         while True:
             token = (_ACCOUNT / "token").read_text()  # the kubelet rotates it

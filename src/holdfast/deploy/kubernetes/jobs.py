@@ -11,6 +11,7 @@ import json
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from holdfast.api.agent_client import AgentUnavailableError
@@ -27,7 +28,7 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.deploy.kubernetes.api_server import ApiServer, Object
 from holdfast.deploy.kubernetes.credentials import SECRET_NAMES, Secrets, plan_secrets
 from holdfast.deploy.kubernetes.rules import choose_pod_to_replace, parse_quantity, plan_state
-from holdfast.deploy.kubernetes.types import ETCD_MEMBERS, MAX_NODES, Pod, Release, ReleaseState
+from holdfast.deploy.kubernetes.types import MAX_NODES, Pod, Release, ReleaseState
 
 
 def check_values(release: Release, files: Mapping[str, str]) -> None:
@@ -59,7 +60,7 @@ class ReleaseJobs:
         existing = await self._read_secrets()
         secrets = plan_secrets(self.release, existing, has_volumes=bool(claims))
         await self.api.delete(f"jobs/{name}-apply", propagationPolicy="Foreground")
-        await self._wait(self._check_previous_job)
+        await self._wait(partial(self._check_deletion, f"jobs/{name}-apply"))
         stored = await self._read_state()  # that Job may have recorded the cluster's creation
         state = plan_state(self.release, stored, claims)
         if state.nodes > self.release.node_count:
@@ -71,7 +72,8 @@ class ReleaseJobs:
                 await self._write("secrets", suffix, {"stringData": changes}, exists=suffix in existing)
         data = state.model_dump() | {"nodes": str(self.release.node_count)}
         await self._write("configmaps", "state", {"data": data}, exists=stored is not None)
-        await self._wait(self._orphan_resized_sets)
+        for component, size in self.release.storage.items():
+            await self._resize_claim_template(component, size)
 
     async def wait_for_cluster(self) -> None:
         """Enlarge the volumes, wait until the cluster exists, and record that."""
@@ -84,7 +86,9 @@ class ReleaseJobs:
 
     async def update_pods(self) -> None:
         """Add the new members and replace the outdated pods, and wait until all are ready."""
-        await self._wait(self._check_rollouts)
+        if self.release.has_etcd:
+            await self._wait(self._replace_etcd_pods)
+        await self._wait(self._check_proxies)
         await self._wait(self._add_members)
         await self._wait(self._replace_pods)
 
@@ -128,8 +132,8 @@ class ReleaseJobs:
         labels = {"app.kubernetes.io/name": "holdfast", "app.kubernetes.io/part-of": self.release.name}
         await self.api.create(resource, {"metadata": {"name": name, "labels": labels}, **body})
 
-    async def _check_previous_job(self) -> str | None:
-        return "the previous Job to end" if await self.api.get(f"jobs/{self.release.name}-apply") else None
+    async def _check_deletion(self, path: str) -> str | None:
+        return f"the deletion of {path}" if await self.api.get(path) else None
 
     async def _remove_members(self, former_count: int) -> None:
         leaving = self.release.list_pods("db", MAX_NODES)[self.release.node_count :]
@@ -155,63 +159,80 @@ class ReleaseJobs:
         targets = [node for node in self.release.nodes if policy.is_promotable(node) and reports.get(node)]
         self.progress(await switch_over(self.cluster, (targets or self.release.nodes)[0]))
 
-    async def _orphan_resized_sets(self) -> str | None:
-        """Delete the StatefulSets whose immutable claim template changes. Helm's new ones adopt the running pods."""
-        for component, size in self.release.storage.items():
-            path = f"statefulsets/{self.release.name}-{component}"
-            for template in (await self.api.get(path)).get("spec", {}).get("volumeClaimTemplates", ()):
-                if parse_quantity(template["spec"]["resources"]["requests"]["storage"]) != parse_quantity(size):
-                    await self.api.delete(path, propagationPolicy="Orphan")
-                    return f"{path} to release its pods"
-        return None
+    async def _resize_claim_template(self, component: str, size: str) -> None:
+        """Change the immutable template of new claims, by replacing the StatefulSet with one that adopts its pods.
+
+        Helm would also create it again, but not if it is interrupted, or if the API server rejects another change.
+        """
+        path = f"statefulsets/{self.release.name}-{component}"
+        stateful_set = await self.api.get(path)
+        if not stateful_set:
+            return
+        requests = stateful_set["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]
+        if parse_quantity(requests["storage"]) == parse_quantity(size):
+            return
+        requests["storage"] = size
+        self.progress(f"replacing {path}, whose pods keep running; if this is interrupted, run Helm again")
+        await self.api.delete(path, propagationPolicy="Orphan")
+        await self._wait(partial(self._check_deletion, path))
+        await self.api.create_again(path, stateful_set)
 
     async def _enlarge_claims(self) -> None:
         for component, size in self.release.storage.items():
             claims = await self.api.list_claims(f"{self.release.name}-{component}")
-            pods = self.release.nodes if component == "db" else self.release.list_pods(component, ETCD_MEMBERS)
-            for name in sorted(claims.keys() & {f"data-{pod}" for pod in pods}):
+            for name in sorted(claims.keys() & {f"data-{pod}" for pod in self.release.list_members(component)}):
                 current = claims[name]["spec"]["resources"]["requests"]["storage"]
                 if claims[name]["status"].get("phase") == "Bound" and parse_quantity(current) < parse_quantity(size):
                     self.progress(f"enlarging {name} from {current} to {size}")
                     change = {"spec": {"resources": {"requests": {"storage": size}}}}
                     await self.api.patch(f"persistentvolumeclaims/{name}", change)
 
-    async def _read_pods(self) -> list[Pod]:
-        """Return the nodes' pods, and delete an outdated one that does not run, since it may never start."""
-        path = f"statefulsets/{self.release.name}-db"
+    async def _read_pods(self, component: str = "db") -> list[Pod]:
+        """Return a StatefulSet's pods, and delete an outdated one that does not run, since it may never start."""
+        path = f"statefulsets/{self.release.name}-{component}"
         while not _is_observed(stateful_set := await self.api.get(path)):  # noqa: ASYNC110
             await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
-        pods = [await self.api.read_pod(node, stateful_set["status"]["updateRevision"]) for node in self.release.nodes]
+        revision = stateful_set["status"]["updateRevision"]
+        pods = [await self.api.read_pod(name, revision) for name in self.release.list_members(component)]
         if pod := choose_pod_to_replace(pods, None):
             self.progress(f"replacing {pod.name}, which is not running")
             await self.api.delete(f"pods/{pod.name}", preconditions={"uid": pod.uid})
         return pods
 
     async def _check_dcs(self) -> None:
+        if self.release.has_etcd:
+            await self._read_pods("etcd")
         await self.cluster.read_cluster_state()
 
     async def _check_creation(self) -> str | None:
         pods = await self._read_pods()
-        if await self.cluster.read_cluster_state() is not None:
+        cluster_state = await self.cluster.read_cluster_state()
+        if cluster_state is not None and cluster_state.committed.epoch > 0:
             return None
         state = await self._read_state()
         if state is None or state.database == "created":
+            if cluster_state is not None:
+                return None
             return 'the cluster state, which etcd has lost: see "Loss of etcd" in the manual'
         for pod in pods:
-            if pod.is_outdated:  # nothing serves yet, possibly because of the former values
+            if pod.is_outdated:  # no primary has served yet, possibly because of the former values
                 await self.api.delete(f"pods/{pod.name}", preconditions={"uid": pod.uid})
         return f"the creation of the cluster: see `kubectl logs {pods[0].name}`, also with `-c bootstrap`"
 
-    async def _check_rollouts(self) -> str | None:
-        """Wait for what Kubernetes replaces by itself, because a switchover needs both etcd and the proxies."""
+    async def _replace_etcd_pods(self) -> str | None:
+        """Replace one member at a time. A StatefulSet's own update would proceed while another member is down."""
         await self._read_pods()
-        paths = [f"statefulsets/{self.release.name}-etcd"] if self.release.has_etcd else []
-        for path in (*paths, f"deployments/{self.release.name}-proxy"):
-            workload = await self.api.get(path)
-            counts = {workload.get("status", {}).get(key) for key in ("replicas", "updatedReplicas", "readyReplicas")}
-            if not _is_observed(workload) or counts != {workload["spec"]["replicas"]}:
-                return f"the pods of {path}"
-        return None
+        pods = await self._read_pods("etcd")
+        if pod := choose_pod_to_replace(pods, ""):
+            return await self._evict(pod)
+        return _describe([pod for pod in pods if not pod.is_available]) or None
+
+    async def _check_proxies(self) -> str | None:
+        await self._read_pods()
+        path = f"deployments/{self.release.name}-proxy"
+        proxies = await self.api.get(path)
+        counts = {proxies.get("status", {}).get(key) for key in ("replicas", "updatedReplicas", "readyReplicas")}
+        return None if _is_observed(proxies) and counts == {proxies["spec"]["replicas"]} else f"the pods of {path}"
 
     async def _add_members(self) -> str | None:
         pods = await self._read_pods()
@@ -235,7 +256,7 @@ class ReleaseJobs:
         primary = await self.cluster.find_serving_primary()
         pod = choose_pod_to_replace(pods, primary)
         if pod is None or not pod.is_running:
-            unavailable = [pod for pod in pods if pod.is_terminating or not pod.is_ready]
+            unavailable = [pod for pod in pods if not pod.is_available]
             if unavailable:
                 return _describe(unavailable)
             return "a primary" if primary is None or pod is not None else None
@@ -243,6 +264,9 @@ class ReleaseJobs:
             await wait_for_switchover_target(self.cluster)
             self.progress(await switch_over(self.cluster, None))
             return f"{pod.name} to become a standby"
+        return await self._evict(pod)
+
+    async def _evict(self, pod: Pod) -> str:
         if not await self.api.evict(pod):
             return f"the disruption budget, to replace {pod.name}"
         return f"the replacement of {pod.name}"

@@ -49,6 +49,7 @@ def choose_pod_to_replace(pods: Sequence[Pod], primary: str | None) -> Pod | Non
     """Return the outdated pod that the cluster can do without now, if any. The primary's is the last.
 
     A pod that runs but is not ready may only be slow, so it counts as unavailable and is never replaced with another.
+    ``primary`` is None while it is unknown, and empty for etcd, whose leader hands over when it stops.
     """
     outdated = [pod for pod in pods if pod.is_outdated and not pod.is_terminating]
     for pod in outdated:
@@ -56,7 +57,7 @@ def choose_pod_to_replace(pods: Sequence[Pod], primary: str | None) -> Pod | Non
             return pod
     if primary is None:
         return None
-    unavailable = {pod.name for pod in pods if pod.is_terminating or not pod.is_ready}
+    unavailable = {pod.name for pod in pods if not pod.is_available}
     standbys = [pod for pod in outdated if pod.name != primary]
     return next((pod for pod in standbys or outdated if unavailable <= {pod.name}), None)
 

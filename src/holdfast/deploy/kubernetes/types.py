@@ -44,6 +44,9 @@ class Release(Section):
         """The backup from which the cluster is to start; empty for none."""
         return " ".join((self.restore_source, *self.restore_options)).strip()
 
+    def list_members(self, component: str) -> list[str]:
+        return self.nodes if component == "db" else self.list_pods(component, ETCD_MEMBERS)
+
     def list_pods(self, component: str, count: int) -> list[str]:
         return [f"{self.name}-{component}-{ordinal}" for ordinal in range(count)]
 
@@ -63,7 +66,7 @@ class ReleaseState(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """A pod of a node."""
+    """A pod of a node or of an etcd member."""
 
     name: str
     uid: str
@@ -74,3 +77,7 @@ class Pod:
     is_terminating: bool
     reason: str = ""
     """The reason why it does not run, according to Kubernetes."""
+
+    @property
+    def is_available(self) -> bool:
+        return self.is_ready and not self.is_terminating
