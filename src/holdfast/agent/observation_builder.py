@@ -104,6 +104,7 @@ class Observer:
     _responsive_since_ms: int | None = None
     _last_poll_ms: int | None = None
     _awake_since_ms: int = 0
+    _streaming_since_ms: int | None = None
     _newest_state_version: ClusterStateVersion = (0, 0)
     _membership: Membership | None = None
     _retiring_since_ms: int | None = None
@@ -160,6 +161,7 @@ class Observer:
         upstream = self._find_region_upstream(poll)
         self._track_streaming(poll, upstream)
         streaming_overdue = self._is_rejoin_overdue(self._not_streaming_since_ms, poll.now_ms)
+        streaming_overdue = streaming_overdue and not poll.server.streaming
         member = self._local_member(poll)
         saved = poll.persistent_state
         state_problem = self._validate_cluster_state(poll)
@@ -346,8 +348,12 @@ class Observer:
         previous_upstream, previous_end = self._stream_start
         if not poll.server.streaming or poll.server.upstream_host != previous_upstream:
             self._stream_start = poll.server.upstream_host, poll.server.position
-        if poll.server.streaming:
-            self._reset_rejoin_tracking()
+        self._streaming_since_ms = (self._streaming_since_ms or poll.now_ms) if poll.server.streaming else None
+        if self._streaming_since_ms is not None:
+            # A walreceiver reports streaming for a moment before it learns that the WAL has been removed.
+            has_lasted = poll.now_ms - self._streaming_since_ms >= self.timeouts.stable_streaming_ms
+            if has_lasted or poll.server.position != previous_end:
+                self._reset_rejoin_tracking()
         elif poll.server.status is ServerStatus.STANDBY and upstream is not None and poll.cluster_state is not None:
             is_due = poll.server.upstream_host is not None and self._should_stream_in_region(poll, poll.cluster_state)
             is_due = is_due and poll.server.position == previous_end  # it may be replaying the archive

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from holdfast.agent.observation_builder import Observer, PollResult
 from holdfast.agent.persistent_state import PersistentState
 from holdfast.core.model.cluster_state import NodeRecord, NodeState
@@ -117,6 +119,26 @@ def test_standby_that_never_streams_is_restarted_then_cloned() -> None:
     without_leader = Observer("n2", TIMEOUTS)
     without_leader.observe(not_streaming(NOW_MS, leader_answers=False))
     assert not without_leader.observe(not_streaming(NOW_MS + late_ms, leader_answers=False)).is_streaming_stuck
+
+
+@pytest.mark.parametrize(
+    ("duration_ms", "lsn", "is_stuck"),
+    [(100, 100, True), (100, 101, False), (TIMEOUTS.stable_streaming_ms, 100, False)],
+)
+def test_only_lasting_or_advancing_stream_counts_as_rejoined(duration_ms: int, lsn: int, is_stuck: bool) -> None:
+    observer = Observer("n2", TIMEOUTS)
+
+    def observe(now_ms: int, lsn: int, *, streaming: bool) -> bool:
+        server = replace(standby(1, lsn, "n1:1"), streaming=streaming)
+        seen = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
+        saved = replace(PERSISTED, incarnation=N2.incarnation)
+        return observer.observe(replace(poll(server, now_ms, {"n1": seen}), persistent_state=saved)).is_streaming_stuck
+
+    late_ms = NOW_MS + TIMEOUTS.rejoin_timeout_ms
+    assert not observe(NOW_MS, 100, streaming=False)
+    assert not observe(late_ms, 100, streaming=True)
+    assert not observe(late_ms + duration_ms, lsn, streaming=True)
+    assert observe(late_ms + duration_ms + 1, lsn, streaming=False) is is_stuck
 
 
 def test_older_cluster_state_is_rejected_within_same_epoch() -> None:

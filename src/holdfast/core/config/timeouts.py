@@ -323,6 +323,8 @@ class Timeouts(Section):
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
     remote_hold_margin_ms: ClassVar[int] = 60
     """Time for the other region's proxies to start holding, after its relay has confirmed a switchover."""
+    stable_streaming_ms: ClassVar[int] = 3000
+    """Time after which a standby that streams, but has received no WAL, counts as rejoined."""
     shutdown_dcs_timeout_ms: ClassVar[int] = 10_000
     """Time for which the switchover after SIGTERM waits for etcd, which may be electing a leader."""
     max_stop_ms: ClassVar[int] = 300_000
