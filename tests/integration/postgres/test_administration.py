@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from types import SimpleNamespace
-from typing import cast
 
 import psutil
 import pytest
 
 from holdfast.agent.probes import SqlProbe
-from holdfast.core.model.cluster_state import NO_QUORUM, Member, NodeRecord
+from holdfast.core.model.cluster_state import NO_QUORUM, Member, NodeRecord, NodeState
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import bootstrap
@@ -137,7 +135,7 @@ async def test_promotion_succeeds_with_schema_dropped_and_catalogs_locked(lab: L
 async def test_probe_succeeds_when_login_waits_for_catalog_lock(lab: Lab) -> None:
     await lab.primary("a")
     settings = lab.settings_of("a")
-    record = cast(NodeRecord, SimpleNamespace(member=None, postgres_host=settings.host, postgres_port=settings.port))
+    record = NodeRecord(Member("a", new_incarnation()), NodeState.PRIMARY, 1, settings.host, settings.port, "")
     probe, admin = SqlProbe(settings.replication_password_file), await lab.connect("a")
     try:
         async with asyncio.timeout(DEADLINE_S):
@@ -252,7 +250,7 @@ async def test_promoted_clone_keeps_archiving_and_overwrites_no_history_file(lab
 async def test_cancelled_probe_of_frozen_server_ends_without_contacting_it(lab: Lab) -> None:
     primary = await lab.primary("a")
     settings = lab.settings_of("a")
-    record = cast(NodeRecord, SimpleNamespace(member=None, postgres_host=settings.host, postgres_port=settings.port))
+    record = NodeRecord(Member("a", new_incarnation()), NodeState.PRIMARY, 1, settings.host, settings.port, "")
     probe = SqlProbe(settings.replication_password_file)
     assert await probe.check_new_connection(record)
     rows = await lab.execute("a", "SELECT pid FROM pg_stat_activity WHERE application_name = 'holdfast_probe'")
