@@ -54,7 +54,7 @@ def test_invalid_and_unchanged_values_change_nothing(release: HelmRelease) -> No
     release.shell("helm get values pg --output yaml >values.yaml")
     for value, message in (
         ("proxy.settings.proxy.pool_mod=session", "proxy.pool_mod"),
-        ("policy.durability=none", "policy.durability"),
+        ("policy.durability=none", "policy durability"),
         ("restore.claim=backups", "a restore overwrites nothing"),
     ):
         assert message in _refuse(release, f"upgrade pg {CHART} --reuse-values --set {value}")
@@ -171,7 +171,9 @@ def test_etcd_member_replaces_itself_after_losing_its_volume(release: HelmReleas
 def test_removed_node_is_cloned_again_when_its_wal_is_gone(release: HelmRelease) -> None:
     primary = release.wait_until_ready()["primary"]
     with release.writing() as history:
-        release.shell(f"kubectl exec {primary} -- psql -c 'SELECT pg_switch_wal()' -c CHECKPOINT")
+        # More segments than wal_keep_size retains.
+        switch = "SELECT pg_logical_emit_message(false, '', ''), pg_switch_wal() FROM generate_series(1, 20)"
+        release.shell(f'kubectl exec {primary} -- psql -c "{switch}" -c CHECKPOINT')
         release.upgrade("nodes=4")
         assert "clone.started" in release.shell("kubectl logs pg-db-3")
         release.upgrade("nodes=3")

@@ -49,7 +49,7 @@ def choose_pod_to_replace(pods: Sequence[Pod], primary: str | None) -> Pod | Non
     """Return the outdated pod that the cluster can do without now, if any. The primary's is the last.
 
     A pod that runs but is not ready may only be slow, so it counts as unavailable and is never replaced with another.
-    ``primary`` is None while it is unknown, and empty for etcd, whose leader hands over when it stops.
+    ``primary`` is None while it is unknown, and empty for etcd, whose leader transfers its role when it stops.
     """
     outdated = [pod for pod in pods if pod.is_outdated and not pod.is_terminating]
     for pod in outdated:
