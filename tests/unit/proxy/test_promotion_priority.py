@@ -8,6 +8,7 @@ import pytest
 
 from holdfast.core.model.ramp import RampAction
 from holdfast.core.model.server_activity import ServerActivity
+from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.ramp import start_ramp
 from holdfast.proxy.throttle import throttle as throttle_module
 from holdfast.proxy.throttle.admission import Admission
@@ -15,9 +16,12 @@ from holdfast.proxy.throttle.orphans import OrphanedStatements
 from holdfast.proxy.throttle.throttle import Throttle
 
 
-@pytest.mark.parametrize(("active_class", "limits"), [("critical", [4, 8]), ("normal", [0, 0])])
+@pytest.mark.parametrize(
+    ("active_class", "has_backlog", "limits"),
+    [("critical", False, [4, 8]), ("critical", True, [4, 4]), ("normal", False, [0, 0])],
+)
 def test_higher_weight_has_priority_at_once_after_a_long_outage(
-    monkeypatch: pytest.MonkeyPatch, active_class: str, limits: list[int]
+    monkeypatch: pytest.MonkeyPatch, active_class: str, has_backlog: bool, limits: list[int]
 ) -> None:
     clock = Mock(return_value=0.0)
     monkeypatch.setattr(throttle_module, "_now_ms", clock)
@@ -37,6 +41,9 @@ def test_higher_weight_has_priority_at_once_after_a_long_outage(
         run_second(is_serving=second < 5)
     admission.on_primary_serving(2)
     assert queues["normal"].throttle_limit == limits[0]
+    if has_backlog:
+        admission.ramp = start_ramp(200, start_percent=10, window_ms=60_000, now_ms=0)
+        admission.limiter.enqueue(Permit(active_class), clock(), 0)
     run_second(is_serving=True)
     assert queues["normal"].throttle_limit == limits[1]
     for _ in range(5):

@@ -676,13 +676,19 @@ class Throttle:
         now_ms = _now_ms()
         is_saturated = 2 * sum(activity.is_saturated for activity, _ in samples) > len(samples)
         is_idle = sum(activity.load for activity, _ in samples) < len(samples) * cpus / 4
+        queues = self._admission.limiter.queues
+        # The ratio does not include the wait for admission, where each slot of another class lengthens the queue.
+        has_backlog = any(queue.count_eligible(now_ms) for queue in queues.values() if queue.settings.weight >= weight)
+        if has_backlog and self._admission.ramp is not None:
+            ratio = min(ratio, TARGET_RATIO)
+            is_idle = False
         if self._classes_needed_ms and is_idle and not self._admission.is_server_unavailable():
             self._class_limit = min(2 * self._class_limit, 64 * cpus)  # whatever delays the others, it is not this load
         elif self._classes_needed_ms:
             self._class_limit = adjust_budget(self._class_limit, ratio, max(1, cpus / 2 / proxies), 64 * cpus)
         else:
             self._class_limit = max(1, 2 * cpus / proxies)
-        for name, queue in self._admission.limiter.queues.items():
+        for name, queue in queues.items():
             is_heavy = is_saturated and sum(loads[name] for _, loads in samples) >= len(samples) * cpus / proxies
             if queue.settings.weight >= weight:
                 self._release_class(name)
