@@ -9,7 +9,6 @@ from __future__ import annotations
 import gzip
 import hashlib
 import importlib.metadata
-import os
 import platform
 import re
 import shutil
@@ -55,7 +54,8 @@ def build_deb(output: Path, version: str | None = None) -> Path:
     with scratch_directory() as scratch:
         root = scratch / "root"
         environment = root / _UNPACKED_DIR
-        shutil.copytree(dependencies, environment, symlinks=True, copy_function=os.link)
+        # Not hard links: those of a concurrent build would change the files while tar reads them.
+        shutil.copytree(dependencies, environment, symlinks=True)
         with zipfile.ZipFile(wheel) as archive:
             archive.extractall(environment / _SITE_DIR)
         # RECORD has a hash of every file, so two builds of one version share a directory only if they are equal.
