@@ -171,12 +171,17 @@ def test_etcd_member_replaces_itself_after_losing_its_volume(release: HelmReleas
 def test_removed_node_is_cloned_again_when_its_wal_is_gone(release: HelmRelease) -> None:
     primary = release.wait_until_ready()["primary"]
     with release.writing() as history:
-        # More segments than wal_keep_size retains.
-        switch = "SELECT pg_logical_emit_message(false, '', ''), pg_switch_wal() FROM generate_series(1, 20)"
-        release.shell(f'kubectl exec {primary} -- psql -c "{switch}" -c CHECKPOINT')
+        psql = f"kubectl exec --stdin {primary} -- psql -At"
+        segment = release.shell(psql, "SELECT pg_walfile_name(pg_current_wal_lsn())").strip()
+        advance = (
+            "SELECT pg_logical_emit_message(false, '', ''), pg_switch_wal() FROM generate_series(1, 20); "
+            "CHECKPOINT; SELECT name FROM pg_ls_waldir()"
+        )
+        wait_until(lambda: segment not in release.shell(psql, advance))
         release.upgrade("nodes=4")
-        assert "clone.started" in release.shell("kubectl logs pg-db-3")
+        log = release.shell("kubectl logs pg-db-3")
         release.upgrade("nodes=3")
+    assert "clone.started" in log
     assert not history.errors
 
 
