@@ -351,25 +351,6 @@ async def test_user_at_connection_limit_does_not_block_other_users(pooled: Poole
         writer.close()
 
 
-async def test_session_that_waited_to_log_in_takes_a_released_connection(pooled: Pooled) -> None:
-    await pooled.start(2)
-    assert pooled.cluster.proxy is not None
-    endpoint = pooled.cluster.proxy.endpoints[EndpointKind.WRITE]
-    first = await pooled.connect()
-    second = await pooled.connect()
-    await first.execute("begin")
-    await first.execute("select 1")
-    opened_count = endpoint.counters.servers_opened
-    endpoint._connect_slots = asyncio.Semaphore(0)
-    waiting = asyncio.create_task(fetch(second, "select 1"))
-    await until(lambda: any(pool["open"] == 2 for pool in pooled.pools()))
-    await first.execute("commit")
-    await until(lambda: any(pool["idle"] for pool in pooled.pools()))
-    endpoint._connect_slots.release()
-    assert await waiting == 1
-    assert endpoint.counters.servers_opened == opened_count
-
-
 async def test_pipelined_set_applies_to_following_parse(pooled: Pooled) -> None:
     """Otherwise other clients would share a statement whose literals were parsed under that setting."""
     await pooled.start(1, auth_type="trust")

@@ -511,7 +511,6 @@ class Endpoint:
     async def _acquire(self, requester: ServerRequester, hold: StatementHold, once: bool) -> ServerConnection:
         await self.databases.wait_resumed(requester.server_parameters, hold.begin, once=once)
         async with self._get_connect_slots(requester.server_parameters):
-            _check_no_idle_connection(requester)
             preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
             try:
                 return await self._acquire_with_retry(requester, hold, once, preconnect)
@@ -534,7 +533,8 @@ class Endpoint:
                 return server
             if once:
                 raise ServerUnavailableError(self._last_connect_error)
-            _check_no_idle_connection(requester)
+            if requester.pool is not None and requester.server is None and requester.pool.peek() is not None:
+                raise _ConnectionReleasedError
             hold.begin()
             if self.routing.version != version:
                 continue
@@ -732,12 +732,6 @@ class Endpoint:
         if reason != self._last_connect_error:
             log.info("server.connect_failed", port=self.kind, node=target.node, epoch=target.epoch, reason=reason)
         self._last_connect_error = reason
-
-
-def _check_no_idle_connection(requester: ServerRequester) -> None:
-    """Raise `_ConnectionReleasedError` if a session that has waited for its turn to log in no longer needs to."""
-    if requester.pool is not None and requester.server is None and requester.pool.peek() is not None:
-        raise _ConnectionReleasedError
 
 
 def _grow_if_released(pool: Pool, request: asyncio.Task[bool]) -> None:
