@@ -18,6 +18,9 @@ INELIGIBLE = -254
 """The value of a track file that puts keepalived into the state FAULT (keepalived.conf(5))."""
 ESTABLISHED_PRIORITY = 253
 """The priority with which a holder prevails over a host that has claimed the address during a short partition."""
+_SERVING_ID = 0x4846
+"""An arbitrary IP identification. keepalived counts that field upwards, and ignores it in what it receives."""
+_FLAG_KEY = "meta mark & 0"  # nft cannot look a constant up
 _TIMEOUTS = VipTimeouts()
 
 
@@ -96,13 +99,15 @@ def render_filter(vip: IPv4Address, interface: Interface) -> str:
     Each set is a flag that expires. ``lease``: this host advertises the address, and may send from it.
     ``connected``: it receives packets. ``serving``: it receives packets for the address.
     ``fenced``: it may not advertise, because another host does or might.
+
+    A serving host marks its advertisements. A holder that keeps receiving such
+    advertisements is not being heard, and has lost its clients, so it yields whatever its priority is.
     """
-    group, router_id = identify_router(vip)
-    # The router ID and the priority are the second and third byte of VRRP (RFC 5798, section 5.1).
-    advertisement = f"ip protocol 112 ip daddr {group} ip ttl 255 @nh,168,8 {router_id}"
+    advertisement = _match_advertisement(vip)
     foreign = f"{advertisement} ip saddr != {interface.address.ip}"
+    keeps_serving = f"ip id {_SERVING_ID} limit rate over 1/second burst 2 packets"
     flag = "type mark; size 64; flags dynamic, timeout; timeout"
-    key = "meta mark & 0"  # nft cannot look a constant up
+    key = _FLAG_KEY
     return f"""\
 add table netdev {TABLE}
 delete table netdev {TABLE}
@@ -116,6 +121,7 @@ table netdev {TABLE} {{
         update @connected {{ {key} }}
         ip daddr {vip} update @serving {{ {key} }} accept
         {foreign} @nh,176,8 0 delete @fenced {{ {key} }} accept comment "the holder resigns"
+        {foreign} {key} @lease {keeps_serving} delete @lease {{ {key} }}
         {foreign} {key} @lease {key} @serving accept comment "keepalived compares the priorities"
         {foreign} update @fenced {{ {key} }} delete @lease {{ {key} }}
     }}
@@ -129,6 +135,17 @@ table netdev {TABLE} {{
     }}
 }}
 """
+
+
+def render_marking(vip: IPv4Address) -> str:
+    """Return the rule that marks a serving host's advertisements. A kernel may refuse it in a user namespace."""
+    return f"add rule netdev {TABLE} outgoing {_match_advertisement(vip)} {_FLAG_KEY} @serving ip id set {_SERVING_ID}"
+
+
+def _match_advertisement(vip: IPv4Address) -> str:
+    group, router_id = identify_router(vip)
+    # The router ID and the priority are the second and third byte of VRRP (RFC 5798, section 5.1).
+    return f"ip protocol 112 ip daddr {group} ip ttl 255 @nh,168,8 {router_id}"
 
 
 def compute_priority(rank: int, *, is_preferred: bool) -> int:

@@ -106,6 +106,10 @@ class Monitor:
     async def load_filter(self) -> None:
         script = rules.render_filter(self._settings.address, self._interface)
         await network.run_program("nft", "--file=-", stdin=script)
+        try:
+            await network.run_program("nft", "--file=-", stdin=rules.render_marking(self._settings.address) + "\n")
+        except HostEnvironmentError as error:
+            log.warning("vip.marking_unavailable", error=str(error))
 
     async def watch_host(self) -> None:
         """Keep the priority file up to date."""
