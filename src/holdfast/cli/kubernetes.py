@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import tempfile
+import time
 from contextlib import aclosing
 from pathlib import Path
 
@@ -12,8 +13,9 @@ import click
 
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import run_async
-from holdfast.cli.output import StepPrinter
-from holdfast.core.model.errors import HoldfastError
+from holdfast.cli.output import StepPrinter, echo
+from holdfast.core.config.timeouts import KubernetesTimeouts
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 
 _DEFAULT_HBA = ["hostssl all all all scram-sha-256"]
 _OWN_SETTINGS = Path("/tmp/agent.toml")
@@ -47,6 +49,21 @@ def prepare() -> None:
 @click.pass_context
 def apply(ctx: click.Context) -> None:
     """Update the volumes, the members and the pods, and run `holdfast apply`."""
+    from holdfast.api.agent_client import AgentUnavailableError
+
+    # On a saturated host, any request can time out. A repetition resumes where the last attempt stopped.
+    transient = DcsUnavailableError, AgentUnavailableError
+    while True:
+        try:
+            return _apply_release(ctx)
+        except HoldfastError as error:
+            if not (isinstance(error, transient) or isinstance(error.__cause__, transient)):
+                raise
+            echo(f"waiting for the cluster ({error})", err=True)
+        time.sleep(KubernetesTimeouts.poll_interval_s)
+
+
+def _apply_release(ctx: click.Context) -> None:
     from holdfast.api.client import ClusterClient
     from holdfast.cli.apply import apply as apply_file
     from holdfast.cluster.ops.cluster_config import read_config as read_cluster_config
