@@ -456,7 +456,7 @@ class Endpoint:
                 continue
             if server is None:
                 try:
-                    server = await self._acquire(requester, hold, once)
+                    server = await self._acquire(requester, hold, once, pool)
                 except CredentialsRefusedError:
                     waiter = pool.requeue_on_server_full()
                     continue
@@ -508,12 +508,15 @@ class Endpoint:
         """Return separate slots for LDAP, so that a directory that hangs delays no other login."""
         return self._ldap_slots if self.users.get_credentials(parameters).ldap_password else self._connect_slots
 
-    async def _acquire(self, requester: ServerRequester, hold: StatementHold, once: bool) -> ServerConnection:
+    async def _acquire(
+        self, requester: ServerRequester, hold: StatementHold, once: bool, pool: Pool | None = None
+    ) -> ServerConnection:
+        """Open a connection. With a ``pool``, raise `_ConnectionReleasedError` if that has an idle one meanwhile."""
         await self.databases.wait_resumed(requester.server_parameters, hold.begin, once=once)
         async with self._get_connect_slots(requester.server_parameters):
             preconnect = Preconnect(self.reactor, self.users, self.settings.timeouts.server_connect_timeout_ms)
             try:
-                return await self._acquire_with_retry(requester, hold, once, preconnect)
+                return await self._acquire_with_retry(requester, hold, once, preconnect, pool)
             except (ServerFullError, CredentialsRefusedError):
                 if not once:
                     hold.begin()
@@ -522,7 +525,7 @@ class Endpoint:
                 preconnect.discard()
 
     async def _acquire_with_retry(
-        self, requester: ServerRequester, hold: StatementHold, once: bool, preconnect: Preconnect
+        self, requester: ServerRequester, hold: StatementHold, once: bool, preconnect: Preconnect, pool: Pool | None
     ) -> ServerConnection:
         delay_ms = ProxyTimeouts.min_reconnect_delay_ms
         while True:
@@ -533,7 +536,7 @@ class Endpoint:
                 return server
             if once:
                 raise ServerUnavailableError(self._last_connect_error)
-            if requester.pool is not None and requester.server is None and requester.pool.peek() is not None:
+            if pool is not None and requester.server is None and pool.peek() is not None:
                 raise _ConnectionReleasedError
             hold.begin()
             if self.routing.version != version:
