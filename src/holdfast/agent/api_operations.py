@@ -67,6 +67,7 @@ OPERATIONS: Final = {
     "GET /fresh": Operation("Return the `epoch` and, as `fresh_for_ms`, how long no other node can be primary."),
     "GET /node": Operation("Return the node's state and findings.", response=NodeReport),
     "GET /policy": Operation("Return the cluster's policy.", response=Policy),
+    "GET /policy-copy": _describe_download("Download the agent's copy of the policy. Internal to the commands."),
     "GET /topology": Operation("Return the cluster's processes and their addresses.", response=ClusterTopology),
     "GET /events": Operation("Return the agent's recent events, one per line.", media_type="application/x-ndjson"),
     "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),

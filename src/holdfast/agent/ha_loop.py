@@ -727,8 +727,11 @@ class Agent:
         )
 
     @property
-    def is_policy_unreadable(self) -> bool:
-        return self._dcs_cache.is_policy_unreadable
+    def is_policy_current(self) -> bool:
+        o = self._last_observation
+        if o is None or o.cluster_state is None or o.state_problem is not None:
+            return False
+        return o.policy is self.policy  # otherwise, the DCS has changed since its state was validated
 
     def enforces_limits(self) -> bool:
         o = self._last_observation

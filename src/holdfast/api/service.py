@@ -49,8 +49,8 @@ class AgentContext(Protocol):
         """The cluster's current policy."""
 
     @property
-    def is_policy_unreadable(self) -> bool:
-        """True if ``policy`` is only a paused substitute for the stored one."""
+    def is_policy_current(self) -> bool:
+        """False if ``policy`` may be a substitute: the stored one is unreadable, or the DCS has lost data."""
 
     def serves_writes(self) -> bool:
         """Return whether this node is the primary and acknowledges commits."""

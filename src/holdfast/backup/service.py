@@ -412,7 +412,7 @@ class BackupService:
     async def _expire(self, request: BackupRequest, progress: JobProgress) -> ExpiryPlan:
         listing = await self.read_listing()
         now_ms = self._get_time_ms()
-        if self._agent.is_policy_unreadable:
+        if not self._agent.is_policy_current:
             raise BackupError("could not expire backups: the policy, which has the retention period, cannot be read")
         plan = rules.plan_expiry(listing, self._agent.policy.backup_retention_days, now_ms)
         if listing.backups or listing.incomplete:

@@ -18,9 +18,22 @@ from holdfast.core.model.cluster_state import (
     Quorum,
     Region,
 )
+from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.sync_standbys import parse_effective_quorum
+
+POLICY_COPY_FILE = "policy.json"
+POLICY_COPY_PATH = "/policy-copy"
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class PolicyCopy(JsonRecord):
+    """A policy in JSON. The newest copy sorts last; the DCS's revisions start again only with a new epoch."""
+
+    epoch: int
+    revision: int
+    policy: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,8 @@ import pytest
 
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, PolicyCopy
+from holdfast.lab.drill.hosts.probes import wait_until
 from tests.e2e.shared.test_failover import wait_until_epoch_serves
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
@@ -87,6 +89,28 @@ async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(clu
         cursor = await connection.execute("SELECT id FROM recovered")
         result = {row[0] for row in await cursor.fetchall()}
     assert result >= set(acknowledged)
+
+
+async def test_rebuild_restores_the_policy(cluster: LocalCluster) -> None:
+    keys = DcsKeys(cluster.name)
+    original = await cluster.read_policy()
+    policy = original.model_copy(update={"backup_retention_days": 365})
+    await cluster.dcs().put(keys.policy, policy.to_json())
+
+    async def is_copied() -> bool:
+        copies = [PolicyCopy.from_json(path.read_bytes()) for path in cluster.layout.root.rglob(POLICY_COPY_FILE)]
+        return any(copy.policy.encode() == policy.to_json() for copy in copies)
+
+    try:
+        assert await wait_until(is_copied, TIMEOUT_S, 0.2)
+        await cluster.dcs().delete(keys.policy)
+        await cluster.dcs().delete(keys.cluster_state)
+        await wait_until_alarmed(cluster)
+        await rebuild_dcs(cluster, "--yes")
+        assert await cluster.read_policy() == policy
+    finally:
+        await cluster.dcs().put(keys.policy, original.to_json())
+    await wait_until_healthy(cluster)
 
 
 @pytest.mark.extended

@@ -28,7 +28,7 @@ async def test_two_test_restores_do_not_count_on_the_same_space(monkeypatch: pyt
 
 
 async def test_backups_do_not_expire_while_the_policy_is_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:
-    service = BackupService(Mock(is_policy_unreadable=True), Mock(), Mock(number=1), Mock(), Mock(), Mock())
+    service = BackupService(Mock(is_policy_current=False), Mock(), Mock(number=1), Mock(), Mock(), Mock())
     monkeypatch.setattr(service, "read_listing", AsyncMock())
     monkeypatch.setattr(service, "_get_time_ms", Mock())
     with pytest.raises(HoldfastError, match="retention period"):

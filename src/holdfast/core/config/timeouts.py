@@ -365,6 +365,7 @@ class Timeouts(Section):
     """Interval between a standby's test logins to the primary while the cluster is idle."""
     role_check_interval_ms: ClassVar[int] = 1000
     """Interval at which the primary's agent checks the passwords of Holdfast's roles."""
+    policy_copy_interval_ms: ClassVar[int] = 1000
     config_check_timeout_ms: ClassVar[int] = 30_000
     """Time for the trial start that validates a PostgreSQL configuration."""
     agent_restart_lease_ms: ClassVar[int] = 30_000

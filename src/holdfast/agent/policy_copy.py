@@ -1,0 +1,36 @@
+"""The service that keeps a copy of the policy on disk, from which a rebuild of the DCS restores it.
+
+With the default policy instead, the cluster could expire backups early or promote a node that must not be promoted.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from holdfast.agent.ha_loop import Agent
+from holdfast.dcs.interface import ABSENT_REVISION
+from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, PolicyCopy
+from holdfast.postgres.instance import Instance
+from holdfast.system import pacing
+from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.files import write_durably
+
+
+class PolicyCopier:
+    """The service of one node. `run` raises `OSError` if the file cannot be written."""
+
+    def __init__(self, agent: Agent, instance: Instance) -> None:
+        self._agent = agent
+        self._instance = instance
+
+    async def run(self) -> None:
+        agent = self._agent
+        path = self._instance.state_dir / POLICY_COPY_FILE
+        saved = None
+        while True:
+            await pacing.tick(agent.settings.timeouts.policy_copy_interval_ms)
+            version = agent.epoch, agent.dcs_cache.policy_revision
+            if version != saved and agent.is_policy_current and agent.dcs_cache.policy_revision != ABSENT_REVISION:
+                copy = PolicyCopy(*version, agent.policy.to_json().decode())
+                await run_on_disk_thread(partial(write_durably, path, copy.to_json(), self._instance.layout.owner))
+                saved = version
