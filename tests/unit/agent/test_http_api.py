@@ -45,6 +45,7 @@ RETURNS_DATA = {
     "/role/check",
     "/role/trust",
     "/lost/file",
+    "/policy-copy",
     "/captures/file",
     "/config",
     "/job",
