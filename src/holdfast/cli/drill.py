@@ -65,6 +65,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast.lab.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast.lab.drill.response.disk_filling import DISK_FILLING
     from holdfast.lab.drill.response.lag_rising import LAG_RISING
+    from holdfast.lab.drill.soak.scenario import SOAK_DRILLS
     from holdfast.lab.drill.starvation.scenario import CPU_STARVATION
 
     single = (
@@ -78,6 +79,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         GAME_DAY,
         MAJORITY_LOSS,
         CANARY,
+        *SOAK_DRILLS,
     )
     return {**ADOPTION_DRILLS, **BACKUP_DRILLS, **REGION_DRILLS, **{drill.name: drill for drill in single}}
 
@@ -176,6 +178,12 @@ def list_drills(as_json: bool) -> None:
     help="Size of the table in online-migration.  [default: 5000000]",
 )
 @click.option(
+    "--minutes",
+    type=click.IntRange(2, 1440),
+    default=None,
+    help="Length of the schedule of soak and soak-steady.  [default: 15 and 45]",
+)
+@click.option(
     "--trial",
     type=click.Choice(("on-1", "on-10", "off-1", "off-10")),
     default=None,
@@ -197,6 +205,7 @@ def run_drill(
     no_control: bool,
     crashes: int | None,
     rows: int | None,
+    minutes: int | None,
     trial: str | None,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes.
@@ -211,6 +220,8 @@ def run_drill(
         raise click.UsageError(f"--crashes is for {REPLAY_DRILL}.")
     if rows is not None and name != MIGRATION_DRILL:
         raise click.UsageError(f"--rows is for {MIGRATION_DRILL}.")
+    if minutes is not None and not name.startswith("soak"):
+        raise click.UsageError("--minutes is for soak and soak-steady.")
     if trial is not None and not _is_shop(name):
         raise click.UsageError("--trial is for the drills of the shop.")
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
@@ -219,7 +230,7 @@ def run_drill(
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
-        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial, rows))
+        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial, rows, minutes))
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")

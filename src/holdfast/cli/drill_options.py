@@ -97,6 +97,7 @@ def run_standalone(
     crashes: int | None = None,
     trial: str | None = None,
     rows: int | None = None,
+    minutes: int | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.lab.drill.hosts.namespaces import enter_namespace
@@ -108,7 +109,9 @@ def run_standalone(
         enter_namespace([sys.executable, "-m", "holdfast.cli", *sys.argv[1:]])
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
-    options = StandaloneOptions(steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows)
+    options = StandaloneOptions(
+        steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows, minutes
+    )
     result = run_async(drill.execute(options))
     for problem in result.problems:
         steps(f"PROBLEM: {problem}")

@@ -501,6 +501,9 @@ class DrillTimeouts(BaseModel):
     """Time for one step of a region drill, which may include a clone over the link between the regions."""
     starved_step_timeout_s: float = Field(600.0, gt=0)
     """Time for a cluster to form, fail over or rejoin a node with a twentieth of a CPU for each process."""
+    soak_settle_timeout_s: float = Field(300.0, gt=0)
+    """Time for the operations of ``soak`` to succeed after its schedule has ended, and for each other step."""
+    soak_retry_interval_s: float = Field(3.0, gt=0)
     replay_timeout_s: float = Field(15.0, gt=0)
     """Time for a standby to catch up before its rows are compared."""
     statement_timeout_s: float = Field(45.0, gt=0)

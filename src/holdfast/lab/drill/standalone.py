@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Literal, Protocol
 
 @dataclass(frozen=True, slots=True)
 class StandaloneOptions:
-    """The options of a run. Each of the last four applies to some drills only."""
+    """The options of a run. Each of the last five applies to some drills only."""
 
     report: Callable[[str], None]
     """Prints a line of progress."""
@@ -20,6 +20,7 @@ class StandaloneOptions:
     crashes: int | None = None
     trial: str | None = None
     rows: int | None = None
+    minutes: int | None = None
 
 
 class StandaloneResult(Protocol):

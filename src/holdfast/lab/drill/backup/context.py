@@ -33,6 +33,7 @@ from holdfast.lab.drill.hosts.namespaces import create_network
 from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.lab.drill.standalone import StandaloneOptions
 from holdfast.postgres.installation import find_installation
+from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import write_durably
 
@@ -140,13 +141,7 @@ class BackupDrillContext:
         try:
             arguments = "--from", source or self.write_source(), "--dir", layout.root, *options
             await self.run_command("restore", *arguments, on_cluster=False)
-            file = layout.load()
-            installation = find_installation(Path(file.postgresql.path))
-            user = resolve_os_user(file.os_user)
-            data_dir = layout.data_dir(file.nodes[0])
-            async with open_isolated_server(installation, user, self.directory / "server", data_dir) as server:
-                server.spawn({})
-                await server.wait_until_ready()
+            async with open_restored_server(layout, self.directory / "server") as server:
                 if self.fingerprint is not None:
                     changes = (await read_fingerprint(server.build_dsn())).items() ^ self.fingerprint.items()
                     self.expect("differences in the fixture database", sorted(changes), [])
@@ -196,6 +191,18 @@ class BackupDrillContext:
         await asyncio.to_thread(path.mkdir)
         yield
         away.rename(path)  # fails if a node has written below the mount point
+
+
+@contextlib.asynccontextmanager
+async def open_restored_server(layout: ClusterLayout, directory: Path) -> AsyncIterator[IsolatedServer]:
+    """Run the first node of a restored local cluster without its agent, with the socket in ``directory``."""
+    file = layout.load()
+    installation = find_installation(Path(file.postgresql.path))
+    user = resolve_os_user(file.os_user)
+    async with open_isolated_server(installation, user, directory, layout.data_dir(file.nodes[0])) as server:
+        server.spawn({})
+        await server.wait_until_ready()
+        yield server
 
 
 async def run_backup_drill(

@@ -16,7 +16,6 @@ from typing import Any, Final, Protocol
 from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.lab.drill.adoption.hosts import wait_for
 from holdfast.lab.drill.cdc.checks import Change
 from holdfast.lab.drill.errors import FaultInjectionError
@@ -24,8 +23,8 @@ from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.programs import build_user_arguments, run_program
-from holdfast.system.account import resolve_os_user
-from holdfast.system.files import make_directory
+from holdfast.system.account import OsUser
+from holdfast.system.files import make_directory, write_durably
 
 RECEIVER_SLOT: Final = "receiver"
 SUBSCRIBER_SLOT: Final = "subscriber"
@@ -47,12 +46,14 @@ class ExternalConsumer(Protocol):
 class Consumers:
     """All consumers. They reconnect by themselves, and the drill never tells them about a failover."""
 
-    def __init__(self, cluster: LocalCluster, directory: Path, external: Sequence[ExternalConsumer]) -> None:
+    def __init__(
+        self, dsn: str, bin_dir: Path, user: OsUser | None, directory: Path, external: Sequence[ExternalConsumer]
+    ) -> None:
         self._external = external
         self.slots = (RECEIVER_SLOT, SUBSCRIBER_SLOT, *(consumer.slot for consumer in external))
-        self._source_dsn = cluster.write_dsn
-        self._user = resolve_os_user(cluster.file.os_user)
-        self._installation = find_installation(Path(cluster.file.postgresql.path), directory / "postgresql")
+        self._source_dsn = dsn
+        self._user = user
+        self._installation = find_installation(bin_dir, directory / "postgresql")
         self._home = directory / "consumers"
         self._subscriber_dsn = make_conninfo(host=str(self._home), port=5432, user="postgres", dbname="postgres")
         self.subscriber: asyncio.subprocess.Process | None = None
@@ -74,6 +75,9 @@ class Consumers:
     async def start(self) -> None:
         """Start the consumers, which create their slots through the proxy."""
         make_directory(self._home, self._user)
+        if ca_file := conninfo_to_dict(self._source_dsn).get("sslrootcert"):  # their user may be unable to read it
+            write_durably(self._home / "ca.crt", await asyncio.to_thread(Path(str(ca_file)).read_text), self._user)
+            self._source_dsn = make_conninfo(self._source_dsn, sslrootcert=str(self._home / "ca.crt"))
         initdb = ["initdb", "--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", "data"]
         result = await run_program(self._installation, initdb, self._user, working_dir=self._home)
         if result.status != 0:
@@ -125,12 +129,14 @@ class Consumers:
 
 
 @contextlib.asynccontextmanager
-async def open_consumers(cluster: LocalCluster, external: Sequence[ExternalConsumer]) -> AsyncIterator[Consumers]:
+async def open_consumers(
+    dsn: str, bin_dir: Path, user: OsUser | None, external: Sequence[ExternalConsumer] = ()
+) -> AsyncIterator[Consumers]:
     """Yield running consumers of the table ``changes``. Stop them and remove their files afterwards."""
     directory = Path(tempfile.mkdtemp(prefix="holdfast-cdc-"))
     try:
         await asyncio.to_thread(directory.chmod, 0o755)  # they may run as another user
-        consumers = Consumers(cluster, directory, external)
+        consumers = Consumers(dsn, bin_dir, user, directory, external)
         try:
             await consumers.start()
             yield consumers

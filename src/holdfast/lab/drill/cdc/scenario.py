@@ -10,6 +10,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import psycopg
@@ -27,6 +28,7 @@ from holdfast.lab.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Con
 from holdfast.lab.drill.errors import FaultInjectionError
 from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.lab.drill.standalone import DrillDefinition
+from holdfast.system.account import resolve_os_user
 from holdfast.system.tasks import cancel_and_wait
 
 MAX_STALL_REPORT_MS: Final = 5000
@@ -75,7 +77,8 @@ async def run_cdc_drill(report: Callable[[str], None], external: Sequence[Extern
         await fetch(cluster.write_dsn, "CREATE TABLE changes (writer int, number int, PRIMARY KEY (writer, number))")
         await fetch(cluster.write_dsn, "CREATE PUBLICATION changes FOR TABLE changes")
         report("starting pg_recvlogical and a subscriber, both through the proxy")
-        async with open_consumers(cluster, external) as consumers:
+        user = resolve_os_user(cluster.file.os_user)
+        async with open_consumers(cluster.write_dsn, Path(cluster.file.postgresql.path), user, external) as consumers:
             try:
                 return await _Scenario(cluster, consumers, report).run()
             except FaultInjectionError as error:

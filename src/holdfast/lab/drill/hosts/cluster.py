@@ -143,8 +143,10 @@ class HostCluster(ClusterClient):
         self.copy_files(host)
         return host
 
-    async def holdfast(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Run a command with the operator's configuration, whatever its exit status."""
+    async def holdfast(
+        self, *arguments: str, stdin: str = "", environment: Mapping[str, str] | None = None
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a command with the operator's configuration, whatever its exit status. Cancellation kills it."""
         process = await asyncio.create_subprocess_exec(
             *_COMMAND,
             *arguments,
@@ -152,9 +154,13 @@ class HostCluster(ClusterClient):
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             cwd=self.bed.root,  # a process in this directory ends with the test bed
-            env={**os.environ, "HOLDFAST_CONFIG": str(self.config_file)},
+            env={**os.environ, "HOLDFAST_CONFIG": str(self.config_file), **(environment or {})},
         )
-        output, errors = await process.communicate(stdin.encode())
+        try:
+            output, errors = await process.communicate(stdin.encode())
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
         return subprocess.CompletedProcess(arguments, await process.wait(), output.decode(), errors.decode())
 
     async def sql(self, query: str, node: str | None = None) -> list[tuple[Any, ...]]:

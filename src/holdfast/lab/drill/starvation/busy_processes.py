@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from holdfast.lab.drill.hosts.cleanup import list_cgroups
 from holdfast.lab.drill.hosts.cluster import HostCluster
+from holdfast.lab.drill.hosts.host import Host
 from holdfast.lab.drill.overload.cpu_affinity import pin_process
 from holdfast.system.procfs import read_kernel_file
 
@@ -22,10 +23,10 @@ def get_starved_cpu() -> int:
 
 
 @contextlib.contextmanager
-def starve_hosts(cluster: HostCluster) -> Iterator[list[int]]:
-    """Confine the hosts to one CPU, and run the busy processes there during the block. Provide their PIDs."""
+def starve_hosts(cluster: HostCluster, hosts: Sequence[Host] = ()) -> Iterator[list[int]]:
+    """Confine ``hosts``, or all, to one CPU, where the busy processes run during the block. Provide their PIDs."""
     cpus = [get_starved_cpu()]
-    for host in cluster.hosts.values():
+    for host in hosts or cluster.hosts.values():
         for process in host.list_processes():
             pin_process(process.pid, cpus)
     with contextlib.ExitStack() as stack:
@@ -37,7 +38,7 @@ def starve_hosts(cluster: HostCluster) -> Iterator[list[int]]:
             stack.callback(busy.kill)
             pin_process(busy.pid, cpus)
             for cgroup in filter(os.path.exists, list_cgroups(cluster.bed.root)):
-                (cgroup / str(busy.pid)).mkdir()
+                (cgroup / str(busy.pid)).mkdir(exist_ok=True)
                 (cgroup / str(busy.pid) / "cgroup.procs").write_text(str(busy.pid))
             pids.append(busy.pid)
         yield pids

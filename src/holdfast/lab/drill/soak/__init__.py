@@ -1,0 +1,1 @@
+"""The drill ``soak``: overlapping faults and operations under every kind of load."""

@@ -1,0 +1,95 @@
+"""Injection and removal of the faults. Removing a fault repairs the host, never the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.lab.drill.hosts.host import Host
+from holdfast.lab.drill.hosts.volumes import VOLUME_DIR, fill_volume, remove_ballast
+from holdfast.lab.drill.overload.cpu_affinity import get_available_cpus, pin_process
+from holdfast.lab.drill.soak.context import TIMEOUTS, SoakContext
+from holdfast.lab.drill.soak.schedule import Fault, ScheduledEvent
+from holdfast.lab.drill.starvation.busy_processes import starve_hosts
+
+
+async def inject_fault(context: SoakContext, event: ScheduledEvent) -> None:
+    """Inject a fault, and remove it after its duration. Raises `HoldfastError`."""
+    host = await context.find_host(event.target)
+    async with context.locks[host.name]:
+        context.report(f"{event.kind} of {host.name} begins")
+        if event.kind is Fault.CRASH:
+            await _crash(context, host)
+            return
+        async with _hold_fault(context, Fault(event.kind), host):
+            await asyncio.sleep(event.duration_s)
+    if event.kind is Fault.SNAPSHOT_ROLLBACK:
+        context.report(f"{host.name} has booted from its snapshot")
+        # The next rollback waits for this: a commit has two copies, so none survives the loss of both.
+        await context.wait_until_healthy()
+
+
+async def _crash(context: SoakContext, host: Host) -> None:
+    while True:
+        with contextlib.suppress(HostEnvironmentError):  # another fault has stopped the server
+            await context.cluster.kill_postgres(host.name)
+            return
+        await asyncio.sleep(TIMEOUTS.soak_retry_interval_s)
+
+
+@contextlib.asynccontextmanager
+async def _hold_fault(context: SoakContext, fault: Fault, host: Host) -> AsyncIterator[None]:
+    volume = host.path(VOLUME_DIR)
+    match fault:
+        case Fault.FREEZE:
+            frozen = await asyncio.to_thread(host.freeze)
+            yield
+            frozen.thaw()
+        case Fault.PARTITION:
+            await asyncio.to_thread(host.disconnect)
+            yield
+            await asyncio.to_thread(host.restore_network)
+        case Fault.POWER_LOSS:
+            await asyncio.to_thread(host.power_off)
+            yield
+            await asyncio.to_thread(host.power_on)
+        case Fault.FULL_DISK:
+            await asyncio.to_thread(fill_volume, volume)
+            yield
+            await asyncio.to_thread(remove_ballast, volume)
+        case Fault.CPU_STARVATION:
+            with starve_hosts(context.cluster, [host]):
+                yield
+            await asyncio.to_thread(_unpin, host)
+        case _:
+            snapshot = host.path("/var/snapshot")
+            snapshot.mkdir(exist_ok=True)
+            # Unlike `take_snapshot`, this is also consistent during a rewind or a clone.
+            frozen = await asyncio.to_thread(host.freeze)
+            await asyncio.to_thread(_replace_files, volume, snapshot)
+            frozen.thaw()
+            yield
+            await asyncio.to_thread(host.power_off)
+            await asyncio.to_thread(_replace_files, snapshot, volume)
+            await asyncio.to_thread(host.power_on)
+
+
+def _unpin(host: Host) -> None:
+    for process in host.list_processes():
+        pin_process(process.pid, get_available_cpus())
+
+
+def _replace_files(source: Path, target: Path) -> None:
+    """Copy a volume, except for the journal."""
+    for path in target.iterdir():
+        if not path.is_dir():
+            path.unlink()
+        elif path.name != "log":
+            shutil.rmtree(path)
+    paths = [path for path in source.iterdir() if path.name != "log"]
+    subprocess.run(["cp", "--archive", *paths, target], check=True)
