@@ -20,10 +20,10 @@ from tests.support.project_files import ROOT
 
 
 @asynccontextmanager
-async def region_pair(**options: Any) -> AsyncIterator[tuple[LocalCluster, LocalCluster]]:
+async def region_pair(nodes: int = 3, **options: Any) -> AsyncIterator[tuple[LocalCluster, LocalCluster]]:
     """Yield the healthy regions ``main`` and ``dr``, and remove them. ``options`` go to `temporary_cluster`."""
     next_window()
-    async with temporary_cluster(nodes=3, progress=print, **options) as home, open_standby_region(home) as standby:
+    async with temporary_cluster(nodes=nodes, progress=print, **options) as home, open_standby_region(home) as standby:
         await wait_until_healthy(home)
         await add_region(home, standby, print)
         await standby.wait_until_proxy_ready()

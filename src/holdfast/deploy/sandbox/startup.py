@@ -159,6 +159,7 @@ async def temporary_cluster(
     backup: Mapping[str, JsonValue] | None = None,
     with_proxy: bool = True,
     major: int | None = None,
+    witness: bool = False,
 ) -> AsyncIterator[LocalCluster]:
     """Yield a running cluster, then remove its processes and files unless `LocalCluster.detach` was called.
 
@@ -170,8 +171,9 @@ async def temporary_cluster(
     layout = ClusterLayout.from_directory(root)
     try:
         cluster = LocalCluster.create(
-            root, nodes=nodes, temporary=True, parameters=parameters, tls=tls, backup=backup, major=major
-        )
+            root, nodes=nodes, temporary=True, parameters=parameters, tls=tls, backup=backup, major=major,
+            witness=witness,
+        )  # fmt: skip
     except BaseException:
         if directory is None:
             remove_cluster(layout)
