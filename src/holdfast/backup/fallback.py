@@ -53,7 +53,8 @@ class ArchiveFallback:
         self._installed: set[str] = set()
         """The segments that were written since the server last streamed, except those that it has replayed."""
         self._report = ArchiveFallbackReport(FallbackState.READY)
-        self._progress_ms = 0
+        self._progress_ms = monotonic_ms()
+        self._checked_ms: int | None = None
 
     def extend_report(self, report: NodeReport) -> NodeReport:
         if self._find_region() is None:
@@ -64,9 +65,10 @@ class ArchiveFallback:
         elif own.state is FallbackState.READY:
             own = replace(own, state=FallbackState.CATCHING_UP)
         is_overdue = monotonic_ms() - self._progress_ms >= self._timeouts.archive_stall_timeout_ms
-        if own.state is FallbackState.CATCHING_UP and is_overdue:
+        if is_overdue and (own.error is None or own.is_absent):  # the result of the previous check is outdated
             own = replace(own, state=FallbackState.UNAVAILABLE, error="the repository or the server makes no progress")
-        return replace(report, archive_fallback=own)
+        age_ms = None if self._checked_ms is None else monotonic_ms() - self._checked_ms
+        return replace(report, archive_fallback=replace(own, check_age_ms=age_ms))
 
     async def run(self) -> None:
         next_check_ms = 0
@@ -74,7 +76,8 @@ class ArchiveFallback:
             region = self._find_region()
             is_streaming = self._is_streaming()
             has_more = False
-            self._progress_ms = monotonic_ms()
+            started_ms = monotonic_ms()
+            self._progress_ms = started_ms
             if region is None or is_streaming:
                 self._installed.clear()
                 self._report = self._report if self._report.error else replace(self._report, state=FallbackState.READY)
@@ -82,9 +85,10 @@ class ArchiveFallback:
                 next_check_ms = monotonic_ms() + 1000 * FALLBACK_CHECK_INTERVAL_S * is_streaming
                 try:
                     async with asyncio.timeout(ARCHIVE_BATCH_TIMEOUT_S):
-                        has_more = await self._run_once(region)
+                        has_more = await self._run_once(region, started_ms)
                 except (HoldfastError, OSError) as error:
                     self._report = ArchiveFallbackReport(FallbackState.UNAVAILABLE, error=str(error) or "timed out")
+                    self._checked_ms = started_ms
             await asyncio.sleep(0 if has_more else 2 * self._timeouts.heartbeat_interval_ms / 1000)
 
     def _find_region(self) -> Region | None:
@@ -101,7 +105,7 @@ class ArchiveFallback:
     def _is_needed(self) -> bool:
         return self._find_region() is not None and not self._is_streaming()
 
-    async def _run_once(self, region: Region) -> bool:
+    async def _run_once(self, region: Region, started_ms: int) -> bool:
         """Check the archive and, unless the server streams, replay one batch. Return whether there may be more."""
         is_stale = self._report.error is not None and self._is_streaming()  # it may have been recreated
         if self._repository is None or is_stale or self._repository.record.cluster.cluster_id != region.peer_id:
@@ -120,14 +124,15 @@ class ArchiveFallback:
         if count := await self._install(self._repository, archive, numbers):
             self._report = catching_up
             await self._wait_for_replay()
-        if count == len(numbers) or not self._is_needed():
+        if count or not self._is_needed():
             return count > 0
-        if (first + count) * size < (archived_lsn or 0):
+        if first * size < (archived_lsn or 0):
             raise BackupError(
-                f"WAL segment {archive.get_segment_name(first + count)} is missing from the archive of {region.peer}. "
+                f"WAL segment {archive.get_segment_name(first)} is missing from the archive of {region.peer}. "
                 "If its primary has removed the segment too, run `holdfast region rejoin`"
             )
         self._report = ArchiveFallbackReport(FallbackState.EXHAUSTED, archived_lsn)
+        self._checked_ms = started_ms
         return False
 
     async def _read_archive(self, repository: Repository) -> Archive:

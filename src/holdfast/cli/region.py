@@ -115,6 +115,7 @@ def switchover(**options: Any) -> None:
     default=RegionCommandTimeouts.fencing_timeout_s, help="Time after which that command counts as failed.",
 )  # fmt: skip
 @click.option("--force", is_flag=True, help="Promote even if the other region has a primary or cannot be fenced.")
+@click.option("--skip-archive", is_flag=True, help="Lose the commits that are only in the other region's archive.")
 @_change_options
 def promote(**options: Any) -> None:
     """Promote the selected standby region after the loss of the other one. Commits that it lacks are lost.

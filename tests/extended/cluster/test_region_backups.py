@@ -12,6 +12,7 @@ from holdfast.change.region.operations import promote_region, rejoin_region, swi
 from holdfast.cluster.cdc.operations import read_slots
 from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.deploy.sandbox import prerequisites
 from holdfast.deploy.sandbox.cluster import LocalCluster
@@ -117,7 +118,10 @@ async def test_promotion_includes_the_archived_wal_and_a_rejoin_excludes_the_res
             await run_json(home, "backup", "mark", "discarded")
             away = archive.rename(archive.with_name("away"))
         await wait_for_report(standby, relay, lambda r: bool(r.archive_fallback and r.archive_fallback.error))
-        await promote_region(standby, print, force=True)
+        with pytest.raises(HoldfastError, match="--skip-archive"):
+            await promote_region(standby, print, force=True)
+        assert (await read_cluster_state(home)).leader is not None
+        await promote_region(standby, print, force=True, skip_archive=True)
     away.rename(archive)
     await rejoin_region(home, print)
     await wait_for_report(home, str((await read_cluster_state(home)).relay), is_finished)

@@ -15,12 +15,11 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.types import Progress
 from holdfast.api.requests import build_requester_headers
 from holdfast.change.region.preflight import find_refusals
-from holdfast.change.region.rules import find_unlisted_clones
+from holdfast.change.region.rules import find_archive_blocker, find_unlisted_clones
 from holdfast.change.region.types import RegionResult, RegionView
 from holdfast.cluster.cdc.types import SLOTS_PATH, SlotsReport
 from holdfast.cluster.ops.cluster_config import read_config
 from holdfast.core.config.timeouts import RegionCommandTimeouts, Timeouts
-from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
@@ -186,7 +185,8 @@ async def _check_switchover(cluster: ClusterClient, old: RegionView, *, force: b
 
 async def promote_region(
     cluster: ClusterClient, progress: Progress, *, fencing_command: str | None = None,
-    fencing_timeout_s: float = _TIMEOUTS.fencing_timeout_s, force: bool = False, dry_run: bool = False,
+    fencing_timeout_s: float = _TIMEOUTS.fencing_timeout_s, force: bool = False, skip_archive: bool = False,
+    dry_run: bool = False,
 ) -> RegionResult:  # fmt: skip
     """Fence the other region, and promote the selected one. ``fencing_command`` is run with ``sh -c``."""
     own, region, other = await read_regions(cluster)
@@ -201,12 +201,16 @@ async def promote_region(
             )
         steps = await _send(cluster, own, RegionRequest(RegionOperation.PROMOTE, dry_run=True, fencing="planned"))
         progress(f"expected loss: {f'{health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
+        skipped = f"commits that are only in the archive of {region.peer} are lost"
+        warnings = (skipped,) if skip_archive else _check_archive(own, region.peer)
         fencing = await _fence(cluster, region, other, progress, fencing_command, fencing_timeout_s, force, dry_run)
         fields["fencing"] = fencing
         if dry_run:
-            return RegionResult(f"{own.name} can be promoted.", (), (f"fence {region.peer}: {fencing}", *steps), fields)
+            steps = f"fence {region.peer}: {fencing}", *steps
+            return RegionResult(f"{own.name} can be promoted.", warnings, steps, fields)
         started_s = time.monotonic()
-        await _wait_for_archive(cluster, own, progress)
+        if not skip_archive:
+            warnings = await _wait_for_archive(cluster, own, region.peer, progress)
         await _send(cluster, own, RegionRequest(RegionOperation.PROMOTE, fencing=fencing))
     elif other is not None and other.term > own.term:
         raise HoldfastError(f"{own.name} has been replaced by {other.name}; {_STATUS_HINT}")
@@ -220,7 +224,7 @@ async def promote_region(
         f"{own.name} is the primary region, {promotion_ms} ms after {start}. Send the clients to its proxies. "
         f"When {region.peer} returns, see `holdfast region status`."
     )
-    warnings = (f"{region.peer} was not fenced: keep all clients away from it",) if fencing == "forced" else ()
+    warnings += (f"{region.peer} was not fenced: keep all clients away from it",) if fencing == "forced" else ()
     return RegionResult(message, warnings, fields={**fields, "promotion_ms": promotion_ms})
 
 
@@ -257,20 +261,44 @@ async def _fence(
     return "forced" if command is None else "fencing command"
 
 
-async def _wait_for_archive(cluster: ClusterClient, own: RegionView, progress: Progress) -> None:
-    """Wait until the relay has replayed the other region's archive. It reports a stall itself, after a timeout."""
-    relay = own.state.relay or ""
-    is_announced = False
-    while relay in own.urls and (view := await _observe(cluster, [own.urls[relay]])) is not None:
-        report = view.reports[relay]
-        if report.streaming or (fallback := report.archive_fallback) is None:
-            return
-        if fallback.state is not FallbackState.CATCHING_UP:
-            progress(f"{relay}: {view.describe_node(relay)}")
-            return
-        if not is_announced:
-            progress(f"waiting until {relay} has replayed the archive, which can reduce the loss")
-            is_announced = True
+def _check_archive(view: RegionView, peer: str) -> tuple[str, ...]:
+    """Raise if the relay is known to be unable to read the archive. Return a warning if it has found none."""
+    relay = view.reports.get(view.state.relay or "")
+    fallback = None if relay is None else relay.archive_fallback
+    if fallback is None or fallback.error is None:
+        return ()
+    if not fallback.is_absent:
+        raise _build_archive_refusal(view.name, peer, fallback.error)
+    return (f"no archived WAL is replayed, because the repository has no backups of {peer}",)
+
+
+def _build_archive_refusal(name: str, peer: str, reason: str) -> HoldfastError:
+    return HoldfastError(
+        f"cannot promote: the archive of {peer} may have commits that {name} lacks ({reason}). "
+        "Correct that and run the command again, or give --skip-archive to lose those commits"
+    )
+
+
+async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, progress: Progress) -> tuple[str, ...]:
+    """Wait until the region has all WAL that is in the archive now, and return warnings. Raise if that stalls."""
+    started_s = time.monotonic()
+    changed_s = started_s
+    seen = set[tuple[str, int | None]]()
+    previous = None
+    while True:
+        elapsed_ms = (time.monotonic() - started_s) * 1000  # before the request, so that its duration does not count
+        view = await _observe(cluster, own.urls.values()) or RegionView(own.state, {}, {})
+        if (blocker := find_archive_blocker(view, elapsed_ms)) is None:
+            return _check_archive(view, peer)
+        if blocker != previous:
+            progress(f"waiting for the archived WAL, which can reduce the loss: {blocker}")
+        previous = blocker
+        positions = {(name, report.replay_lsn) for name, report in view.reports.items()}
+        if not (positions <= seen or view.is_streaming):  # a region that was not fenced can stream indefinitely
+            changed_s = time.monotonic()
+        seen |= positions
+        if time.monotonic() > changed_s + _TIMEOUTS.archive_timeout_ms / 1000:
+            raise _build_archive_refusal(own.name, peer, blocker)
         await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
 
 

@@ -699,6 +699,8 @@ class RegionCommandTimeouts:
     """Time without a change in any node after which a command stops waiting."""
     fence_timeout_ms: ClassVar[int] = 15_000
     """The same, while the other region stops its primary."""
+    archive_timeout_ms: ClassVar[int] = 30_000
+    """The same, while the relay replays the archive before a promotion. A dead stream takes 5 s of it to end."""
     fencing_timeout_s: ClassVar[int] = 60
     """Default time for a fencing command."""
     kill_timeout_ms: ClassVar[int] = 2000
