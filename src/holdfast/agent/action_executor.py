@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from typing import ClassVar
@@ -82,6 +82,7 @@ class ActionExecutor(Coordinator):
         self._promoting: tuple[int, int] | None = None
         """The epoch of the last promotion request, and ``_start_count`` at that time."""
         self.is_remote_hold_pending: Callable[[], bool] = bool  # replaced by the HA loop
+        self.find_demotion_blocker: Callable[[], Awaitable[str | None]] | None = None  # set by the HA loop
         self.rebuilding = False
         self.bootstrapping = False
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
@@ -143,10 +144,17 @@ class ActionExecutor(Coordinator):
         return self._start_job(action, work(), rebuilding=True)
 
     async def _read_end_of_wal(self, action: a.ReadEndOfWal, rule: str, o: Observation) -> bool:
-        async def work() -> None:
-            self._observer.local_wal_end = await self._server.find_end_of_wal()
+        return self._start_job(action, self._inspect_stopped_server(rule, o), rebuilding=False)
 
-        return self._start_job(action, work(), rebuilding=False)
+    async def _inspect_stopped_server(self, rule: str, o: Observation) -> None:
+        """Find the end of WAL and, in a region switchover, check the logical slots, which can no longer change."""
+        state = o.cluster_state
+        is_switching = state is not None and state.is_region_switchover and state.leader == o.member
+        blocker = await self.find_demotion_blocker() if is_switching and self.find_demotion_blocker else None
+        if blocker is not None:
+            self._event_log.record("region.switchover_aborted", o.promised_epoch, rule, reason=blocker)
+        self._observer.may_demote = is_switching and blocker is None
+        self._observer.local_wal_end = await self._server.find_end_of_wal()
 
     async def _rewind(self, action: a.Rewind, rule: str, o: Observation) -> bool:
         source = self._find_upstream(action.source)
@@ -309,7 +317,7 @@ class ActionExecutor(Coordinator):
             await self._server.terminate_logical_walsenders()
             await self._server.stop_writing(self._timeouts.switchover_stop_timeout_ms, report)
             self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=False)
-            self._observer.local_wal_end = await self._server.find_end_of_wal()
+            await self._inspect_stopped_server(rule, o)
 
         return self._start_job(action, work(), rebuilding=False)
 

@@ -83,6 +83,7 @@ class Observer:
     timeouts: Timeouts
     thresholds: Thresholds = field(default_factory=Thresholds)
     local_wal_end: WalPosition | None = None
+    may_demote: bool = False
     barrier_lsn: Lsn | None = None
     wal_verifier: WalVerifier = field(default_factory=WalVerifier)
     _slowdown: int = 1
@@ -178,6 +179,7 @@ class Observer:
             server=poll.server,
             rebuilding=poll.rebuilding,
             stopped_end_of_wal=self.local_wal_end,
+            may_demote=self.may_demote,
             stopped_ms=self._stopped_ms,
             seen_alive=self._seen_alive,
             unresponsive_since_ms=self._unresponsive_since_ms,

@@ -88,6 +88,10 @@ class ClusterControl:
         self._last_observation = last_observation
         self.list_slots_not_ready: Callable[[str], Awaitable[list[str]]] | None = None
         """Describes the logical slots that a switchover to a node would lose. The slot service sets it."""
+        self.list_logical_slots: Callable[[], Awaitable[list[str]]] | None = None
+        """Names the logical slots, even of a stopped server. It can raise `HoldfastError` and `OSError`."""
+        self._accepted_slots: list[str] = []
+        """The slots that the last region switchover may lose. If the agent restarts, that switchover is aborted."""
         self.list_unlogged_tables: Callable[[], Awaitable[list[str]]] | None = None
         """Names the relations that a promotion would empty. It can raise `PostgresError`."""
         self.start_game_day: Callable[[dict[str, Any], Requester | None], Awaitable[tuple[bool, str]]] | None = None
@@ -300,14 +304,7 @@ class ClusterControl:
         if o.node not in state.data_nodes:
             return False, f"{o.node} is not a node of the cluster: send the request to the agent of a node"
         if request.operation is RegionOperation.SWITCHOVER:
-            node, message = region_requests.select_switchover_node(o, None)
-            if node is None or state.region is None:
-                return False, message
-            if refusal := await self._check_unlogged(force=request.force):
-                return False, refusal
-            if request.dry_run:
-                return True, "\n".join((message, *region_requests.describe_switchover_steps(o, state.region.peer)))
-            return await self.switchover(None, region_requests.select_switchover_node, region=state.region)
+            return await self._switch_regions(o, request)
         try:
             change, message = region_requests.plan_request(o, state, request)
             if change is None or request.dry_run:
@@ -322,6 +319,32 @@ class ClusterControl:
         self._record(change.event, change.state.epoch, timestamp, **change.detail)
         self._dcs_cache.update_cluster_state(change.state, revision)
         return True, message
+
+    async def _switch_regions(self, o: Observation, request: RegionRequest) -> tuple[bool, str]:
+        node, message = region_requests.select_switchover_node(o, None)
+        if node is None or o.region is None:
+            return False, message
+        try:
+            slots = await self.list_logical_slots() if self.list_logical_slots else []
+        except (HoldfastError, OSError) as error:
+            return False, f"could not check the logical slots: {error}. Try again"
+        if slots and not request.force:
+            return False, f"{region_requests.describe_slot_loss(slots)}. Drop them, or use --force to lose them"
+        if refusal := await self._check_unlogged(force=request.force):
+            return False, refusal
+        if request.dry_run:
+            return True, "\n".join((message, *region_requests.describe_switchover_steps(o, o.region.peer)))
+        self._accepted_slots = slots
+        return await self.switchover(None, region_requests.select_switchover_node, region=o.region)
+
+    async def find_demotion_blocker(self) -> str | None:
+        """Return why the stopped primary must not complete a region switchover, or None."""
+        try:
+            slots = await self.list_logical_slots() if self.list_logical_slots else []
+        except (HoldfastError, OSError) as error:
+            return f"could not check the logical slots: {error}"
+        unaccepted = [name for name in slots if name not in self._accepted_slots]
+        return region_requests.describe_slot_loss(unaccepted) if unaccepted else None
 
     def policy(self) -> Policy:
         return self._dcs_cache.policy

@@ -260,6 +260,7 @@ def _create_slot_service(
     restart = partial(configuration.restarts.request, "standby")
     service = cdc.SlotService(agent, instance, client, lambda: agent.observation, report, restart)
     agent.control.list_slots_not_ready = service.list_not_ready
+    agent.control.list_logical_slots = service.list_names
     return service
 
 

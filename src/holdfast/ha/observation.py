@@ -96,6 +96,8 @@ class Observation:
     """Newest cluster state version stored on local disk."""
     rebuilding: bool = False
     stopped_end_of_wal: WalPosition | None = None
+    may_demote: bool = True
+    """False if the stopped server may have a logical slot whose loss in a region switchover was not accepted."""
     stopped_ms: int | None = None
     """Time since which the local server is known to be stopped."""
     seen_alive: bool = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, Region
@@ -127,6 +128,10 @@ def select_switchover_node(o: Observation, requested: str | None) -> tuple[str |
     return o.node, f"region {peer} streams {max(0, lag_bytes)} bytes behind"
 
 
+def describe_slot_loss(names: Iterable[str]) -> str:
+    return f"logical slots do not move to the other region ({', '.join(names)})"
+
+
 def describe_switchover_steps(o: Observation, peer: str) -> tuple[str, ...]:
     """Return the steps of a region switchover, for a dry run."""
     return (
@@ -135,5 +140,5 @@ def describe_switchover_steps(o: Observation, peer: str) -> tuple[str, ...]:
         f"3. {o.node} shuts down, and this region records that it is the standby region",
         f"4. region {peer} promotes its relay once that has the shutdown checkpoint",
         f"5. the held clients continue in {peer}, and this region follows it without a rewind",
-        f"If {peer} stops responding before step 3, {o.node} restarts and remains the primary.",
+        f"If {peer} stops responding or a logical slot is created before step 3, {o.node} restarts as the primary.",
     )

@@ -203,6 +203,8 @@ def has_all_wal(o: Observation, successor: NodeReport) -> bool:
 
 def _complete_switchover(o: Observation) -> tuple[Action, ...]:
     state = _require_cluster_state(o)
+    if state.is_region_switchover and not o.may_demote:
+        return (StartPostgres(standby=False),)
     if state.is_region_switchover and (demotion := build_demotion(o, state)) is not None:
         return (demotion,)
     if state.switchover_target == o.node and not state.is_region_switchover:  # a planned restart

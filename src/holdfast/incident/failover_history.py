@@ -297,6 +297,7 @@ _FAILOVER_TEMPLATES = {
     "region.promoted": "chose {candidate} to take over from region {peer} in epoch {epoch}, {promotion}{requested_by}",
     "region.last_commit": "was promoted with the commits that the other region made until {committed_at}",
     "region.switchover_started": "was asked to switch over to region {peer}{requested_by}",
+    "region.switchover_aborted": "aborted the region switchover: {reason}",
     "region.demoted": "made this region the standby of region {peer}",
     "region.fenced": "fenced this region in favor of region {peer}{requested_by}",
     "election.joined": "joined the election for epoch {epoch}; its WAL ends at {position} on timeline {timeline}",

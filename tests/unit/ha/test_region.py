@@ -208,6 +208,11 @@ def test_primary_restarts_if_it_cannot_demote_its_region_in_time() -> None:
     assert decide(o).actions == (a.StartPostgres(standby=False),)
 
 
+def test_primary_restarts_at_once_if_a_demotion_would_lose_a_slot() -> None:
+    o = stopped(FINAL, SWITCHING, remote=view(DR), peers={"n2": peer(N2, position=FINAL)}, may_demote=False)
+    assert decide(o).actions == (a.StartPostgres(standby=False),)
+
+
 def test_failover_or_cancellation_ends_a_region_switchover() -> None:
     assert not SWITCHING.open_epoch().is_region_switchover
     assert not SWITCHING.with_switchover_target(None).is_region_switchover

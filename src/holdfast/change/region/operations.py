@@ -29,6 +29,7 @@ from holdfast.core.model.region import REGION_PATH, RegionOperation, RegionRepor
 from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import ABSENT_REVISION
+from holdfast.ha.region_requests import describe_slot_loss
 from holdfast.incident.forensics.lost.loss_proof import find_failed_analyses
 from holdfast.incident.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 from holdfast.system.commands import run_command
@@ -176,7 +177,7 @@ async def _check_switchover(cluster: ClusterClient, old: RegionView, *, force: b
     warnings = [str(finding) for finding in old.reports[old.primary].findings if finding.code == UNLOGGED_TABLES]
     agent = cluster.client_for(old.urls[old.primary], cluster.auth_headers)
     if slots := (await agent.get(SLOTS_PATH, SlotsReport.from_json, Timeouts.slot_report_timeout_ms)).slots:
-        problem = f"logical slots do not move to the other region ({', '.join(slot.name for slot in slots)})"
+        problem = describe_slot_loss(slot.name for slot in slots)
         if not force:
             raise HoldfastError(f"cannot switch over: {problem}. Drop them, or give --force")
         warnings.append(f"{problem}: their consumers must start again from a new snapshot")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import struct
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -19,6 +20,8 @@ from holdfast.postgres.session import SuperuserSession
 from holdfast.system.files import make_directory, sync_directory, write_durably
 
 _MARKER_FILE: Final = "holdfast.json"
+_STATE_FIELDS: Final = struct.Struct("=80xII")
+"""The database and the persistency in a slot's state file, after its header and name (``ReplicationSlotOnDisk``)."""
 _SLOTS_QUERY: Final = """
 SELECT s.slot_name, s.database, s.plugin, s.confirmed_flush_lsn::text, s.restart_lsn::text,
        s.catalog_xmin::text::bigint, s.two_phase, s.temporary, s.wal_status IS NOT DISTINCT FROM 'lost',
@@ -64,6 +67,21 @@ def list_marked(layout: InstanceLayout) -> list[str]:
     with contextlib.suppress(OSError):
         return sorted(path.parent.name for path in (layout.data_dir / "pg_replslot").glob(f"*/{_MARKER_FILE}"))
     return []
+
+
+def list_persistent(layout: InstanceLayout) -> list[str]:
+    """Return the names of the logical slots that survive a restart. The server may be stopped. The call blocks."""
+    names = []
+    for directory in sorted((layout.data_dir / "pg_replslot").iterdir()):
+        if directory.suffix:  # a slot that is being created or dropped
+            continue
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            if len(state := (directory / "state").read_bytes()) < _STATE_FIELDS.size:
+                raise OSError(f"{directory}/state is truncated")
+            database, persistency = _STATE_FIELDS.unpack_from(state)
+            if database != 0 and persistency == 0:
+                names.append(directory.name)
+    return names
 
 
 def has_segment(layout: InstanceLayout, lsn: int, segment_bytes: int) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 import structlog
@@ -13,7 +14,7 @@ from aiohttp import web
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.cluster.cdc import rules
 from holdfast.cluster.cdc.primary import PrimarySlots
-from holdfast.cluster.cdc.queries import SlotStore, is_logical, list_marked
+from holdfast.cluster.cdc.queries import SlotStore, is_logical, list_marked, list_persistent
 from holdfast.cluster.cdc.standby import StandbySlots
 from holdfast.cluster.cdc.types import SLOTS_PATH, SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
 from holdfast.core.config.timeouts import Timeouts
@@ -190,6 +191,10 @@ class SlotService:
                             await store.drop(slot.name)
         except (HoldfastError, OSError) as error:
             log.warning("slots.not_checked", error=str(error) or "timed out")
+
+    async def list_names(self) -> list[str]:
+        """Name the slots of the running or stopped server. Raises `HoldfastError` and `OSError`."""
+        return await self._instance.run_disk_io("slot names", partial(list_persistent, self._instance.layout))
 
     async def list_not_ready(self, node: str) -> list[str]:
         """Describe the slots that a switchover to ``node`` would lose."""

@@ -118,7 +118,7 @@ class RegionRequest(StrictRecord):
     fencing: str = ""
     """For ``promote``, how the other region was fenced, or ``forced``. It is required, and is recorded."""
     force: bool = False
-    """For ``switchover``, the contents of unlogged tables may be lost."""
+    """For ``switchover``, the existing logical slots and the contents of unlogged tables may be lost."""
 
 
 def build_standby_state(

@@ -16,6 +16,7 @@ import pytest
 
 from holdfast.api.requests import send_request
 from holdfast.change.region import operations
+from holdfast.cluster.cdc.operations import read_slots
 from holdfast.cluster.ops.cluster_config import change_config, read_config
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
@@ -26,6 +27,7 @@ from holdfast.deploy.sandbox.companion import open_standby_region
 from holdfast.deploy.sandbox.startup import temporary_cluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
+from tests.support.e2e.scenarios import wait_for_state
 from tests.support.ports import next_window
 
 pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(600)]
@@ -99,6 +101,37 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
     assert "Stop the services of main" in (await operations.remove_region(home, print)).message
     with pytest.raises(HoldfastError, match="cluster main already exists, with a copy of dr that may have diverged"):
         await operations.add_region(standby, home, print)
+
+
+async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(unpaired: Pair) -> None:
+    home, standby = unpaired
+    await operations.add_region(home, standby, print)
+    create = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput', %s)"
+    for name, force in (("first", False), ("second", True)):
+        async with await connect(await home.direct_dsn(await current_leader(home))) as session:
+            await session.execute(create, ("temporary", True))
+            await session.execute("BEGIN")  # delays the shutdown
+            switchover = asyncio.create_task(operations.switch_regions(home, print, force=force))
+            await wait_for_state(home, lambda state: state.is_region_switchover)
+            await session.execute(create, (name, False))
+        with pytest.raises(HoldfastError, match="aborted, and main remains primary"):
+            await switchover
+        await wait_until_healthy(home)
+        await wait_until_healthy(standby)
+        reasons = [event.detail["reason"] for event in await home.events() if event.kind == "region.switchover_aborted"]
+        assert reasons[-1] == f"logical slots do not move to the other region ({name})"
+        while (await read_slots(home)).list_not_ready():  # noqa: ASYNC110  # the standbys restart to copy the slot
+            await asyncio.sleep(0.1)
+        await wait_until_healthy(home)
+
+    view, _, _ = await operations.read_regions(home)
+    for dry_run in (True, False):
+        with pytest.raises(HoldfastError, match=r"cannot switch over: logical slots .*\(first, second\)"):
+            await operations.switch_regions(home, print, dry_run=dry_run)
+        with pytest.raises(HoldfastError, match=r"refused: logical slots .*\(first, second\)"):
+            await operations._send(home, view, RegionRequest(RegionOperation.SWITCHOVER, dry_run))
+    await operations.switch_regions(home, print, force=True)
+    assert [gap.name for gap in (await read_slots(standby)).gaps] == ["first", "second"]
 
 
 async def test_promotion_needs_fencing_and_rejoin_counts_lost_transactions(unpaired: Pair, tmp_path: Path) -> None:
