@@ -35,8 +35,8 @@ from holdfast.incident.forensics.lost.operations import drop_duplicate_reports, 
 from holdfast.system.commands import run_command
 
 _TIMEOUTS = RegionCommandTimeouts()
-_MAX_ATTEMPTS = 10
-"""Attempts of a request that conflicts with another change of the cluster state."""
+_TRANSIENT_REFUSALS = ("changed during the request", "too few nodes", "no promotable node", "the relay of region")
+"""Parts of the refusals that a concurrent change or an outdated report of another agent can cause."""
 _STATUS_HINT = "see `holdfast region status`"
 
 
@@ -396,10 +396,13 @@ async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest
     name = max(view.urls, key=lambda name: (needs_checkpoint or view.reports[name].dcs_connected, name == leader))
     agent = cluster.client_for(view.urls[name], cluster.auth_headers | build_requester_headers())
     timeout_ms = _TIMEOUTS.progress_timeout_ms if needs_checkpoint else _TIMEOUTS.request_timeout_ms
+    deadline_s = None
     try:
-        for _ in range(_MAX_ATTEMPTS):
+        while True:
             reply = await agent.submit(REGION_PATH, json.loads(request.to_json()), timeout_ms)
-            if "changed during the request" not in reply.message:
+            deadline_s = deadline_s or time.monotonic() + _TIMEOUTS.refusal_timeout_ms / 1000
+            is_transient = not reply.ok and any(part in reply.message for part in _TRANSIENT_REFUSALS)
+            if not is_transient or time.monotonic() > deadline_s:
                 break
             await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
     except AgentUnavailableError as error:

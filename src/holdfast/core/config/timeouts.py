@@ -692,6 +692,8 @@ class RegionCommandTimeouts:
     poll_interval_ms: ClassVar[int] = 100
     poll_timeout_ms: ClassVar[int] = 3000
     request_timeout_ms: ClassVar[int] = 30_000
+    refusal_timeout_ms: ClassVar[int] = 5000
+    """Time for which a refused request is repeated. A node's state takes two polls to reach the other region."""
     connect_timeout_s: ClassVar[int] = 10
     start_timeout_ms: ClassVar[int] = 60_000
     """Time for which ``add`` waits for the new region's etcd and agents."""

@@ -17,9 +17,10 @@ from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import RegionReport
+from holdfast.ha.region import find_promotion_blocker
 from holdfast.proxy.routing.agent_token import AgentToken
 from tests.support.ha.builders import N1, N2, make_state, report
-from tests.unit.ha.test_region import DEMOTED, DR, HOME, NODES, PROMOTED, remote_report, with_region
+from tests.unit.ha.test_region import DEMOTED, DR, HOME, NODES, PROMOTED, relay, remote_report, with_region
 
 
 class FakeCluster:
@@ -34,6 +35,7 @@ class FakeCluster:
         self.states = {f"{url}{name}": state for url, state in (("own/", own), ("http://", other)) for name in NODES}
         self.without_etcd: set[str] = set()
         self.requests: list[tuple[str, str]] = []
+        self.refusals: list[str | None] = []
 
     def api_url(self, name: str) -> str:
         return f"own/{name}"
@@ -51,6 +53,8 @@ class FakeCluster:
 
         async def submit(path: str, body: dict[str, Any], timeout_ms: int) -> SimpleNamespace:
             self.requests.append((url, body["operation"]))
+            if self.refusals:
+                return SimpleNamespace(ok=False, message=self.refusals.pop())
             return SimpleNamespace(ok=True, message="done")
 
         return SimpleNamespace(get=get, fetch_report=fetch_report, submit=submit)
@@ -84,6 +88,13 @@ async def test_promotion_avoids_a_relay_that_cannot_reach_etcd() -> None:
     cluster.without_etcd.add("own/n1")
     await operations.promote_region(cluster, ignore, force=True, dry_run=True)
     assert cluster.requests == [("own/n2", "promote")]
+
+
+async def test_refusal_for_too_few_nodes_is_repeated_because_it_can_be_outdated() -> None:
+    cluster = connect(DR, None)
+    cluster.refusals.append(find_promotion_blocker(relay(peers={}), DR))
+    await operations.promote_region(cluster, ignore, force=True, dry_run=True)
+    assert len(cluster.requests) == 2
 
 
 @pytest.mark.parametrize("term", [2, 4])
