@@ -27,7 +27,7 @@ from holdfast.deploy.sandbox.companion import open_standby_region
 from holdfast.deploy.sandbox.startup import temporary_cluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
-from tests.support.e2e.scenarios import wait_for_state
+from tests.support.e2e.scenarios import wait_for_report, wait_for_state
 from tests.support.ports import next_window
 
 pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(600)]
@@ -106,9 +106,10 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
 async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(unpaired: Pair) -> None:
     home, standby = unpaired
     await operations.add_region(home, standby, print)
+    leader = await current_leader(home)
     create = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput', %s)"
     for name, force in (("first", False), ("second", True)):
-        async with await connect(await home.direct_dsn(await current_leader(home))) as session:
+        async with await connect(await home.direct_dsn(leader)) as session:
             await session.execute(create, ("temporary", True))
             await session.execute("BEGIN")  # delays the shutdown
             switchover = asyncio.create_task(operations.switch_regions(home, print, force=force))
@@ -116,6 +117,7 @@ async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(un
             await session.execute(create, (name, False))
         with pytest.raises(HoldfastError, match="aborted, and main remains primary"):
             await switchover
+        await wait_for_report(home, leader, lambda report: report.observed_state == "writable")
         await wait_until_healthy(home)
         await wait_until_healthy(standby)
         reasons = [event.detail["reason"] for event in await home.events() if event.kind == "region.switchover_aborted"]

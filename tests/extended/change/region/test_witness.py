@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.api.requests import send_request
 from holdfast.change.region.operations import promote_region, read_regions, rejoin_region, switch_regions
 from holdfast.change.region.rules import choose_next_step
 from holdfast.deploy.sandbox.cluster import LocalCluster
@@ -20,13 +21,17 @@ pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(400)]
 async def check_witness(cluster: LocalCluster) -> None:
     await wait_until_healthy(cluster)
     assert (await read_cluster_state(cluster)).witnesses == ("w1",)
-    await wait_for_report(cluster, "w1", lambda report: report.alarm is None and report.dcs_connected)
+    report = (await cluster.fetch_required_reports("w1"))["w1"]
+    assert report is not None
+    assert (report.alarm, report.dcs_connected) == (None, True)
     await run_json(cluster, "status")
 
 
 async def test_witness_of_a_standby_region_opens_no_epoch_and_votes_after_a_switchover() -> None:
     async with region_pair(nodes=2, witness=True, tls=True) as (home, standby):
         await switch_regions(home, print, dry_run=True)  # the agents' reports of each other may precede the last clone
+        for region in (home, standby):  # two nodes need this to accept writes after a failover
+            await send_request(region, "/policy", {"durability": "degrading"})
         await query(home, "CREATE TABLE notes AS SELECT 1 AS id")
         await check_witness(standby)
 
@@ -47,7 +52,7 @@ async def test_witness_of_a_standby_region_opens_no_epoch_and_votes_after_a_swit
         leader = before.committed.leader.node
         async with frozen(process_of(standby, leader)):  # the other node has a majority only with the witness
             postmaster(standby, leader).kill()
-            await wait_for_state(standby, lambda state: state.epoch > before.epoch)
+            await wait_for_state(standby, lambda state: state.leader is not None and state.leader.node != leader)
         await wait_until_healthy(standby)
         await query(standby, "INSERT INTO notes VALUES (3)")
         after = await read_cluster_state(standby)
