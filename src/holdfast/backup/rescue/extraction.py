@@ -287,7 +287,8 @@ class Extraction:
         space = self._workspace
         assert base is not None
 
-        def is_zeroed(path: Path) -> bool:
+        def is_zeroed(name: str) -> bool:
+            path = Path(name)
             match = _MAIN_FORK.fullmatch(f"{path.parent.name}/{path.name}")
             if match and int(match[2]) in base.bulk_files.get(int(match[1]), ()) and int(match[2]) not in filenodes:
                 return True

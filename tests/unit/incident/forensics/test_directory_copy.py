@@ -7,11 +7,12 @@ import os
 import stat
 import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from holdfast.incident.forensics.lost.salvage import directory_copy
-from holdfast.incident.forensics.lost.salvage.directory_copy import copy_tree
+from holdfast.incident.forensics.lost.salvage.directory_copy import copy_tree, find_change_ns
 from holdfast.system.files import supports_reflink
 from holdfast.system.threads import run_in_thread
 
@@ -95,3 +96,19 @@ async def test_run_in_thread_finishes_work_before_raising_cancellation() -> None
     with pytest.raises(asyncio.CancelledError):
         await task
     assert ended.is_set()
+
+
+def test_progress_examines_files_only_if_no_directory_has_changed(tmp_path: Path) -> None:
+    (tmp_path / "base").mkdir()
+    for number in range(100):
+        (tmp_path / "base" / str(number)).touch()
+    with mock.patch("os.lstat", wraps=os.lstat) as lstat:
+        known_ns = find_change_ns(tmp_path, 0)
+    assert known_ns > 0
+    assert lstat.call_count < 10
+    growing = tmp_path / "base" / "99"
+    while growing.stat().st_ctime_ns <= known_ns:
+        growing.write_bytes(b"x")
+    known_ns = find_change_ns(tmp_path, known_ns)
+    assert known_ns == growing.stat().st_ctime_ns
+    assert find_change_ns(tmp_path, known_ns) == known_ns

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
-import stat
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -12,7 +12,8 @@ from pathlib import Path
 from holdfast.system.files import try_reflink
 
 _CHUNK_BYTES = 8 * 1024 * 1024
-PathPredicate = Callable[[Path], bool]
+PathPredicate = Callable[[str], bool]
+"""Paths are strings, because building a `Path` costs more than the hard link that most files need."""
 
 
 async def copy_tree(
@@ -47,35 +48,37 @@ def _copy_directory(
     is_linked: PathPredicate,
     cancelled: threading.Event,
 ) -> None:
-    pending = [(source, target)]
+    pending = [(str(source), str(target))]
     while pending:
         source_dir, target_dir = pending.pop()
         for entry in os.scandir(source_dir):
             if cancelled.is_set():
                 return
-            if source_dir == source and entry.name in excluded:
+            if entry.name in excluded and source_dir == str(source):
                 continue
-            file_stat = entry.stat(follow_symlinks=False)
-            copy = target_dir / entry.name
-            if stat.S_ISLNK(file_stat.st_mode):
-                copy.symlink_to(os.readlink(entry.path))
-            elif stat.S_ISDIR(file_stat.st_mode):
-                copy.mkdir(mode=0o700)
-                _copy_ownership(copy, file_stat)
-                pending.append((Path(entry.path), copy))
-            elif stat.S_ISREG(file_stat.st_mode) and is_linked(Path(entry.path)):
+            copy = f"{target_dir}/{entry.name}"
+            if entry.is_symlink():
+                os.symlink(os.readlink(entry.path), copy)
+            elif entry.is_dir(follow_symlinks=False):
+                os.mkdir(copy, 0o700)
+                _copy_ownership(copy, entry.stat(follow_symlinks=False))
+                pending.append((entry.path, copy))
+            elif not entry.is_file(follow_symlinks=False):
+                continue
+            elif is_linked(entry.path):
                 os.link(entry.path, copy)
-            elif stat.S_ISREG(file_stat.st_mode):
-                if is_zeroed(Path(entry.path)):
-                    copy.touch(0o600, exist_ok=False)
+            else:
+                file_stat = entry.stat(follow_symlinks=False)
+                if is_zeroed(entry.path):
+                    Path(copy).touch(0o600, exist_ok=False)
                     os.truncate(copy, file_stat.st_size)
                 else:
-                    _copy_file(Path(entry.path), copy, cancelled)
+                    _copy_file(entry.path, copy, cancelled)
                 _copy_ownership(copy, file_stat)
 
 
-def _copy_file(source: Path, target: Path, cancelled: threading.Event) -> None:
-    with source.open("rb") as original, target.open("xb") as copy:
+def _copy_file(source: str, target: str, cancelled: threading.Event) -> None:
+    with open(source, "rb", buffering=0) as original, open(target, "xb", buffering=0) as copy:
         os.fchmod(copy.fileno(), 0o600)
         if try_reflink(original.fileno(), copy.fileno()):
             return
@@ -83,6 +86,26 @@ def _copy_file(source: Path, target: Path, cancelled: threading.Event) -> None:
             pass
 
 
-def _copy_ownership(copy: Path, file_stat: os.stat_result) -> None:
+def _copy_ownership(copy: str, file_stat: os.stat_result) -> None:
     if os.geteuid() == 0:
         os.chown(copy, file_stat.st_uid, file_stat.st_gid)
+
+
+def find_change_ns(root: Path, known_ns: int) -> int:
+    """Return the time of a change below ``root`` that is later than ``known_ns``, or else ``known_ns``.
+
+    Files are examined only if no directory has changed, which one does for each file of a running copy.
+    """
+    listing = [(directory, names) for directory, _, names in os.walk(root)]
+    newest_ns = _read_newest_ns(directory for directory, _ in listing)
+    if newest_ns <= known_ns:
+        newest_ns = _read_newest_ns(f"{directory}/{name}" for directory, names in listing for name in names)
+    return max(newest_ns, known_ns)
+
+
+def _read_newest_ns(paths: Iterable[str]) -> int:
+    newest_ns = 0
+    for path in paths:
+        with contextlib.suppress(OSError):
+            newest_ns = max(newest_ns, os.lstat(path).st_ctime_ns)
+    return newest_ns

@@ -17,7 +17,7 @@ import psycopg
 
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn
-from holdfast.incident.forensics.lost.salvage.directory_copy import PathPredicate, copy_tree
+from holdfast.incident.forensics.lost.salvage.directory_copy import PathPredicate, copy_tree, find_change_ns
 from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
@@ -66,6 +66,7 @@ class IsolatedCopy:
         self._copied_lsn = Lsn(0)
         self._replayed_lsn = Lsn(0)
         self._opened_segment = ""
+        self._changed_ns = 0
         self._is_ready = False
 
     async def create(self, redo: Lsn, limit: Lsn, *, may_share: bool) -> None:
@@ -86,8 +87,8 @@ class IsolatedCopy:
         has_reflinks = await run_in_thread(supports_reflink, source / "PG_VERSION", self._work_dir / "probe")
         shares = may_share and not has_reflinks and await run_in_thread(self._supports_hard_links)
 
-        def is_linked(path: Path) -> bool:
-            return shares and _RELATION_FILE.fullmatch(str(path).removeprefix(f"{source}/")) is not None
+        def is_linked(path: str) -> bool:
+            return shares and _RELATION_FILE.fullmatch(path.removeprefix(f"{source}/")) is not None
 
         if not has_reflinks:
             await run_in_thread(self._require_free_space, is_linked)
@@ -162,16 +163,8 @@ class IsolatedCopy:
                     path = descriptor.readlink()
                     if path.parent.name == "pg_wal":
                         self._opened_segment = max(self._opened_segment, path.name)
-        return self._opened_segment, self._read_last_change_ns()
-
-    def _read_last_change_ns(self) -> int:
-        """Return the time at which a file of the copy last changed, or 0 if it has none."""
-        newest_ns = 0
-        for directory, _, names in os.walk(self._work_dir):
-            for name in names:
-                with contextlib.suppress(OSError):
-                    newest_ns = max(newest_ns, Path(directory, name).lstat().st_ctime_ns)
-        return newest_ns
+        self._changed_ns = find_change_ns(self._work_dir, self._changed_ns)
+        return self._opened_segment, self._changed_ns
 
     def _prepare(self) -> None:
         user = self._instance.user
@@ -260,6 +253,6 @@ def _measure_copy_size(directory: Path, is_linked: PathPredicate) -> int:
                 continue
             if entry.is_dir(follow_symlinks=is_tablespace):
                 pending.append(Path(entry.path))
-            elif not is_linked(Path(entry.path)):
+            elif not is_linked(entry.path):
                 total += entry.stat(follow_symlinks=False).st_blocks * 512
     return total
