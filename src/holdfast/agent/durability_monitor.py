@@ -37,12 +37,11 @@ class DurabilityMonitor:
         recorded: set[tuple[int, str, str]] = set()
         epoch = first_number = 0
         for number in itertools.count(1):
-            sleep = pacing.tick if self._check.has_outdated_scans else pacing.pause
-            await sleep(self._timeouts.durability_check_interval_ms)
+            is_scan_due = await self._pause() or number % _CHECKS_PER_FUNCTION_SCAN == 0
             if not pacing.is_idle():
                 self._check.outdate_scans()
             try:
-                findings = await self._check.inspect(scan_functions=number % _CHECKS_PER_FUNCTION_SCAN == 0)
+                findings = await self._check.inspect(scan_functions=is_scan_due)
             except (HoldfastError, OSError) as error:
                 log.debug("could not inspect durability settings", error=str(error))
                 continue
@@ -52,9 +51,26 @@ class DurabilityMonitor:
                 first_number = number
             current = {(epoch, f.code, f.message) for f in findings if f.code in WEAKENING_CODES}
             if epoch > 1 and number - first_number < _CHECKS_AFTER_PROMOTION:
+                if self._check.has_new_databases:
+                    first_number += 1  # the period must outlast the first scan of every database
                 state = self._agent.control.cluster_state
                 previous = range(max(1, epoch - (REGION_COUNT if state and state.region else 1)), epoch)
                 current |= {(e, f.code, f.message) for e in previous for f in findings if f.code == UNLOGGED_TABLES}
             for affected, code, message in sorted(current - recorded):
                 self._event_log.record("durability.weakened", affected, code=code, reason=message)
             recorded = current
+
+    async def _pause(self) -> bool:
+        """Wait for the next check, and return whether it has to scan a database.
+
+        Rescanning hundreds of databases takes many minutes, so an idle agent omits the checks between those scans.
+        """
+        interval_ms = self._timeouts.durability_check_interval_ms
+        if self._check.has_new_databases:
+            await pacing.tick(interval_ms)
+        elif self._check.has_outdated_scans:
+            await pacing.pause(interval_ms, _CHECKS_PER_FUNCTION_SCAN * interval_ms)
+            return pacing.is_idle()
+        else:
+            await pacing.pause(interval_ms)
+        return False

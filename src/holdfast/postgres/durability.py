@@ -72,6 +72,8 @@ class DurabilityCheck:
         self._by_database: dict[str, list[Finding]] = {}
         """Findings about functions and tables; the database that was scanned longest ago comes first."""
         self._current_scans: set[str] = set()
+        self.has_new_databases = False
+        """True while this primary has databases that it has never scanned. Each check scans one of them."""
 
     @property
     def has_outdated_scans(self) -> bool:
@@ -97,6 +99,7 @@ class DurabilityCheck:
         external_names = await self._commit_waits.pop_external_names()
         if standby:  # the primary reports what is in the catalogs
             self._by_database.clear()
+            self.has_new_databases = False
             return findings
         # The HA loop usually undoes a change before a check sees it, but the server log has it.
         findings += [
@@ -172,6 +175,7 @@ class DurabilityCheck:
         names = {name for (name,) in await self._instance.get_session("durability").fetch(_DATABASES_QUERY)}
         known = {name: current for name, current in self._by_database.items() if name in names}
         self._by_database = known
+        self.has_new_databases = len(names) > len(known) + 1
         if not names or (names == known.keys() and not rescan):
             return
         database = min(names - known.keys(), default=None) or next(iter(known))

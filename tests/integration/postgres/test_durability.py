@@ -125,3 +125,13 @@ async def test_pg_receivewal_under_name_of_synchronous_standby_raises_alarm(lab:
     finally:
         receiver.kill()
         await receiver.wait()
+
+
+@pytest.mark.extended
+async def test_databases_count_as_new_until_the_last_one_is_scanned(lab: Lab) -> None:
+    primary = await lab.primary()
+    await lab.execute("a", "CREATE DATABASE earlier")
+    await lab.execute("a", "CREATE UNLOGGED TABLE t ()")
+    for expected in ((0, True), (1, False), (1, False)):
+        findings = await primary.durability.inspect(scan_functions=False)
+        assert (len(findings), primary.durability.has_new_databases) == expected
