@@ -182,6 +182,22 @@ async def test_catalog_rows_read_for_a_migration_do_not_grow_with_the_schema(
     assert 0 < large < small + 150
 
 
+@pytest.mark.extended
+async def test_first_read_of_a_large_catalog_is_not_abandoned(
+    pooled: Cluster, shared_primary: Server, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delays = [inspection.build_statement("select where pg_sleep(11) is null")]
+
+    def build_slow(*statements: bytes) -> bytes:
+        return inspection.build_transaction(*statements, delays.pop() if delays else b"")
+
+    install(shared_primary, SETTER)
+    monkeypatch.setattr(catalog_queries, "build_transaction", build_slow)
+    assert await fetch(await connect(), "select 1") == 1
+    assert not delays
+    assert get_catalog(pooled).has_hazards
+
+
 HARMLESS = "create function enter() returns text return '';"
 REPLACE = ENTER.replace("create", "create or replace")
 # Definitions, a change that creates no relation or routine, and a statement that sets my.tenant after it.

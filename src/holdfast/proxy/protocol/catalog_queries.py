@@ -19,7 +19,8 @@ OID_MAX: Final = 2**32 - 1
 _SETTINGS: Final = b"".join(
     build_statement(f"SET LOCAL {assignment}")
     for assignment in (
-        "statement_timeout = '10s'",
+        # The first read grows with the schema. If it timed out, every later transaction would repeat it.
+        "statement_timeout = '5min'",
         "lock_timeout = '1s'",
         "search_path = pg_catalog, pg_temp",
         "client_encoding = SQL_ASCII",  # no conversion
