@@ -29,7 +29,7 @@ from rich.table import Table
 
 from holdfast.deploy.sandbox.servers import find_etcd
 from holdfast.lab.drill.hosts import namespaces
-from holdfast.lab.drill.hosts.cluster import host_cluster
+from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
 
 TARGET_RATIO = 0.3
 COMPONENTS = ("agents", "PostgreSQL", "etcd", "proxies")
@@ -127,16 +127,20 @@ async def measure_checkouts(checkouts: Mapping[str, Path], seconds: float) -> di
     return dict(zip(checkouts, costs, strict=True))
 
 
+def find_host_processes(cluster: HostCluster) -> Processes:
+    finders = cluster.agent, cluster.postmaster, cluster.dcs_member, cluster.proxy
+    services = {}
+    for component, find in zip(COMPONENTS, finders, strict=True):
+        for node in cluster.nodes:
+            if (handle := find(node)) is None:
+                raise SystemExit(f"could not find the process of {component} on {node}")
+            services[psutil.Process(handle.pid)] = component
+    return services
+
+
 async def measure_hosts(seconds: float) -> dict[str, IdleCost]:
     async with host_cluster(progress=report_progress) as cluster:
-        finders = cluster.agent, cluster.postmaster, cluster.dcs_member, cluster.proxy
-        services = {}
-        for component, find in zip(COMPONENTS, finders, strict=True):
-            for node in cluster.nodes:
-                if (handle := find(node)) is None:
-                    raise SystemExit(f"could not find the process of {component} on {node}")
-                services[psutil.Process(handle.pid)] = component
-        return {"current": await measure(services, seconds)}
+        return {"current": await measure(find_host_processes(cluster), seconds)}
 
 
 def print_results(costs: Mapping[str, IdleCost], ratios: Mapping[str, float]) -> None:
