@@ -2,6 +2,7 @@
 
 import uuid
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from pydantic import BaseModel, Field, ValidationError
@@ -64,7 +65,11 @@ def customer_of(request: Request) -> str:
     return request.headers.get("x-customer", "anonymous")
 
 
-async def check_out(request: Request) -> Response:
+async def place_now(customer: str, key: str, items: list[tuple[int, int]]) -> dict[str, Any]:
+    return await place_order(customer, key, items, key=key if enabled("idempotency_keys") else None, scope=customer)
+
+
+async def check_out(request: Request, place: Callable[..., Awaitable[dict[str, Any]]] = place_now) -> Response:
     context = current_request.get()  # The middleware has validated the key and removed its quotation marks.
     customer = customer_of(request)
     key = context and context.key
@@ -81,12 +86,12 @@ async def check_out(request: Request) -> Response:
     items = sorted(quantities.items()) if enabled("ordered_locks") else list(quantities.items())
 
     async with related_products(items[0][0]) as related:
-        done = await place_order.run(
-            customer, key, items, key=key if enabled("idempotency_keys") else None, scope=customer
-        )
+        result = await place(customer, key, items)
+    if "code" in result:  # a rejection that `order_queue` has stored under the key
+        raise HTTPException(409, result["code"])
     # Recommendations go in a header, because a repeated request must get the same body.
     links = ", ".join(f"</products/{product_id}>; rel=related" for product_id in related)
-    return JSONResponse(done.value, 202, {"Link": links} if links else None)
+    return JSONResponse(result, 202, {"Link": links} if links else None)
 
 
 @browsing_db.query()

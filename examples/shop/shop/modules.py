@@ -14,6 +14,7 @@ from typing import Any
 MODULES = (
     "pools",
     "catalogue",
+    "order_queue",  # If there is a queue, its /checkout must be matched first.
     "checkout",
     # Transactions
     "inventory",
@@ -39,6 +40,11 @@ MODULES = (
     "presence",
     "dispatch",
     "positions",
+    #
+    # Operation
+    "releases",
+    "activity",
+    "resolver",
     #
 )
 

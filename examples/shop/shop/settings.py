@@ -40,6 +40,12 @@ SWITCHES = {
     "offer_timeout": "An offer that is not confirmed in time goes to another courier.",
     "coalesced_positions": "Only the latest position of each courier is written, once per second.",
     #
+    # Operation
+    "order_queue": "An order that the database cannot take waits at SHOP_QUEUE_URL, if that is set.",
+    "gradual_release": "New code gets a growing share of the customers, and is withdrawn if it fails or is slow.",
+    "safe_retention": "An expired partition is detached concurrently, and locked while it is archived and dropped.",
+    "stale_addresses": "Connections use the last known addresses while DNS does not answer.",
+    #
 }
 """Name and effect of each protection. All are on unless `SHOP_DISABLED` lists them."""
 DATABASE_HINT = "List the proxies, as in postgresql://shop@proxy1:6432,proxy2:6432/shop."
@@ -52,6 +58,7 @@ class Settings:
     name: str
     database_url: str
     cache_url: str
+    queue_url: str
     provider_urls: tuple[str, ...]
     recommendations_url: str
     secret: str
@@ -77,6 +84,7 @@ def read_settings() -> Settings:
         name=variable("SHOP_NAME", "shop"),
         database_url=variable("SHOP_DATABASE_URL", ""),
         cache_url=variable("SHOP_CACHE_URL", "redis://127.0.0.1:6379/0"),
+        queue_url=variable("SHOP_QUEUE_URL", ""),
         provider_urls=_split(variable("SHOP_PROVIDER_URLS", "")),
         recommendations_url=variable("SHOP_RECOMMENDATIONS_URL", ""),
         secret=variable("SHOP_SECRET", ""),

@@ -4,8 +4,10 @@ import asyncio
 import signal
 
 from holdfast_client.worker import run_worker
+from shop import order_queue
 from shop.context import http, queue
 from shop.modules import collect
+from shop.resolver import remember_addresses
 from shop.settings import enabled, require
 
 SLOTS = {"payments": 10, "bulk": 8, "images": 2}
@@ -20,8 +22,13 @@ async def work() -> None:
     async with queue.open_async(), http(), asyncio.TaskGroup() as group:
         for signum in (signal.SIGINT, signal.SIGTERM):  # Not earlier: the wait for a first connection ignores `stop`.
             asyncio.get_running_loop().add_signal_handler(signum, stop.set)
+        resolver = group.create_task(remember_addresses())
+        group.create_task(stop.wait()).add_done_callback(lambda _: resolver.cancel())
+        if order_queue.is_active:
+            group.create_task(order_queue.work(stop))
         if not enabled("queue_isolation"):
             await queue.run_worker_async(concurrency=sum(SLOTS.values()), fetch_job_polling_interval=POLL_INTERVAL_S)
+            stop.set()
             return
         for name, slots in SLOTS.items():
             group.create_task(
