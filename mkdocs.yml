@@ -115,6 +115,7 @@ nav:
       - client/failure-modes/caches.md
       - client/failure-modes/database.md
       - client/failure-modes/jobs.md
+      - client/failure-modes/operation.md
       - client/failure-modes/overload.md
       - client/failure-modes/realtime.md
   - Concepts:

@@ -6,6 +6,7 @@ import contextlib
 import secrets
 import signal
 from collections.abc import AsyncIterator, Iterable
+from typing import Any
 
 from holdfast.deploy.sandbox.ports import iter_free_ports
 from holdfast.deploy.sandbox.processes import ProcessHandle
@@ -47,3 +48,15 @@ async def suspended(pids: Iterable[int]) -> AsyncIterator[None]:
 
 async def list_walsenders(shop: Deployment, primary: str) -> list[int]:
     return [pid for (pid,) in await shop.query("SELECT pid FROM pg_stat_replication", node=primary)]
+
+
+async def wait_for_rows(shop: Deployment, node: str | None, description: str, statement: str) -> list[Any]:
+    """Repeat a query until it returns rows, and return them. For ``node``, see `Deployment.query`."""
+    rows: list[Any] = []
+
+    async def has_rows() -> bool:
+        rows[:] = await shop.query(statement, node=node)
+        return bool(rows)
+
+    await wait_for(has_rows, description)
+    return rows

@@ -42,9 +42,10 @@ from shop_drills.spawner import Spawner, open_spawner
 PROXIES: Final = ("proxy1", "proxy2")
 APPS: Final = ("app1", "app2")
 PROVIDERS: Final = ("provider1", "provider2")
-_SERVICES: Final = ("valkey", *PROVIDERS, "recommendations")
+_SERVICES: Final = ("valkey", "queue", *PROVIDERS, "recommendations")
 _LISTENERS: Final = (*_SERVICES, *APPS, "nginx1", "nginx2", "proxy2", "proxy2-read", "proxy2-api")
 _POLICY_FILE: Final = Path(__file__).parents[1] / "deploy" / "policy.json"
+QUEUE_CONFIG: Final = _POLICY_FILE.with_name("queue.conf")
 _TIMEOUT_S: Final = 90
 
 
@@ -63,7 +64,7 @@ async def wait_for(condition: Callable[[], Awaitable[bool]], description: str, t
 class Deployment:
     """The processes of the shop and the faults that apply to them. Failures raise `FaultInjectionError`.
 
-    The components are ``app1``, ``app2``, ``nginx1``, ``nginx2``, ``valkey``, ``provider1``, ``provider2``,
+    The components are ``app1``, ``app2``, ``nginx1``, ``nginx2``, ``valkey``, ``queue``, ``provider1``, ``provider2``,
     ``recommendations``, ``worker1`` (and any other number), ``proxy1`` and ``proxy2``. None restarts by itself, whereas
     an agent restarts its PostgreSQL server.
     """
@@ -93,7 +94,7 @@ class Deployment:
         return f"{LOOPBACK}:{self.ports[name]}"
 
     def url(self, name: str) -> str:
-        return f"redis://{self._address(name)}/0" if name == "valkey" else f"http://{self._address(name)}"
+        return f"redis://{self._address(name)}/0" if name in ("valkey", "queue") else f"http://{self._address(name)}"
 
     def pid(self, name: str) -> int:
         return self._processes[name].pid
@@ -119,6 +120,7 @@ class Deployment:
         return {
             "SHOP_DATABASE_URL": self.dsn,
             "SHOP_CACHE_URL": self.url("valkey"),
+            "SHOP_QUEUE_URL": self.url("queue") if "queue" in self.components else "",
             "SHOP_PROVIDER_URLS": ",".join(map(self.url, PROVIDERS)),
             **({"SHOP_RECOMMENDATIONS_URL": self.url("recommendations")} if has_recommendations else {}),
             "SHOP_SECRET": self._secret,
@@ -163,7 +165,7 @@ class Deployment:
             if (process := ProcessHandle.from_pid(pid)) is not None:
                 self._processes[name] = process
         for name in missing:
-            if command is None:
+            if command is None or name in APPS:
                 await self._wait_until_ready(name)
 
     def _prepare(self, name: str) -> list[str]:
@@ -177,6 +179,8 @@ class Deployment:
             return ["-m", "holdfast.cli", "proxy", "--config", str(self._configure_proxy(name))]
         if name == "valkey":
             return [_find_server("valkey"), "--bind", LOOPBACK, "--port", port, "--save", ""]
+        if name == "queue":
+            return [_find_server("valkey"), str(QUEUE_CONFIG), "--bind", LOOPBACK, "--port", port]
         if name in _SERVICES:
             return ["-m", "shop.providers", "--port", port, "--ledger", str(self.directory / f"{name}.ledger")]
         from shop_drills.nginx import render

@@ -143,7 +143,7 @@ class Trial:
             headers={"Idempotency-Key": key, "X-Customer": customer or f"customer-{key}", **(headers or {})},
             **options,
         )
-        if reply.ok:
+        if reply.ok and "status_url" not in reply.json():  # a queued order has no ID yet
             self.acknowledged.add(str(reply.json()["order_id"]))
         return reply
 

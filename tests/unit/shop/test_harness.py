@@ -71,7 +71,9 @@ async def test_generator_starts_requests_before_earlier_ones_end_and_counts_from
 def test_every_drill_turns_off_existing_switches_and_has_a_scenario_of_its_own() -> None:
     drills = load_drills().values()
     assert [drill.name for drill in drills if not drill.switches or not set(drill.switches) <= SWITCHES.keys()] == []
-    assert len({drill.scenario for drill in drills}) == len(drills)
+    scenarios = [drill.scenario for drill in drills]
+    shared = {drill.name for drill in drills if scenarios.count(drill.scenario) > 1}
+    assert shared == {"shop-edge-loss", "shop-dns-loss"}  # the two faults of G15
 
 
 def test_missing_example_is_reported_with_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
