@@ -115,6 +115,11 @@ def fill_volume(mount_point: Path) -> int:
     return written
 
 
+def resize_small_volume(mount_point: Path, size_bytes: int) -> None:
+    """Change the size of a tmpfs. Raises `FaultInjectionError` if its files need more."""
+    _run("mount", "--options-mode=ignore", "-o", f"remount,size={size_bytes}", str(mount_point))
+
+
 def is_full(mount_point: Path) -> bool:
     probe = mount_point / "probe"
     try:

@@ -54,7 +54,7 @@ async def check_copies(context: SoakContext, primary: str, known: Mapping[str, s
 
     await context.repeat("backup", "mark", "end")
     ((lsn,),) = await cluster.sql("SELECT pg_current_wal_flush_lsn()::text", primary)
-    has_replayed = f"SELECT WHERE NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= '{lsn}'"
+    has_replayed = f"SELECT 1 WHERE NOT pg_is_in_recovery() OR pg_last_wal_replay_lsn() >= '{lsn}'"
     for node in cluster.nodes:
         await wait_for(partial(cluster.sql, has_replayed, node), f"{node} to replay the WAL")
         compare(node, await _read_contents(partial(cluster.superuser_dsn, node)))

@@ -11,11 +11,13 @@ from pathlib import Path
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.lab.drill.hosts.host import Host
-from holdfast.lab.drill.hosts.volumes import VOLUME_DIR, fill_volume, remove_ballast
+from holdfast.lab.drill.hosts.volumes import VOLUME_DIR, fill_volume, remove_ballast, resize_small_volume
 from holdfast.lab.drill.overload.cpu_affinity import get_available_cpus, pin_process
 from holdfast.lab.drill.soak.context import TIMEOUTS, SoakContext
 from holdfast.lab.drill.soak.schedule import Fault, ScheduledEvent
 from holdfast.lab.drill.starvation.busy_processes import starve_hosts
+
+_BALLAST_BYTES = 128 << 20
 
 
 async def inject_fault(context: SoakContext, event: ScheduledEvent) -> None:
@@ -59,9 +61,13 @@ async def _hold_fault(context: SoakContext, fault: Fault, host: Host) -> AsyncIt
             yield
             await asyncio.to_thread(host.power_on)
         case Fault.FULL_DISK:
+            # Filling gigabytes of memory could take minutes, and the fault would no longer overlap its group.
+            usage = shutil.disk_usage(volume)
+            await asyncio.to_thread(resize_small_volume, volume, usage.used + _BALLAST_BYTES)
             await asyncio.to_thread(fill_volume, volume)
             yield
             await asyncio.to_thread(remove_ballast, volume)
+            await asyncio.to_thread(resize_small_volume, volume, usage.total)
         case Fault.CPU_STARVATION:
             with starve_hosts(context.cluster, [host]):
                 yield

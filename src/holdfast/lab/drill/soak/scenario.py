@@ -126,7 +126,7 @@ class _Soak:
     async def _wait_until_idle(self) -> str:
         """Return the primary once the last transactions of the stopped clients have ended."""
         primary = await self._context.wait_until_healthy()
-        query = f"SELECT FROM pg_stat_activity WHERE usename = '{APP_USER}' AND backend_xid IS NOT NULL"
+        query = f"SELECT 1 FROM pg_stat_activity WHERE usename = '{APP_USER}' AND backend_xid IS NOT NULL"
 
         async def is_idle() -> bool:
             return not await self._cluster.sql(query, primary)
