@@ -211,6 +211,10 @@ class SessionHarness:
     def attach(self) -> None:
         """Give a server to the session if it waits for one; otherwise add one to the pool."""
         session = self.session
+        pool = session.pool
+        if pool is not None and self._get_admission_wait() is not None and pool.peek() is None:
+            # Another session releases a connection, as below, whether this one waits for it or for admission.
+            pool.open_count = min(pool.open_count, pool.limits.size - 1)
         if (session._wait_task is None and session._waiter is None) or self._get_admission_wait() is not None:
             self._new_pooled()
             return

@@ -155,6 +155,17 @@ REFUSED_IN_EITHER_LINE: list[Event] = [
     *_round(m.query("select 1")),
 ]
 """All server connections are lost, and admission is closed."""
+RELEASED_BEFORE_ADMISSION: list[Event] = [
+    ("queue_server_output", (m.fatal("57P01", "bye").encode(),)),
+    ("answer", (100,)),
+    ("close_admission", ()),
+    ("send", (m.query("select 1"), 0)),
+    ("exhaust_pool", ()),
+    ("attach", ()),
+    ("open_admission", ()),
+    ("answer", (100,)),
+]
+"""The pool is full, and the two paths wait for a connection and for admission in different orders."""
 ADMITTED_AFTER_LOST_RESET: list[Event] = [
     *_reset_and_lose(b"discard all"),
     ("close_admission", ()),
@@ -348,6 +359,7 @@ def test_fast_path_matches_general_path(pooling: str, tracking: bool) -> None:
     @example([("send", (m.query("select 1; set y = 2"), 0)), ("answer", (50,)), ("answer", (100,))])
     @example(MADE_BESIDE)
     @example(MADE_TWICE)
+    @example(RELEASED_BEFORE_ADMISSION)
     @example(ADMITTED_AFTER_LOST_RESET)
     @example(REFUSED_IN_EITHER_LINE)
     @example([("set_lease_valid", (False,)), ("send", (m.query("select 1"), 0)), ("answer", (100,)), ("cancel", ())])
