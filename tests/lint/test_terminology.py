@@ -66,9 +66,10 @@ _PREFILTER = re.compile(rf"\b(?:{'|'.join(RETIRED)})\b")
 _FIXED_NAMES = re.compile(
     r"""structlog\.processors|\bprocessors=|(["'`])(nobody|fork_lsn)\1|\}journal|var/log/journal|--link-journal"""
     r"""|PRAGMA journal_mode|"handover":null|"parity",|BatchSpanProcessor|add_span_processor|(?i:waiting.?room)"""
+    r"""|/createRoom|/rooms/|"room_id"|m\.room\.message"""
 )
-"""Names that cannot change: library APIs, an OS user, names in stored data, a former command under test, and the
-standard term for a queue of visitors."""
+"""Names that cannot change: library APIs, the Matrix API, an OS user, names in stored data, a former command under
+test, and the standard term for a queue of visitors."""
 _WORD_BOUNDARY = re.compile(r"_|(?<=[a-z])(?=[A-Z][a-z])")
 _QUESTION = re.compile(r"(What|Who|Whose|Whom|Whether|Which|How|Where|When|Why)\b")
 _GENERATED = re.compile(r"\.(png|lock)$|\.min\.|LICENSE|^released_formats")

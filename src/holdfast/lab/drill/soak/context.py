@@ -1,4 +1,4 @@
-"""What the faults, the operations and the checks of a run share."""
+"""The state that the faults, the operations and the checks of a run share."""
 
 from __future__ import annotations
 

@@ -91,7 +91,7 @@ def _unpin(host: Host) -> None:
 
 
 def _replace_files(source: Path, target: Path) -> None:
-    """Copy a volume, except for the journal."""
+    """Copy a volume, except for the services' log."""
     for path in target.iterdir():
         if not path.is_dir():
             path.unlink()

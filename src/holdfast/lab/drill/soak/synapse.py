@@ -43,29 +43,29 @@ class SynapseClient:
     def __init__(self, session: aiohttp.ClientSession, server: asyncio.subprocess.Process) -> None:
         self._session = session
         self._server = server
-        self._room = ""
+        self._chat_id = ""
         self.acknowledged: set[str] = set()
         """The IDs of the events that Synapse has accepted."""
 
     async def _request(self, method: str, path: str, body: object) -> Any:
         while self._server.returncode is None:
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                async with self._session.request(method, f"/_matrix/client/v3/{path}", json=body) as response:
+                async with self._session.request(method, f"/_matrix/client/v3{path}", json=body) as response:
                     return await response.json()
             await asyncio.sleep(_INTERVAL_S)
         raise FaultInjectionError(f"Synapse exited with status {self._server.returncode}: see synapse.log")
 
-    async def create_room(self) -> None:
+    async def register(self) -> None:
         account = {"password": secrets.token_hex(), "auth": {"type": "m.login.dummy"}}
-        registered = await self._request("POST", "register", account)
+        registered = await self._request("POST", "/register", account)
         self._session.headers["Authorization"] = f"Bearer {registered['access_token']}"
-        self._room = (await self._request("POST", "createRoom", {}))["room_id"]
+        self._chat_id = (await self._request("POST", "/createRoom", {}))["room_id"]
 
     async def run(self) -> None:
         """Send messages until cancelled. Raises `FaultInjectionError` if the server exits."""
         while True:
             number = len(self.acknowledged)
-            path = f"rooms/{self._room}/send/m.room.message/{number}"
+            path = f"/rooms/{self._chat_id}/send/m.room.message/{number}"
             sent = await self._request("PUT", path, {"msgtype": "m.text", "body": f"message {number}"})
             self.acknowledged.add(sent["event_id"])
             await asyncio.sleep(_INTERVAL_S)
@@ -86,7 +86,7 @@ async def open_synapse(dsn: str, directory: Path, log_path: Path) -> AsyncIterat
         ) as session:
             client = SynapseClient(session, server)
             async with asyncio.timeout(TIMEOUTS.soak_settle_timeout_s):
-                await client.create_room()
+                await client.register()
             yield client
     finally:
         with contextlib.suppress(ProcessLookupError):
