@@ -217,7 +217,8 @@ async def test_wal_segments_are_chowned_before_entering_pg_wal(lab: Lab, monkeyp
     original_chown = os.chown
     chowned_in_place: list[Path] = []
 
-    def chown(path: Path, uid: int, gid: int) -> None:
+    def chown(name: str | Path, uid: int, gid: int) -> None:
+        path = Path(name)
         if path.parent.name == "pg_wal" and path.suffix != ".history":
             chowned_in_place.append(path)
         original_chown(path, uid, gid)
