@@ -10,6 +10,7 @@ import ssl
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
+from typing import Any
 
 import psycopg
 import pytest
@@ -22,6 +23,7 @@ from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.proxy.endpoint.client_trust import ClientTrustCache
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.net.limits import CONCURRENT_CONNECTS_MAX, CONCURRENT_DIRECTORY_LOGINS_MAX
+from holdfast.proxy.net.tls import negotiate_server_tls
 from tests.integration.proxy.test_preamble import V1, load_balancer
 from tests.support.logins import BASE_DN, CompanyCa, needs_slapd, present
 from tests.support.proxy.cluster import Cluster, fetch, until
@@ -169,6 +171,20 @@ async def test_proxy_certificate_gives_only_the_mapped_roles(site: Site, logins:
     assert "server_tls_cert_file" in str(await logins.attempt(user="alice", **alice))
     assert not proxy.endpoints[EndpointKind.WRITE].route_cache.is_failing
     assert await logins.is_admitted()
+
+
+async def test_server_closes_before_the_startup_message(
+    site: Site, logins: Logins, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def negotiate_and_break(*arguments: Any) -> socket.socket:
+        sock = await negotiate_server_tls(*arguments)
+        socket.socket.shutdown(sock, socket.SHUT_WR)
+        return sock
+
+    monkeypatch.setattr("holdfast.proxy.pool.server_connection.negotiate_server_tls", negotiate_and_break)
+    site.configure(CERT_RULE)
+    await logins.start_proxy()
+    assert "server_tls_cert_file" in str(await logins.attempt(user="alice", **present(site.ca.issue(ALICE))))
 
 
 async def test_status_warns_before_the_proxy_certificate_expires(site: Site, logins: Logins) -> None:

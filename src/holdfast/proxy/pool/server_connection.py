@@ -354,9 +354,10 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
     async def login(self, parameters: dict[str, str], users: UserRegistry) -> None:
         """Log in. Raises `ServerUnavailableError` or `ServerRefusedError`."""
         options = f"{_KEEPALIVE_OPTIONS} {parameters.get('options', '')}"  # the client's take precedence
-        self.write(m.startup_message({**parameters, "options": options}))
         credentials = users.get_credentials(parameters)
+        # A write that fails closes the socket, after which it has no certificate.
         scram = ScramClient(secrets.token_urlsafe(18), get_channel_binding_data(self._transport))
+        self.write(m.startup_message({**parameters, "options": options}))
         while True:
             kind, body = await self._read_message(keep_notices=True)
             if kind == m.READY_FOR_QUERY:
