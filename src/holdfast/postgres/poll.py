@@ -26,6 +26,7 @@ _POLLING_APPLICATIONS = (APPLICATION_NAME, "holdfast_probe", "holdfast reads")
 _IS_CLIENT = f"backend_type = 'client backend' AND application_name NOT IN {_POLLING_APPLICATIONS}"
 # The CTE is evaluated first, so the evidence that replay has reached the end of WAL is older than the LSNs. The views
 # pg_stat_activity and pg_stat_replication are avoided: they wait for locks on pg_authid and pg_database.
+# A logical walsender need never return to its main wait, but releases commits only if it has a sync_priority.
 _POLL_QUERY = f"""
 WITH seen AS MATERIALIZED (
   SELECT pg_is_in_recovery() AS standby,
@@ -36,7 +37,8 @@ WITH seen AS MATERIALIZED (
          max(wait_event) FILTER (WHERE backend_type = 'walreceiver') AS walreceiver_waits_for,
          json_object_agg(pid, wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay', 'WalSenderMain'))
            FILTER (WHERE backend_type = 'checkpointer'
-                      OR pid IN (SELECT pid FROM pg_stat_get_wal_senders() WHERE state IN ('streaming', 'stopping')))
+                      OR pid IN (SELECT pid FROM pg_stat_get_wal_senders()
+                                  WHERE state IN ('streaming', 'stopping') AND (datid IS NULL OR sync_priority > 0)))
            AS releasers,
          bool_or(state IS DISTINCT FROM 'idle') FILTER (WHERE {_IS_CLIENT}) AS has_active_client,
          concat(count(*) FILTER (WHERE {_IS_CLIENT}), ' ', max(state_change) FILTER (WHERE {_IS_CLIENT})) AS clients

@@ -8,11 +8,12 @@ import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
+import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.agent.subscription_service import SubscriptionService
-from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.server_view import ServerStatus
@@ -20,7 +21,7 @@ from holdfast.postgres.server import Server
 from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.fixtures import installation, lab, template
-from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
+from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, new_incarnation
 
 __all__ = ["installation", "lab", "template"]
 pytestmark = pytest.mark.live
@@ -84,6 +85,33 @@ async def subscriber(lab: Lab) -> Subscriber:
     await lab.execute("a", "CREATE TABLE feed (i int PRIMARY KEY)")
     await lab.execute("p", "CREATE TABLE feed (i int PRIMARY KEY); CREATE PUBLICATION feed FOR TABLE feed")
     return Subscriber(lab, primary, standby)
+
+
+async def test_logical_walsender_does_not_delay_a_change_of_the_quorum(lab: Lab) -> None:
+    primary = await lab.primary("a", parameters={**SETTINGS, "wal_level": "logical"})
+    await primary.set_quorum(NO_QUORUM)
+    address = lab.upstream("a")
+    consumer = await psycopg.AsyncConnection.connect(
+        host=address.host,
+        port=address.port,
+        user="postgres",
+        password=PASSWORD,
+        replication="database",
+        autocommit=True,
+    )
+    try:
+        await consumer.execute("SET wal_sender_timeout = 0")
+        await consumer.execute("CREATE_REPLICATION_SLOT feed LOGICAL test_decoding")
+        consumer.pgconn.send_query(b"START_REPLICATION SLOT feed LOGICAL 0/0")
+        await lab.execute("a", "CREATE TABLE t ()")
+        await lab.until_rows("a", "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'")
+        quorum = Quorum(frozenset({Member("b", new_incarnation())}), 1)
+        await primary.set_quorum(quorum)
+        await lab.until(
+            primary, lambda view: view.standby_names_applied and view.synchronous_standby_names == str(quorum)
+        )
+    finally:
+        await consumer.close()
 
 
 async def test_rows_applied_before_agent_sees_subscription_survive_failover(lab: Lab, subscriber: Subscriber) -> None:
