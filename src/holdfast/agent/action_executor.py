@@ -83,6 +83,7 @@ class ActionExecutor(Coordinator):
         """The epoch of the last promotion request, and ``_start_count`` at that time."""
         self.is_remote_hold_pending: Callable[[], bool] = bool  # replaced by the HA loop
         self.find_demotion_blocker: Callable[[], Awaitable[str | None]] | None = None  # set by the HA loop
+        self.count_ready_slots: Callable[[], Awaitable[int]] | None = None  # set by the HA loop
         self.rebuilding = False
         self.bootstrapping = False
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
@@ -361,8 +362,9 @@ class ActionExecutor(Coordinator):
         last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
         receive_age_ms = 0 if last_receive_ms is None else max(0, monotonic_ms() - last_receive_ms)
         self._last_contact_ms = monotonic_ms() - receive_age_ms
+        ready_slots = await self.count_ready_slots() if self.count_ready_slots else 0
         participant = ElectionParticipant(
-            o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified
+            o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified, ready_slots
         )
         timestamp = self._event_log.take_timestamp()
         key = self._keys.participant(action.epoch, self._node)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 
 import structlog
@@ -201,6 +201,10 @@ class Agent:
         """Make `run` return, leaving PostgreSQL, the watchdogs and the node's record to the next agent."""
         self._stopping = self._is_leaving = True
         self._wake.set()
+
+    def set_slot_counter(self, count_ready_slots: Callable[[], Awaitable[int]]) -> None:
+        """Set the source of `ElectionParticipant.ready_slots`, which must be quick and raise nothing."""
+        self._executor.count_ready_slots = count_ready_slots
 
     def reconfigure(self, settings: NodeSettings | WitnessSettings) -> None:
         """Use the fencing command and the hooks of ``settings`` from now on."""
@@ -654,7 +658,7 @@ class Agent:
                 goal_state=decision.goal_state,
                 epoch=o.promised_epoch,
             )
-        attached = decision.observed_state is ObservedState.ATTACHED and o.server.streaming
+        attached = decision.observed_state is ObservedState.ATTACHED and self._observer.has_resumed_streaming
         is_following = decision.goal_state in (GoalState.FOLLOW, GoalState.RELAY, GoalState.FOLLOW_RELAY)
         if attached and is_following and o.cluster_state and self._streaming_from != o.cluster_state.committed.leader:
             self._streaming_from = leader = o.cluster_state.committed.leader

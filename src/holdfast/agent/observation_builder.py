@@ -149,6 +149,11 @@ class Observer:
         self._first_start_after_rewind_ms = self._not_streaming_since_ms = None
         self._is_rewound = self._restarted_for_streaming = False
 
+    @property
+    def has_resumed_streaming(self) -> bool:
+        """Whether the standby streams, and is not merely repeating a request for WAL that has been removed."""
+        return self._streaming_since_ms is not None and self._not_streaming_since_ms is None
+
     def on_quorum_configured(self) -> None:
         """Note a change of synchronous_standby_names. The old value may release commits until the new one applies."""
         self._settled_lsn = None

@@ -261,6 +261,7 @@ def _create_slot_service(
     service = cdc.SlotService(agent, instance, client, lambda: agent.observation, report, restart)
     agent.control.list_slots_not_ready = service.list_not_ready
     agent.control.list_logical_slots = service.list_names
+    agent.set_slot_counter(service.count_ready)
     return service
 
 

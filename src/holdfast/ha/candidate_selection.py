@@ -158,8 +158,9 @@ def _has_follower(candidate: ElectionParticipant, participants: Sequence[Electio
 
 def _rank(
     r: ElectionParticipant, committed: LeaderConfiguration, criteria: SelectionCriteria
-) -> tuple[WalPosition, bool, bool, int, bool, Lsn, Member]:
+) -> tuple[WalPosition, bool, bool, int, int, bool, Lsn, Member]:
     tags = criteria.policy.get_tags(r.member.node)
     same_zone = bool(tags.zone) and tags.zone == criteria.policy.get_tags(committed.leader.node).zone
     stays = criteria.node_change is None or not criteria.node_change.retires(r.member)
-    return r.position, stays, r.member.node == criteria.preferred, tags.priority, same_zone, r.replayed_lsn, r.member
+    is_preferred = r.member.node == criteria.preferred
+    return r.position, stays, is_preferred, r.ready_slots, tags.priority, same_zone, r.replayed_lsn, r.member

@@ -135,6 +135,13 @@ def test_priority_and_zone_only_break_ties() -> None:
     assert select(COMMITTED, both, SelectionCriteria(policy=zones)) == (N2, ChoiceReason.MOST_WAL)
 
 
+def test_ready_slots_outrank_priority_but_not_wal() -> None:
+    criteria = SelectionCriteria(policy=Policy(nodes={"n3": NodeTags(priority=5)}))
+    with_slot = replace(participant(N2, 2, 1, 100), ready_slots=1)
+    assert select(COMMITTED, [with_slot, participant(N3, 2, 1, 100)], criteria) == (N2, ChoiceReason.MOST_WAL)
+    assert select(COMMITTED, [with_slot, participant(N3, 2, 1, 101)], criteria) == (N3, ChoiceReason.MOST_WAL)
+
+
 def test_degrading_candidate_needs_no_follower() -> None:
     only_n2 = replace(COMMITTED, quorum=Quorum(frozenset({N2}), 1))
     assert choose_candidate(only_n2, [participant(N2, 2, 1, 100)], SelectionCriteria()) is None

@@ -69,6 +69,12 @@ def list_marked(layout: InstanceLayout) -> list[str]:
     return []
 
 
+def count_ready(layout: InstanceLayout) -> int:
+    """Count the slots that are marked as ready. The call blocks. Raises `OSError` and `StoredStateError`."""
+    paths = (layout.data_dir / "pg_replslot" / name / _MARKER_FILE for name in list_marked(layout))
+    return sum(SlotMarker.from_json(path.read_bytes()).is_ready for path in paths)
+
+
 def list_persistent(layout: InstanceLayout) -> list[str]:
     """Return the names of the logical slots that survive a restart. The server may be stopped. The call blocks."""
     names = []

@@ -14,7 +14,7 @@ from aiohttp import web
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.cluster.cdc import rules
 from holdfast.cluster.cdc.primary import PrimarySlots
-from holdfast.cluster.cdc.queries import SlotStore, is_logical, list_marked, list_persistent
+from holdfast.cluster.cdc.queries import SlotStore, count_ready, is_logical, list_marked, list_persistent
 from holdfast.cluster.cdc.standby import StandbySlots
 from holdfast.cluster.cdc.types import SLOTS_PATH, SYNC_PATH, Slot, SlotRegistry, SyncRequest, SyncResponse
 from holdfast.core.config.timeouts import Timeouts
@@ -191,6 +191,17 @@ class SlotService:
                             await store.drop(slot.name)
         except (HoldfastError, OSError) as error:
             log.warning("slots.not_checked", error=str(error) or "timed out")
+
+    async def count_ready(self) -> int:
+        """Count the slots that a promotion of the running or stopped server would keep; 0 if that is unknown."""
+        if not self._instance.configuration.needs_feedback:
+            return 0
+        try:
+            async with asyncio.timeout(Timeouts.slot_promotion_timeout_ms / 1000):
+                return await self._instance.run_disk_io("ready slots", partial(count_ready, self._instance.layout))
+        except (HoldfastError, OSError) as error:
+            log.warning("slots.not_checked", error=str(error) or "timed out")
+            return 0
 
     async def list_names(self) -> list[str]:
         """Name the slots of the running or stopped server. Raises `HoldfastError` and `OSError`."""

@@ -441,6 +441,8 @@ class ElectionParticipant(StrictRecord):
     receive_idle_ms: int = 0
     is_wal_verified: bool = True
     """False if the member may have confirmed WAL beyond ``position``, before its disk went back in time."""
+    ready_slots: int = 0
+    """The number of logical slots that would survive the member's promotion."""
 
 
 class NodeState(StrEnum):
