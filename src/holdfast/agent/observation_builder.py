@@ -161,6 +161,8 @@ class Observer:
     def observe(self, poll: PollResult) -> Observation:
         """Update the history with ``poll`` and return the observation."""
         self._track_suspension(poll.now_ms)
+        if poll.cluster_state is not None and self.node not in poll.cluster_state.voters:
+            self._awake_since_ms = poll.now_ms  # only members probe the primary
         self._slowdown = find_slowdown(poll.health, poll.peers.values(), poll.now_ms, self.timeouts)
         self._track_server(poll)
         self._track_phase(poll)

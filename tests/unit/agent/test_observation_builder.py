@@ -138,6 +138,7 @@ def test_only_lasting_or_advancing_stream_counts_as_rejoined(duration_ms: int, l
     assert not observe(NOW_MS, 100, streaming=False)
     assert not observe(late_ms, 100, streaming=True)
     assert not observe(late_ms + duration_ms, lsn, streaming=True)
+    assert observer.has_resumed_streaming is not is_stuck
     assert observe(late_ms + duration_ms + 1, lsn, streaming=False) is is_stuck
 
 
@@ -265,3 +266,12 @@ def test_next_iteration_is_due_when_a_silent_primary_becomes_unreachable() -> No
     assert observer.limit_interval_ms(250, now_ms) == 31
     assert assess(now_ms + 31) is HealthState.UNREACHABLE
     assert observer.limit_interval_ms(250, now_ms + 31) == 250
+
+
+def test_node_that_waits_to_be_added_does_not_suspect_the_primary() -> None:
+    observer = Observer("n4", TIMEOUTS)
+    for now_ms in range(NOW_MS, NOW_MS + 3 * TIMEOUTS.hang_timeout_ms, TIMEOUTS.loop_interval_ms):
+        seen = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
+        status = observer.observe(poll(standby(1, 100, None), now_ms, {"n1": seen})).health_status
+        assert status is not None
+        assert not status.is_unhealthy
