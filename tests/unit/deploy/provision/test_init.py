@@ -62,7 +62,7 @@ def test_output_matches_dry_run_and_is_valid_and_private(tmp_path: Path) -> None
         "secrets/etcd-reader",
         "secrets/read-token",
     ]
-    assert "\nETCD_AUTO_COMPACTION_RETENTION=1h\n" in files["hosts/w/config/etcd.env"]
+    assert "\nETCD_AUTO_COMPACTION_RETENTION=5m\n" in files["hosts/w/config/etcd.env"]
     assert [name for name, text in files.items() if files["ca/ca.key"] in text] == ["ca/ca.key"]
     assert not any(files["secrets/superuser"] in text for name, text in files.items() if name.startswith("hosts/w/"))
     assert "\nKillMode=process\n" in files["hosts/pg-1/systemd/holdfast-agent.service"]

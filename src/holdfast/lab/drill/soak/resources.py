@@ -15,6 +15,7 @@ from holdfast.lab.drill.hosts.cluster import DCS_DIR, HostCluster
 from holdfast.lab.drill.hosts.volumes import VOLUME_DIR
 
 _INTERVAL_S: Final = 30
+_STAT_BLOCK_BYTES: Final = 512
 _PARTS: Final = 3
 _MAX_GROWTH: Final = 1.1
 _NOISE: Final = {"memory_bytes": 0, "descriptors": 5, "database_bytes": 0, "log_bytes_per_s": 50}
@@ -62,7 +63,8 @@ class ResourceSampler:
                 raise FaultInjectionError(f"the {service} of {node} has exited")
             self.samples[f"{name} memory_bytes"].append(process.memory_info().rss)
             self.samples[f"{name} descriptors"].append(process.num_fds())
-        self.samples[f"{node} etcd database_bytes"].append(host.path(f"{DCS_DIR}/member/snap/db").stat().st_size)
+        database = host.path(f"{DCS_DIR}/member/snap/db").stat()  # a sparse file, whose length rises in steps of 16 MB
+        self.samples[f"{node} etcd database_bytes"].append(_STAT_BLOCK_BYTES * database.st_blocks)
         volume = host.path(VOLUME_DIR)
         logs = *volume.glob("*/*.log"), *volume.glob("*/log/*.log")
         log_bytes = len(host.read_log()) + sum(log.stat().st_size for log in logs)
