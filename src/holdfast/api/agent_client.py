@@ -25,6 +25,7 @@ from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.cluster_config import NodeConfigStatus
 from holdfast.core.model.errors import (
     ConfigurationError,
+    FileAbsentError,
     HoldfastError,
     HostEnvironmentError,
     IncompatibleVersionError,
@@ -150,7 +151,10 @@ class AgentClient:
         return await self._get("/status", parse, PROXY_STATUS_TIMEOUT_MS, server_hostname=tls_name)
 
     async def download(self, path: str, name: str) -> AsyncIterator[bytes]:
-        """Yield the contents of the file ``name``. Raises `HostEnvironmentError` if the agent cannot open it."""
+        """Yield the contents of the file ``name``.
+
+        Raises `FileAbsentError` if it does not exist, and otherwise `HostEnvironmentError` if the agent cannot open it.
+        """
         from aiohttp import ClientTimeout
 
         timeout = ClientTimeout(connect=self.session.timeout.total, sock_read=STREAM_IDLE_TIMEOUT_S)
@@ -159,8 +163,9 @@ class AgentClient:
             query = {"name": name}
             async with self.session.get(url, headers=self.headers, params=query, timeout=timeout) as response:
                 self._check_version(response.status, response.headers)
-                if response.status == HTTPStatus.NOT_FOUND:
-                    raise HostEnvironmentError(await response.text())
+                if response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.INTERNAL_SERVER_ERROR):
+                    text = await response.text()
+                    raise (FileAbsentError if text == FileAbsentError.TEXT else HostEnvironmentError)(text)
                 self._check_status(path, response.status)
                 async for chunk in response.content.iter_chunked(CHUNK_BYTES):
                     yield chunk

@@ -20,7 +20,7 @@ from holdfast.api.agent_client import CHUNK_BYTES
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.cluster_state import NodeRecord
-from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.core.model.errors import ConfigurationError, FileAbsentError, HoldfastError
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.requester import ORIGIN_HEADER, USER_HEADER, Requester
 from holdfast.dcs.event_log import EventLog
@@ -103,12 +103,16 @@ def build_file_route(path: str, root: Path | None, allowed: str) -> ServiceRoute
 
     async def handle(request: web.Request) -> web.StreamResponse:
         name = request.query.get("name", "")
-        if root is None or not re.fullmatch(allowed, name, re.DOTALL) or ".." in name.split("/") or "\0" in name:
+        if root is None:
+            raise web.HTTPNotFound(text=FileAbsentError.TEXT)
+        if not re.fullmatch(allowed, name, re.DOTALL) or ".." in name.split("/") or "\0" in name:
             raise web.HTTPNotFound(text="no such file can be downloaded")
         try:
             file = await asyncio.to_thread(_open_below, root, name)
+        except FileNotFoundError as error:
+            raise web.HTTPNotFound(text=FileAbsentError.TEXT) from error
         except OSError as error:
-            raise web.HTTPNotFound(text=error.strerror) from error
+            raise web.HTTPInternalServerError(text=error.strerror) from error
         with file:
             response = web.StreamResponse()
             await response.prepare(request)

@@ -18,7 +18,7 @@ from aiohttp import web
 from holdfast.api.agent_client import AgentClient
 from holdfast.api.service import ServiceRoute, build_file_route
 from holdfast.core.config.settings import NodeSettings
-from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.core.model.errors import FileAbsentError, HoldfastError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name, parse_segment_number
 from holdfast.system.account import OsUser
@@ -105,7 +105,7 @@ def build_segment_route(find_wal: Callable[[], LocalWal | None] | None) -> Servi
         if wal is None and find_wal is not None:
             raise web.HTTPServiceUnavailable(text="the server is not running")
         if wal is None or not re.fullmatch(_NAME_PATTERN, name) or not wal.is_complete(name):
-            raise web.HTTPNotFound(text="this node has not received the whole segment")
+            raise web.HTTPNotFound(text=FileAbsentError.TEXT)
         return await build_file_route(SEGMENT_PATH, wal.directory, _NAME_PATTERN).handler(request)
 
     return ServiceRoute("GET", SEGMENT_PATH, handle, needs_cluster_token=True)
@@ -133,7 +133,7 @@ class SegmentFetcher:
                     with await run_on_disk_thread(lambda: target.open("wb")) as file:
                         async for chunk in client.download(SEGMENT_PATH, target.name):
                             await asyncio.to_thread(file.write, chunk)
-                except HostEnvironmentError:
+                except FileAbsentError:
                     continue
                 except HoldfastError:
                     undecided.append(node)

@@ -92,8 +92,9 @@ def _print_proposal(proposal: RebuildProposal) -> None:
     for line in (*([proposal.parse_error] if proposal.parse_error else []), *proposal.recovery.reasons):
         click.echo(f"  {line}")
     for risk in proposal.recovery.risks:
-        click.echo(f"  RISK {risk}")
-    click.echo(expand_commands("  the policy currently in the DCS will apply (see `holdfast config policy show`)"))
+        click.echo(expand_commands(f"  RISK {risk}"))
+    if proposal.policy is None:
+        click.echo(expand_commands("  the policy currently in the DCS will apply (see `holdfast config policy show`)"))
 
 
 def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> None:

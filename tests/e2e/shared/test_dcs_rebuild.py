@@ -138,6 +138,7 @@ async def test_outdated_cluster_state_raises_alarms_and_is_replaced(cluster: Loc
 @pytest.mark.extended
 async def test_rebuild_is_refused_until_unreachable_agent_is_ignored(cluster: LocalCluster) -> None:
     state = await read_cluster_state(cluster)
+    policy = await cluster.read_policy()
     absent = other_node(cluster, await current_leader(cluster))
     await cluster.dcs().delete(DcsKeys(cluster.name).cluster_state)
     await wait_until_alarmed(cluster)
@@ -151,6 +152,8 @@ async def test_rebuild_is_refused_until_unreachable_agent_is_ignored(cluster: Lo
         )
         assert f"RISK {absent}: could not have replaced" in dry_run.stdout
         await rebuild_dcs(cluster, "--ignore", absent, "--yes")
+    assert (await cluster.read_policy()).backup_retention_days == 36_500
+    await cluster.dcs().put(DcsKeys(cluster.name).policy, policy.to_json())
     await wait_until_healthy(cluster)
     assert (await read_cluster_state(cluster)).epoch > state.epoch
 

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from pydantic import JsonValue
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.requests import get_requester
-from holdfast.core.config.policy import Policy
+from holdfast.core.config.policy import DEFAULT_POLICY, MAX_BACKUP_RETENTION_DAYS, Policy
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import HoldfastError, HostEnvironmentError, IncompatibleVersionError, StoredStateError
+from holdfast.core.model.errors import (
+    FileAbsentError,
+    HoldfastError,
+    HostEnvironmentError,
+    IncompatibleVersionError,
+    StoredStateError,
+)
 from holdfast.core.model.event import Event
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.dcs_rebuild import (
@@ -34,7 +41,7 @@ class RebuildProposal:
     parse_error: str | None
     """The reason why the existing cluster state is unreadable, if it is."""
     policy: Policy | None = None
-    """The policy to restore, if an agent has a newer one than the DCS."""
+    """The policy to store, if an agent has a newer one than the DCS, or may have."""
 
 
 async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> RebuildProposal:
@@ -57,25 +64,51 @@ async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> Re
     if isinstance(result, RebuildRefusal):
         raise HoldfastError("; ".join(result.reasons))
     responding = [name for name, report in reports.items() if report is not None and name not in ignored]
-    policy = await _find_lost_policy(cluster, responding, existing)
+    copies, unknown = await _fetch_policy_copies(cluster, responding)
+    unknown += [f"{name} is ignored" for name in sorted(ignored)]
+    policy = await _find_lost_policy(cluster, copies, existing)
     if policy is not None:
         reason = "the policy is restored from the agents' copy"
         if policy.paused:
             reason += ", and the cluster is resumed, because a paused one holds no election"
             policy = policy.model_copy(update={"paused": False})
         result = replace(result, reasons=(*result.reasons, reason))
+    if unknown:
+        with suppress(StoredStateError):  # no agent expires a backup while the stored policy is unreadable
+            known = policy or await cluster.read_policy()
+            policy = known.model_copy(update={"backup_retention_days": MAX_BACKUP_RETENTION_DAYS})
+            result = replace(result, risks=(*result.risks, _describe_unknown_policy(unknown, known)))
     return RebuildProposal(result, entry.revision if entry is not None else ABSENT_REVISION, parse_error, policy)
 
 
-async def _find_lost_policy(cluster: ClusterClient, nodes: list[str], existing: ClusterState | None) -> Policy | None:
-    """Return the newest policy of which one of ``nodes`` has a copy, unless the DCS still has it or a later one."""
+def _describe_unknown_policy(reasons: list[str], known: Policy) -> str:
+    return (
+        f"the newest policy may be lost ({'; '.join(reasons)}), and the "
+        f"{'default' if known == DEFAULT_POLICY else 'last known'} one applies. To keep all backups, "
+        f"backup_retention_days is set to {MAX_BACKUP_RETENTION_DAYS} instead of {known.backup_retention_days}. "
+        "Afterwards, review the policy, and run `holdfast config policy set backup_retention_days=DAYS`"
+    )
+
+
+async def _fetch_policy_copies(cluster: ClusterClient, nodes: list[str]) -> tuple[list[PolicyCopy], list[str]]:
+    """Return the readable copies, and the reason for each node that may have another one."""
     copies = []
+    unknown = []
     for node in nodes:
         try:
             chunks = [chunk async for chunk in cluster.agent_client(node).download(POLICY_COPY_PATH, POLICY_COPY_FILE)]
-        except (HostEnvironmentError, IncompatibleVersionError):
-            continue  # the node has never seen a stored policy, or its version keeps no copy
-        copies.append(PolicyCopy.from_json(b"".join(chunks)))
+            copies.append(PolicyCopy.from_json(b"".join(chunks)))
+        except FileAbsentError:
+            continue  # the node has never seen a stored policy
+        except (HostEnvironmentError, IncompatibleVersionError, StoredStateError) as error:
+            unknown.append(f"could not read {POLICY_COPY_FILE} in the state directory of {node}: {error}")
+    return copies, unknown
+
+
+async def _find_lost_policy(
+    cluster: ClusterClient, copies: list[PolicyCopy], existing: ClusterState | None
+) -> Policy | None:
+    """Return the policy of the newest copy, unless the DCS still has it or a later one."""
     if not copies:
         return None
     newest = max(copies)

@@ -26,6 +26,8 @@ MAX_OBJECTIVE_WINDOW_DAYS = 90
 LATENCY_OBJECTIVES_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000)
 """The bounds of the proxy's latency histogram that are whole milliseconds."""
 
+MAX_BACKUP_RETENTION_DAYS = 36_500
+
 
 class Durability(StrEnum):
     """Replication that a commit needs before it is acknowledged."""
@@ -180,7 +182,7 @@ class Policy(validation.DynamicSettings):
     """Time of day, such as `02:30`, at which scheduled backups start. Default: the time of the previous backup."""
     backup_verification_interval_h: int = Field(24, ge=0, le=8760)
     """Interval between test restores, which also follow each full backup and failover. 0 disables all of them."""
-    backup_retention_days: int = Field(14, ge=0, le=36_500)
+    backup_retention_days: int = Field(14, ge=0, le=MAX_BACKUP_RETENTION_DAYS)
     """Period for which every point in time remains recoverable, and for which logical backups are kept."""
     backup_start_delay_s: int = Field(300, ge=0, le=86_400)
     """Time after a promotion, or after the start of an agent, in which no scheduled backup job starts."""

@@ -19,6 +19,13 @@ class HostEnvironmentError(HoldfastError):
     """Missing program, port, disk space or permission on the host (exit status 2)."""
 
 
+class FileAbsentError(HostEnvironmentError):
+    """An agent's statement that a file does not exist, as opposed to a failure to read it."""
+
+    TEXT = "No such file or directory"
+    """The body of that response. Status 404 alone can also mean that the agent lacks the route."""
+
+
 class DcsUnavailableError(HoldfastError):
     """Timeout or failure of a DCS request."""
 
