@@ -137,6 +137,7 @@ class Agent:
         self.is_draining: Callable[[], bool] = bool  # replaced by the restart handler
         self.region = RegionMonitor(dcs, self._dcs_cache, keys, timeouts, dependencies.region_client, self._wake.set)
         self._executor.is_remote_hold_pending = self.region.is_hold_pending
+        self.control.build_report = self.build_report
         self._executor.find_demotion_blocker = self.control.find_demotion_blocker
         self._slot_manager = SlotManager(server, timeouts, self._peers, event_log, lambda: self._last_observation)
 

@@ -18,7 +18,7 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import RegionCommandTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -31,6 +31,7 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.event import HlcTimestamp
 from holdfast.core.model.inventory import format_names
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quarantine import QuarantineDecision, QuarantinedQuery
 from holdfast.core.model.ramp import RampAction, RampRequest
 from holdfast.core.model.region import RegionOperation, RegionRequest
@@ -45,6 +46,7 @@ from holdfast.ha import region_requests
 from holdfast.ha.durability import is_async
 from holdfast.ha.membership import validate_policy_change
 from holdfast.ha.observation import Observation
+from holdfast.ha.region import get_fresh_report
 from holdfast.ha.switchover import describe_switchover_steps, select_switchover_target
 from holdfast.system.clock import monotonic_ms
 
@@ -94,6 +96,8 @@ class ClusterControl:
         """The slots that the last region switchover may lose. If the agent restarts, that switchover is aborted."""
         self.list_unlogged_tables: Callable[[], Awaitable[list[str]]] | None = None
         """Names the relations that a promotion would empty. It can raise `PostgresError`."""
+        self.build_report: Callable[[], NodeReport] | None = None
+        """Returns the report of this node; None on a witness."""
         self.start_game_day: Callable[[dict[str, Any], Requester | None], Awaitable[tuple[bool, str]]] | None = None
         """The handler of the game day service; None on a witness."""
 
@@ -307,6 +311,9 @@ class ClusterControl:
             return await self._switch_regions(o, request)
         try:
             change, message = region_requests.plan_request(o, state, request)
+            if change is not None and request.operation is RegionOperation.PROMOTE and not request.skip_archive:
+                o = await self._wait_for_archive(state, dry_run=request.dry_run)
+                change, message = region_requests.plan_request(o, state, request)  # the positions have advanced
             if change is None or request.dry_run:
                 return True, message
             timestamp = self._event_log.take_timestamp()
@@ -319,6 +326,31 @@ class ClusterControl:
         self._record(change.event, change.state.epoch, timestamp, **change.detail)
         self._dcs_cache.update_cluster_state(change.state, revision)
         return True, message
+
+    async def _wait_for_archive(self, state: ClusterState, *, dry_run: bool) -> Observation:
+        """Return an observation in which the region has all WAL that is archived now. Raises `HoldfastError`."""
+        assert state.region is not None
+        assert self.build_report is not None
+        started_ms = monotonic_ms()
+        while (o := self._last_observation()) is not None and o.cluster_state == state and o.state_problem is None:
+            is_relay = o.node == state.relay
+            # Another node's copy of the relay's report understates the age of the check, so it never counts.
+            elapsed_ms = monotonic_ms() - started_ms if is_relay else 0
+            own = self.build_report()
+            reports = {name: report for name in state.data_nodes if (report := get_fresh_report(o, name))}
+            if (blocker := region_requests.find_archive_blocker(state, reports | {o.node: own}, elapsed_ms)) is None:
+                return o
+            error = None if own.archive_fallback is None else own.archive_fallback.error
+            if error or not is_relay or elapsed_ms >= RegionCommandTimeouts.archive_timeout_ms:
+                reason = (error or blocker) if is_relay else "only the relay can tell"
+                raise HoldfastError(
+                    f"{region_requests.describe_archive_refusal(state.cluster, state.region.peer, reason)}. "
+                    f'Repeat the request on the relay {state.relay}, or add "skip_archive": true to lose those commits'
+                )
+            if dry_run:
+                return o
+            await asyncio.sleep(RegionCommandTimeouts.poll_interval_ms / 1000)
+        raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
 
     async def _switch_regions(self, o: Observation, request: RegionRequest) -> tuple[bool, str]:
         node, message = region_requests.select_switchover_node(o, None)

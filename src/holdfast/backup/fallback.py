@@ -65,7 +65,7 @@ class ArchiveFallback:
         elif own.state is FallbackState.READY:
             own = replace(own, state=FallbackState.CATCHING_UP)
         is_overdue = monotonic_ms() - self._progress_ms >= self._timeouts.archive_stall_timeout_ms
-        if is_overdue and (own.error is None or own.is_absent):  # the result of the previous check is outdated
+        if is_overdue and own.error is None:  # the result of the previous check is outdated
             own = replace(own, state=FallbackState.UNAVAILABLE, error="the repository or the server makes no progress")
         age_ms = None if self._checked_ms is None else monotonic_ms() - self._checked_ms
         return replace(report, archive_fallback=replace(own, check_age_ms=age_ms))

@@ -39,7 +39,7 @@ from holdfast.backup.types import (
 )
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import PIN_REMOVAL_TIMEOUT_S
-from holdfast.core.model.archive import NO_BACKUPS, ArchiveState, WalGap
+from holdfast.core.model.archive import ArchiveState, WalGap
 from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
@@ -227,7 +227,7 @@ async def open_repository(settings: BackupSettings, name: str, cluster_id: str, 
     record = await _read_record(store, _RECORD_NAME, RepositoryRecord)
     if record is None:
         raise BackupError(
-            f"{NO_BACKUPS}: {store.url}/{_RECORD_NAME} does not exist. "
+            f"the repository has no backups of this cluster: {store.url}/{_RECORD_NAME} does not exist. "
             "Check that backup.repository is mounted and is the same on every node, or take a first backup"
         )
     if (record.cluster.name, record.cluster.cluster_id) != (name, cluster_id):

@@ -14,6 +14,7 @@ from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.region import REGION_PATH
 from holdfast.deploy.sandbox import prerequisites
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.deploy.sandbox.layout import PROXY_NAME, remove_cluster
@@ -127,3 +128,19 @@ async def test_promotion_includes_the_archived_wal_and_a_rejoin_excludes_the_res
     await wait_for_report(home, str((await read_cluster_state(home)).relay), is_finished)
     (window,) = (await run_json(home, "backup", "list"))["windows"]
     assert await restore(home, "--to-lsn", window["end_lsn"]) == [1]
+
+
+async def test_promotion_through_the_api_waits_for_the_archived_wal(regions: Regions) -> None:
+    home, standby = regions
+    relay = str((await read_cluster_state(standby)).relay)
+    async with frozen(process_of(home, PROXY_NAME)):
+        await wait_for_report(
+            standby, relay, lambda r: bool(r.archive_fallback and r.archive_fallback.state is FallbackState.EXHAUSTED)
+        )
+        await execute(home, "INSERT INTO orders VALUES (1)")
+        await run_json(home, "backup", "mark", "archived")
+        body = {"operation": "promote", "fencing": "forced"}
+        reply = await standby.agent_client(relay).submit(REGION_PATH, body, 60_000)
+        assert reply.ok, reply.message
+        await standby.wait_until_serving(print)
+    await wait_on_all_nodes(standby, "count(*) = 1 FROM orders")

@@ -8,6 +8,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from itertools import takewhile
 
 from holdfast.api.agent_client import AgentUnavailableError
@@ -15,7 +16,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.types import Progress
 from holdfast.api.requests import build_requester_headers
 from holdfast.change.region.preflight import find_refusals
-from holdfast.change.region.rules import find_archive_blocker, find_unlisted_clones
+from holdfast.change.region.rules import find_unlisted_clones
 from holdfast.change.region.types import RegionResult, RegionView
 from holdfast.cluster.cdc.types import SLOTS_PATH, SlotsReport
 from holdfast.cluster.ops.cluster_config import read_config
@@ -29,7 +30,7 @@ from holdfast.core.model.region import REGION_PATH, RegionOperation, RegionRepor
 from holdfast.core.model.region_health import RegionRole
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import ABSENT_REVISION
-from holdfast.ha.region_requests import describe_slot_loss
+from holdfast.ha.region_requests import describe_archive_refusal, describe_slot_loss, find_archive_blocker
 from holdfast.incident.forensics.lost.loss_proof import find_failed_analyses
 from holdfast.incident.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 from holdfast.system.commands import run_command
@@ -200,10 +201,14 @@ async def promote_region(
                 f"cannot promote: {region.peer} has a running primary, whose newest commits would be lost. "
                 "Run `holdfast region switchover` instead, or give --force"
             )
-        steps = await _send(cluster, own, RegionRequest(RegionOperation.PROMOTE, dry_run=True, fencing="planned"))
+        # The command waits for the archive itself: unlike a request, it can show progress and wait while there is any.
+        request = RegionRequest(RegionOperation.PROMOTE, skip_archive=True)
+        steps = await _send(cluster, own, replace(request, dry_run=True, fencing="planned"))
         progress(f"expected loss: {f'{health.describe_rpo()}; {health.describe_lag()}' if health else 'unknown'}")
         skipped = f"commits that are only in the archive of {region.peer} are lost"
-        warnings = (skipped,) if skip_archive else _check_archive(own, region.peer)
+        warnings: tuple[str, ...] = (skipped,) if skip_archive else ()
+        if not skip_archive:
+            _check_archive(own, region.peer)
         fencing = await _fence(cluster, region, other, progress, fencing_command, fencing_timeout_s, force, dry_run)
         fields["fencing"] = fencing
         if dry_run:
@@ -211,8 +216,8 @@ async def promote_region(
             return RegionResult(f"{own.name} can be promoted.", warnings, steps, fields)
         started_s = time.monotonic()
         if not skip_archive:
-            warnings = await _wait_for_archive(cluster, own, region.peer, progress)
-        await _send(cluster, own, RegionRequest(RegionOperation.PROMOTE, fencing=fencing))
+            await _wait_for_archive(cluster, own, region.peer, progress)
+        await _send(cluster, own, replace(request, fencing=fencing))
     elif other is not None and other.term > own.term:
         raise HoldfastError(f"{own.name} has been replaced by {other.name}; {_STATUS_HINT}")
     if not (dry_run or own.is_writable):
@@ -262,26 +267,23 @@ async def _fence(
     return "forced" if command is None else "fencing command"
 
 
-def _check_archive(view: RegionView, peer: str) -> tuple[str, ...]:
-    """Raise if the relay is known to be unable to read the archive. Return a warning if it has found none."""
+def _check_archive(view: RegionView, peer: str) -> None:
+    """Raise if the relay is known to be unable to read the archive."""
     relay = view.reports.get(view.state.relay or "")
     fallback = None if relay is None else relay.archive_fallback
-    if fallback is None or fallback.error is None:
-        return ()
-    if not fallback.is_absent:
+    if fallback is not None and fallback.error is not None:
         raise _build_archive_refusal(view.name, peer, fallback.error)
-    return (f"no archived WAL is replayed, because the repository has no backups of {peer}",)
 
 
 def _build_archive_refusal(name: str, peer: str, reason: str) -> HoldfastError:
     return HoldfastError(
-        f"cannot promote: the archive of {peer} may have commits that {name} lacks ({reason}). "
+        f"{describe_archive_refusal(name, peer, reason)}. "
         "Correct that and run the command again, or give --skip-archive to lose those commits"
     )
 
 
-async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, progress: Progress) -> tuple[str, ...]:
-    """Wait until the region has all WAL that is in the archive now, and return warnings. Raise if that stalls."""
+async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, progress: Progress) -> None:
+    """Wait until the region has all WAL that is in the archive now. Raise if that stalls."""
     started_s = time.monotonic()
     changed_s = started_s
     seen = set[tuple[str, int | None]]()
@@ -289,8 +291,8 @@ async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, 
     while True:
         elapsed_ms = (time.monotonic() - started_s) * 1000  # before the request, so that its duration does not count
         view = await _observe(cluster, own.urls.values()) or RegionView(own.state, {}, {})
-        if (blocker := find_archive_blocker(view, elapsed_ms)) is None:
-            return _check_archive(view, peer)
+        if (blocker := find_archive_blocker(view.state, view.reports, elapsed_ms)) is None:
+            return
         if blocker != previous:
             progress(f"waiting for the archived WAL, which can reduce the loss: {blocker}")
         previous = blocker

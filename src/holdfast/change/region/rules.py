@@ -6,13 +6,10 @@ from collections.abc import Collection, Iterable
 from typing import Any
 
 from holdfast.change.region.types import RegionView
-from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.event import Event
 from holdfast.core.model.json_record import get_adapter
 from holdfast.core.model.region_health import RegionHealth, RegionRole, select_region_health
-from holdfast.core.model.server_view import ServerStatus
-from holdfast.ha.region import DIVERGED_GOAL, RELAY_GOAL
 
 
 def choose_next_step(own: RegionView, region: Region, other: RegionView | None) -> str | None:
@@ -40,31 +37,6 @@ def choose_next_step(own: RegionView, region: Region, other: RegionView | None) 
         return f"{standby.name} does not stream. See `holdfast status` on it, which says whether it must rejoin."
     if not all(name in standby.reports and standby.reports[name].streaming for name in standby.state.data_nodes):
         return f"A node of {standby.name} does not stream. See `holdfast status` on it."
-    return None
-
-
-def find_archive_blocker(view: RegionView, since_fencing_ms: float) -> str | None:
-    """Return why the other region's archive may have WAL that a promotion of this one would discard, or None.
-
-    Only a check that began after the fencing counts, because the other region could archive until then.
-    """
-    if view.role is not RegionRole.STANDBY:  # a fenced region has its own history
-        return None
-    if (relay := view.reports.get(view.state.relay or "")) is None:
-        return f"the agent of the relay {view.state.relay} does not respond"
-    if (fallback := relay.archive_fallback) is None:  # a running relay omits it only if no repository is configured
-        is_running = relay.status is ServerStatus.STANDBY and relay.goal_state in (RELAY_GOAL, DIVERGED_GOAL)
-        return None if is_running else f"the relay {relay.node} is not running"
-    if relay.streaming:
-        return f"{relay.node} still streams from the other region"
-    is_current = fallback.check_age_ms is not None and fallback.check_age_ms < since_fencing_ms
-    if fallback.error is not None and not fallback.is_absent:
-        return fallback.error
-    if not is_current or not (fallback.is_absent or fallback.state is FallbackState.EXHAUSTED):
-        return f"{relay.node} has not reached the end of the archive"
-    for report in view.reports.values():  # the policy may forbid the promotion of the relay itself
-        if report.streaming and report.position and report.position.lsn < (relay.replay_lsn or 0):
-            return f"{report.node} has not received all WAL from {relay.node}"
     return None
 
 

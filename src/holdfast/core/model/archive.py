@@ -44,10 +44,6 @@ class ArchiveState(JsonRecord):
         return WalPosition(self.timeline, self.archived_lsn)
 
 
-NO_BACKUPS = "the repository has no backups of this cluster"
-"""Start of the error for a repository that responds, but lacks the cluster."""
-
-
 class FallbackState(StrEnum):
     """A relay's use of the other region's archive."""
 
@@ -69,11 +65,6 @@ class ArchiveFallbackReport:
     error: str | None = None
     check_age_ms: int | None = None
     """Time since the start of the last check that reached the end of the archive or failed."""
-
-    @property
-    def is_absent(self) -> bool:
-        """True if the repository responds, and has no archive of the other region."""
-        return (self.error or "").startswith(NO_BACKUPS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,7 +98,7 @@ class RegionOperation(StrEnum):
     FENCE = "fence"
     """Stop every server, because the other region is about to be promoted. Sent to any node."""
     PROMOTE = "promote"
-    """Promote the standby region without a switchover. Sent to any of its nodes."""
+    """Promote the standby region without a switchover. Sent to the relay, or with ``skip_archive`` to any node."""
     REJOIN = "rejoin"
     """Let a fenced, diverged or stalled region discard WAL and follow the other one. Sent to any of its nodes."""
 
@@ -119,6 +119,8 @@ class RegionRequest(StrictRecord):
     """For ``promote``, how the other region was fenced, or ``forced``. It is required, and is recorded."""
     force: bool = False
     """For ``switchover``, the existing logical slots and the contents of unlogged tables may be lost."""
+    skip_archive: bool = False
+    """For ``promote``, the agent does not wait for the other region's archive. WAL that is only there is lost."""
 
 
 def build_standby_state(

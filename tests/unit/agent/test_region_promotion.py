@@ -1,0 +1,71 @@
+"""The wait for the other region's archive in a request to promote a region."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE, ClusterControl
+from holdfast.core.config.timeouts import RegionCommandTimeouts
+from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.ha.observation import Observation
+from holdfast.lab.memory_dcs import MemoryDcs
+from tests.support.ha.builders import N1, N2, peer, report
+from tests.unit.agent.test_operator_requests import stale_control
+from tests.unit.ha.test_region import DR, relay, with_region
+
+PROMOTE = {"operation": "promote", "fencing": "by hand"}
+CURRENT = ArchiveFallbackReport(FallbackState.EXHAUSTED, check_age_ms=0)
+OUTDATED = replace(CURRENT, check_age_ms=60_000)
+
+
+def create_control(observations: list[Observation], *checks: ArchiveFallbackReport | None) -> ClusterControl:
+    """Return a control that sees the given observations and checks in turn."""
+    control = stale_control(MemoryDcs("main"), "n1")
+    control._last_observation = Mock(side_effect=observations)
+    reports = [report(N1, streaming=False, goal_state="relay", archive_fallback=check) for check in checks]
+    control.build_report = Mock(side_effect=reports)
+    return control
+
+
+async def test_promotion_uses_the_position_after_a_new_check() -> None:
+    control = create_control([relay(), relay(), relay(0xC0)], OUTDATED, CURRENT)
+    assert await control.change_region(PROMOTE) == (True, "n1 becomes the primary, with WAL to 0/C0 on timeline 1")
+
+
+async def test_promotion_without_a_repository_does_not_wait() -> None:
+    assert (await create_control([relay()] * 2, None).change_region(PROMOTE))[0]
+
+
+async def test_promotion_is_refused_if_the_region_changes_during_the_wait() -> None:
+    control = create_control([relay(), relay(), relay(cluster_state=with_region(DR, term=3))], OUTDATED, CURRENT)
+    assert await control.change_region(PROMOTE) == (False, CONCURRENT_CHANGE_MESSAGE)
+
+
+@pytest.mark.parametrize(
+    ("o", "check", "reason"),
+    [
+        (relay(), OUTDATED, "has not reached the end"),
+        (relay(), ArchiveFallbackReport(FallbackState.UNAVAILABLE, error="no backups"), "no backups"),
+        (
+            replace(
+                relay(peers={"n1": peer(N1, streaming=False, goal_state="relay", archive_fallback=CURRENT)}),
+                node="n2",
+                member=N2,
+            ),
+            None,
+            "only the relay",
+        ),
+    ],
+)
+async def test_promotion_without_a_new_check_needs_skip_archive(
+    o: Observation, check: ArchiveFallbackReport | None, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RegionCommandTimeouts, "archive_timeout_ms", 0)
+    control = create_control([o] * 3, check)
+    ok, message = await control.change_region(PROMOTE)
+    assert not ok
+    assert reason in message
+    assert (await control.change_region({**PROMOTE, "skip_archive": True}))[0]
