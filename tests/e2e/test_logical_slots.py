@@ -82,10 +82,10 @@ def is_ready(report: SlotsReport) -> bool:
     return bool(report.slots) and all(len(slot.ready_on) == 2 for slot in report.slots)
 
 
-async def switch_when_possible(cluster: LocalCluster, *, force: bool = False) -> None:
+async def switch_when_possible(cluster: LocalCluster) -> None:
     await wait_until_healthy(cluster)
-    await wait_for(lambda: dry_run_switchover(cluster, None, force=force))
-    await switch_over(cluster, None, force=force)
+    await wait_for(lambda: dry_run_switchover(cluster, None))
+    await switch_over(cluster, None)
 
 
 async def read_orders(cluster: LocalCluster) -> list[int]:
@@ -149,11 +149,18 @@ async def test_slot_that_is_not_ready_blocks_switchover_and_is_reported_as_gap(c
     await fetch(cluster, CREATE)
     await wait_for_slots(cluster, lambda r: str(r.list_not_ready()).count("hot_standby_feedback") == 2, step=ADVANCE)
     await wait_until_healthy(cluster)
-    await wait_for(lambda: dry_run_switchover(cluster, target, force=True))
-    for command in (("switchover", "--to", target), ("switchover", "--dry-run"), ("check", "failover"), ("slots",)):
+    await wait_for(lambda: dry_run_switchover(cluster, target, lose_slots=True))
+    switchover = ("switchover", "--to", target)
+    for command in (
+        switchover,
+        (*switchover, "--force"),
+        ("switchover", "--dry-run"),
+        ("check", "failover"),
+        ("slots",),
+    ):
         done = await asyncio.to_thread(holdfast, *command, *place)
         assert 'slot "orders_cdc" is not ready on n' in done.stdout + done.stderr
-    assert (await asyncio.to_thread(holdfast, "switchover", "--force", "--to", target, *place)).returncode == 0
+    assert (await asyncio.to_thread(holdfast, "switchover", "--lose-slots", "--to", target, *place)).returncode == 0
     assert await fetch(cluster, NAMES) == []
     await wait_for_report(cluster, target, lambda report: "slot_lost" in [f.code for f in report.findings])
     await fetch(cluster, CREATE)

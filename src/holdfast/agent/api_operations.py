@@ -173,7 +173,9 @@ OPERATIONS: Final = {
     "POST /rescue/load": Operation("Create the copy of a rescued table. Internal to the agents."),
     "POST /activity": Operation("Report a proxy's throttling, and sample the backends. Internal to the proxies."),
     "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
-    "POST /switchover": _describe_request("Switch over. Optional: `target`, `dry_run`, `force`, `at_ms`, `cancel`."),
+    "POST /switchover": _describe_request(
+        "Switch over. Optional: `target`, `dry_run`, `force`, `lose_slots`, `at_ms`, `cancel`."
+    ),
     "POST /policy": _describe_request("Change the policy settings that the body names."),
     "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
     "POST /membership": _describe_request(

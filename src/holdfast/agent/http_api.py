@@ -273,20 +273,21 @@ class AgentApi:
         at_ms = body.get("at_ms")
         control = self._backend.control
         field_types = {"target": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
-        field_types["force"] = (bool,)
+        field_types |= {"force": (bool,), "lose_slots": (bool,)}
         force = bool(body.get("force"))
+        lose_slots = bool(body.get("lose_slots"))
         if any(name not in field_types or not isinstance(value, field_types[name]) for name, value in body.items()):
             raise ConfigurationError(
                 'the body must be JSON such as {"target": "n2"}, optionally with "dry_run": true, "force": true, '
-                '"at_ms": 1795260000000 or "cancel": true'
+                '"lose_slots": true, "at_ms": 1795260000000 or "cancel": true'
             )
         if body.get("cancel"):
             return await control.cancel_scheduled_switchover()
         if body.get("dry_run"):
-            return await control.dry_run_switchover(to, force=force)
+            return await control.dry_run_switchover(to, force=force, lose_slots=lose_slots)
         if at_ms is not None:
-            return await control.schedule_switchover(PlannedSwitchover(to, at_ms, force))
-        return await control.switchover(to, force=force)
+            return await control.schedule_switchover(PlannedSwitchover(to, at_ms, force, lose_slots))
+        return await control.switchover(to, force=force, lose_slots=lose_slots)
 
     async def _handle_approve(self, body: dict[str, Any]) -> ControlResult:
         return await self._backend.control.approve()

@@ -148,14 +148,15 @@ class ClusterControl:
         select_target: Callable[[Observation, str | None], tuple[str | None, str]] = select_switchover_target,
         *,
         force: bool = False,
+        lose_slots: bool = False,
         region: Region | None = None,
     ) -> tuple[bool, str]:
         """Start a switchover to ``to``, to the peer of ``region``, or else to the best standby.
 
-        With ``force``, it may lose logical slots and the contents of unlogged tables.
+        ``force`` accepts the loss of the contents of unlogged tables, and ``lose_slots`` that of logical slots.
         """
         o = self._last_observation()
-        target, message = await self._select_target(o, to, select_target, force=force)
+        target, message = await self._select_target(o, to, select_target, lose_slots=lose_slots)
         if o is None or target is None or o.cluster_state is None:
             return False, message
         if target != o.node and (refusal := await self._check_unlogged(force=force)):
@@ -192,7 +193,7 @@ class ClusterControl:
         to: str | None,
         select_target: Callable[[Observation, str | None], tuple[str | None, str]],
         *,
-        force: bool,
+        lose_slots: bool,
     ) -> tuple[str | None, str]:
         """Select a target, preferring one that has all logical slots."""
         target, message = select_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
@@ -203,11 +204,11 @@ class ClusterControl:
         for other, reason in (select_target(o, node) for node in o.cluster_state.data_nodes if to is None):
             if other is not None and not await self.list_slots_not_ready(other):
                 return other, reason
-        if force:
+        if lose_slots:
             return target, "; ".join((message, *problems))
         return None, (
             f"the switchover would lose logical slots: {'; '.join(problems)}. "
-            "Wait until `holdfast status slots` shows them as ready, or use --force to lose them"
+            "Wait until `holdfast status slots` shows them as ready, or use --lose-slots to lose them"
         )
 
     async def _check_unlogged(self, *, force: bool) -> str | None:
@@ -240,10 +241,12 @@ class ClusterControl:
                 return
             previous_ms = duration_ms
 
-    async def dry_run_switchover(self, to: str | None, *, force: bool = False) -> tuple[bool, str]:
+    async def dry_run_switchover(
+        self, to: str | None, *, force: bool = False, lose_slots: bool = False
+    ) -> tuple[bool, str]:
         """Describe the steps of a switchover without changing anything."""
         o = self._last_observation()
-        target, message = await self._select_target(o, to, select_switchover_target, force=force)
+        target, message = await self._select_target(o, to, select_switchover_target, lose_slots=lose_slots)
         if o is None or target is None:
             return False, message
         if refusal := await self._check_unlogged(force=force):
@@ -360,8 +363,8 @@ class ClusterControl:
             slots = await self.list_logical_slots() if self.list_logical_slots else []
         except (HoldfastError, OSError) as error:
             return False, f"could not check the logical slots: {error}. Try again"
-        if slots and not request.force:
-            return False, f"{region_requests.describe_slot_loss(slots)}. Drop them, or use --force to lose them"
+        if slots and not request.lose_slots:
+            return False, f"{region_requests.describe_slot_loss(slots)}. Drop them, or use --lose-slots to lose them"
         if refusal := await self._check_unlogged(force=request.force):
             return False, refusal
         if request.dry_run:

@@ -99,7 +99,8 @@ def status(ctx: click.Context, as_json: bool) -> None:
 
 @region.command()
 @click.option("--to", "target", help="Region to promote; makes a repetition safe.  [default: the standby region]")
-@click.option("--force", is_flag=True, help="Switch over although logical slots or unlogged rows are lost.")
+@click.option("--force", is_flag=True, help="Switch over even if the rows of unlogged tables are lost.")
+@click.option("--lose-slots", is_flag=True, help="Lose the logical slots, which do not move to the other region.")
 @_change_options
 def switchover(**options: Any) -> None:
     """Move the primary to the standby region without losing a commit. The proxies hold the clients meanwhile."""

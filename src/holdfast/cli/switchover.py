@@ -17,11 +17,12 @@ from holdfast.cli.output import StepPrinter, cluster_options, json_option, print
 @click.option("--dry-run", is_flag=True, help="Show the steps, or why the switchover would be refused.")
 @click.option("--at", "when", default=None, help="Schedule the switchover for HH:MM or an ISO 8601 time, and exit.")
 @click.option("--cancel", is_flag=True, help="Cancel the switchover scheduled with --at.")
-@click.option(
-    "--force", is_flag=True, help="Switch over even if logical slots or the rows of unlogged tables are lost."
-)
+@click.option("--force", is_flag=True, help="Switch over even if the rows of unlogged tables are lost.")
+@click.option("--lose-slots", is_flag=True, help="Lose the logical slots that are not ready on the target.")
 @json_option
-def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool, force: bool, as_json: bool) -> None:
+def switchover(
+    target: str | None, dry_run: bool, when: str | None, cancel: bool, force: bool, lose_slots: bool, as_json: bool
+) -> None:
     """Switch the primary role to a standby. The proxy holds new statements until the switchover completes.
 
     A transaction that is still open after the drain timeout fails, as does a session whose state cannot be moved
@@ -32,31 +33,35 @@ def switchover(target: str | None, dry_run: bool, when: str | None, cancel: bool
 
     if sum((dry_run, when is not None, cancel)) > 1 or (cancel and target is not None):
         raise click.UsageError("--dry-run, --at and --cancel are mutually exclusive, and --cancel takes no --to.")
-    if force and cancel:
-        raise click.UsageError("--cancel takes no --force.")
+    if (force or lose_slots) and cancel:
+        raise click.UsageError("--cancel takes no --force or --lose-slots.")
     at = switching.parse_time(when, datetime.now(UTC)) if when is not None else None
     if cancel:
         _print_result(as_json, run_with_cluster(switching.cancel_switchover))
     elif at is not None:
-        planned = run_with_cluster(lambda cluster: switching.schedule_switchover(cluster, target, at, force=force))
+        planned = run_with_cluster(
+            lambda cluster: switching.schedule_switchover(cluster, target, at, force=force, lose_slots=lose_slots)
+        )
         _print_result(as_json, planned, at=at.isoformat())
     elif dry_run:
-        lines = run_with_cluster(lambda cluster: switching.dry_run_switchover(cluster, target, force=force))
+        lines = run_with_cluster(
+            lambda cluster: switching.dry_run_switchover(cluster, target, force=force, lose_slots=lose_slots)
+        )
         if as_json:
             print_json({"ok": True, "dry_run": True, "message": lines[0], "steps": lines[1:]})
         else:
             click.echo("\n".join(lines))
     else:
-        _switch_over(target, force, as_json)
+        _switch_over(target, force, lose_slots, as_json)
 
 
-def _switch_over(target: str | None, force: bool, as_json: bool) -> None:
+def _switch_over(target: str | None, force: bool, lose_slots: bool, as_json: bool) -> None:
     from holdfast.cluster.ops.switchover import switch_over
 
     steps = StepPrinter(quiet=as_json)
     steps(f"requesting a switchover to {target or 'the most suitable standby'}")
     started_at = time.monotonic()
-    message = run_with_cluster(lambda cluster: switch_over(cluster, target, force=force))
+    message = run_with_cluster(lambda cluster: switch_over(cluster, target, force=force, lose_slots=lose_slots))
     if as_json:
         duration_ms = round((time.monotonic() - started_at) * 1000)
         print_json({"ok": True, "message": message, "duration_ms": duration_ms})

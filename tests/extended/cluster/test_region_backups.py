@@ -83,7 +83,7 @@ async def test_move_there_and_back_loses_logical_slots_but_no_archived_wal(regio
         while (entry := await standby.dcs().get(key)) is None or b"orders_cdc" not in entry.value:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
     await execute(home, "INSERT INTO orders VALUES (1)")
-    await switch_regions(home, print, force=True)
+    await switch_regions(home, print, lose_slots=True)
     assert [gap.name for gap in (await read_slots(standby)).gaps] == ["orders_cdc"]
     await run_json(standby, "slots", "--clear-gap", "orders_cdc")
     for node in home.nodes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,6 +19,8 @@ from holdfast.dcs.event_log import EventLog
 from holdfast.ha.observation import Observation
 from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
 from tests.support.ha.builders import TIMEOUTS, make_state, observation
+from tests.unit.ha.test_region import leader
+from tests.unit.ha.test_switchover import leading
 
 KEYS = DcsKeys("main")
 
@@ -119,3 +122,27 @@ async def test_primary_reports_a_synchronous_standby_in_its_own_zone(dcs: Memory
     await control.set_policy({"nodes": {"n1": {"zone": "a"}, "n2": {"zone": "a"}, "n3": {"zone": "b"}}})
     await ZoneService("n1", "", control, findings, TIMEOUTS).check()
     assert [finding.code for finding in findings.current] == ["zone_redundancy_lost"]
+
+
+@pytest.mark.parametrize(
+    ("force", "lose_slots", "hint"), [(True, False, "--lose-slots"), (False, True, "--force"), (True, True, "")]
+)
+async def test_switchover_needs_each_loss_to_be_accepted(
+    dcs: MemoryDcs, force: bool, lose_slots: bool, hint: str
+) -> None:
+    local = stale_control(dcs, "n1", leading())
+    paired = stale_control(dcs, "n1", leader())
+    for control in (local, paired):
+        control.list_slots_not_ready = AsyncMock(return_value=["feed is not ready"])
+        control.list_logical_slots = AsyncMock(return_value=["feed"])
+        control.list_unlogged_tables = AsyncMock(return_value=["cache"])
+    body = {"operation": "switchover", "dry_run": True, "force": force, "lose_slots": lose_slots}
+    results = [
+        await paired.change_region(body),
+        await local.dry_run_switchover(None, force=force, lose_slots=lose_slots),
+    ]
+    if hint:
+        results.append(await local.switchover(None, force=force, lose_slots=lose_slots))
+    for ok, message in results:
+        assert ok == (not hint)
+        assert hint in message

@@ -120,9 +120,13 @@ async def _initialize(home: ClusterClient, standby: ClusterClient) -> None:
 
 
 async def switch_regions(
-    cluster: ClusterClient, progress: Progress, *, target: str | None = None, force: bool = False, dry_run: bool = False
-) -> RegionResult:
-    """Move the primary to the region ``target``, by default the standby region. ``force`` gives up logical slots."""
+    cluster: ClusterClient, progress: Progress, *, target: str | None = None, force: bool = False,
+    lose_slots: bool = False, dry_run: bool = False,
+) -> RegionResult:  # fmt: skip
+    """Move the primary to the region ``target``, by default the standby region.
+
+    ``force`` accepts the loss of unlogged rows, and ``lose_slots`` that of the logical slots.
+    """
     own, region, other = await read_regions(cluster)
     if target not in (None, own.name, region.peer):
         raise ConfigurationError(f"--to {target}: no such region (the regions are {own.name} and {region.peer})")
@@ -136,8 +140,9 @@ async def switch_regions(
     warnings: list[str] = []
     stall_ms = None
     if is_new := old.role is RegionRole.PRIMARY and not old.state.is_region_switchover:
-        warnings = await _check_switchover(cluster, old, force=force)
-        steps = await _send(cluster, old, RegionRequest(RegionOperation.SWITCHOVER, dry_run, force=force))
+        warnings = await _check_switchover(cluster, old, lose_slots=lose_slots)
+        request = RegionRequest(RegionOperation.SWITCHOVER, dry_run, force=force, lose_slots=lose_slots)
+        steps = await _send(cluster, old, request)
     started_s = time.monotonic()  # the agent answers after its checkpoint, when the proxies begin to hold
     if dry_run:
         return RegionResult(f"The primary can move to {new.name}.", tuple(warnings), steps if is_new else ())
@@ -171,7 +176,7 @@ def _is_source(own: RegionView, other: RegionView) -> bool:
     return own.role is RegionRole.PRIMARY and own.term >= other.term
 
 
-async def _check_switchover(cluster: ClusterClient, old: RegionView, *, force: bool) -> list[str]:
+async def _check_switchover(cluster: ClusterClient, old: RegionView, *, lose_slots: bool) -> list[str]:
     """Return warnings about the data that does not reach the other region."""
     if old.primary is None:
         raise HoldfastError(f"cannot switch over: {old.name} has no primary; {_STATUS_HINT}")
@@ -179,8 +184,8 @@ async def _check_switchover(cluster: ClusterClient, old: RegionView, *, force: b
     agent = cluster.client_for(old.urls[old.primary], cluster.auth_headers)
     if slots := (await agent.get(SLOTS_PATH, SlotsReport.from_json, Timeouts.slot_report_timeout_ms)).slots:
         problem = describe_slot_loss(slot.name for slot in slots)
-        if not force:
-            raise HoldfastError(f"cannot switch over: {problem}. Drop them, or give --force")
+        if not lose_slots:
+            raise HoldfastError(f"cannot switch over: {problem}. Drop them, or give --lose-slots")
         warnings.append(f"{problem}: their consumers must start again from a new snapshot")
     return warnings
 

@@ -20,14 +20,18 @@ from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 _TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
 
 
-async def switch_over(cluster: ClusterClient, target: str | None, *, force: bool = False) -> str:
+async def switch_over(
+    cluster: ClusterClient, target: str | None, *, force: bool = False, lose_slots: bool = False
+) -> str:
     """Switch over to ``target`` or the most suitable standby, wait for completion, and describe the result.
 
-    With ``force``, logical slots that are not ready on the target are lost, and so are unlogged rows.
+    ``force`` accepts the loss of unlogged rows, and ``lose_slots`` that of slots that are not ready on the target.
     """
     _check_target(cluster, target)
     cluster_state = await _require_serving(cluster)
-    await _request_switchover(cluster, cluster_state, {"target": target} | ({"force": True} if force else {}))
+    await _request_switchover(
+        cluster, cluster_state, {"target": target} | _select_true(force=force, lose_slots=lose_slots)
+    )
     try:
         async with timeout_when_stalled(cluster, *cluster.nodes):
             return await _wait_for_switchover(cluster, cluster_state, target)
@@ -35,16 +39,20 @@ async def switch_over(cluster: ClusterClient, target: str | None, *, force: bool
         raise HoldfastError(f"timed out waiting for the switchover to complete; {cluster.format_log_hint()}") from None
 
 
-async def dry_run_switchover(cluster: ClusterClient, target: str | None, *, force: bool = False) -> list[str]:
+async def dry_run_switchover(
+    cluster: ClusterClient, target: str | None, *, force: bool = False, lose_slots: bool = False
+) -> list[str]:
     """Return the steps that a switchover would take."""
     _check_target(cluster, target)
-    body = {"target": target, "dry_run": True} | ({"force": True} if force else {})
+    body = {"target": target, "dry_run": True} | _select_true(force=force, lose_slots=lose_slots)
     return (await _request_switchover(cluster, await _require_serving(cluster), body)).splitlines()
 
 
-async def schedule_switchover(cluster: ClusterClient, target: str | None, at: datetime, *, force: bool = False) -> str:
+async def schedule_switchover(
+    cluster: ClusterClient, target: str | None, at: datetime, *, force: bool = False, lose_slots: bool = False
+) -> str:
     _check_target(cluster, target)
-    body = {"target": target, "at_ms": round(at.timestamp() * 1000), "force": force}
+    body = {"target": target, "at_ms": round(at.timestamp() * 1000)} | _select_true(force=force, lose_slots=lose_slots)
     return await _request_switchover(cluster, await _require_serving(cluster), body)
 
 
@@ -81,6 +89,11 @@ def _localize(clock: datetime, zone: tzinfo | None) -> datetime:
     """Interpret a wall-clock time in ``zone``."""
     naive = clock.replace(tzinfo=None)
     return naive.astimezone() if zone is None else naive.replace(tzinfo=zone)
+
+
+def _select_true(**options: bool) -> dict[str, Any]:
+    """Omit the defaults, because an agent refuses a field that it does not know."""
+    return {name: True for name, value in options.items() if value}
 
 
 def _check_target(cluster: ClusterClient, target: str | None) -> None:

@@ -118,7 +118,9 @@ class RegionRequest(StrictRecord):
     fencing: str = ""
     """For ``promote``, how the other region was fenced, or ``forced``. It is required, and is recorded."""
     force: bool = False
-    """For ``switchover``, the existing logical slots and the contents of unlogged tables may be lost."""
+    """For ``switchover``, the contents of unlogged tables may be lost."""
+    lose_slots: bool = False
+    """For ``switchover``, the existing logical slots may be lost."""
     skip_archive: bool = False
     """For ``promote``, the agent does not wait for the other region's archive. WAL that is only there is lost."""
 

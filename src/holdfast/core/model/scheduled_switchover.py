@@ -15,8 +15,10 @@ class PlannedSwitchover(StrictRecord):
     target: NodeName | None
     at_ms: int
     force: bool = False
-    """Logical slots and the contents of unlogged tables may be lost."""
+    """The contents of unlogged tables may be lost."""
+    lose_slots: bool = False
+    """The logical slots that are not ready on the target may be lost."""
 
     def to_json(self) -> bytes:
-        """Omit the default of ``force``, so that agents that predate the field can read the record."""
+        """Omit the defaults, so that agents that predate a field can read the record."""
         return get_adapter(type(self)).dump_json(self, exclude_defaults=True)

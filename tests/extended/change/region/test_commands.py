@@ -92,9 +92,9 @@ async def test_add_refuses_without_changes_and_interrupted_commands_continue(
         while True:  # until the agent has seen the slot
             await operations.switch_regions(standby, print, dry_run=True)
     view, _, _ = await operations.read_regions(home)
-    await operations._send(home, view, RegionRequest(RegionOperation.SWITCHOVER, force=True))
+    await operations._send(home, view, RegionRequest(RegionOperation.SWITCHOVER, force=True, lose_slots=True))
     await operations._wait_for(home, view.urls.values(), lambda v: v.state.is_region_switchover or not v.primary, print)
-    await operations.switch_regions(standby, print, target="dr", force=True)
+    await operations.switch_regions(standby, print, target="dr", force=True, lose_slots=True)
     assert await query(standby, "SELECT current_setting('work_mem'), pg_is_in_recovery()") == [("5MB", False)]
 
     await wait_until_healthy(home)
@@ -108,11 +108,11 @@ async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(un
     await operations.add_region(home, standby, print)
     leader = await current_leader(home)
     create = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput', %s)"
-    for name, force in (("first", False), ("second", True)):
+    for name, lose_slots in (("first", False), ("second", True)):
         async with await connect(await home.direct_dsn(leader)) as session:
             await session.execute(create, ("temporary", True))
             await session.execute("BEGIN")  # delays the shutdown
-            switchover = asyncio.create_task(operations.switch_regions(home, print, force=force))
+            switchover = asyncio.create_task(operations.switch_regions(home, print, lose_slots=lose_slots))
             await wait_for_state(home, lambda state: state.is_region_switchover)
             await session.execute(create, (name, False))
         with pytest.raises(HoldfastError, match="aborted, and main remains primary"):
@@ -129,10 +129,10 @@ async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(un
     view, _, _ = await operations.read_regions(home)
     for dry_run in (True, False):
         with pytest.raises(HoldfastError, match=r"cannot switch over: logical slots .*\(first, second\)"):
-            await operations.switch_regions(home, print, dry_run=dry_run)
+            await operations.switch_regions(home, print, force=True, dry_run=dry_run)
         with pytest.raises(HoldfastError, match=r"refused: logical slots .*\(first, second\)"):
-            await operations._send(home, view, RegionRequest(RegionOperation.SWITCHOVER, dry_run))
-    await operations.switch_regions(home, print, force=True)
+            await operations._send(home, view, RegionRequest(RegionOperation.SWITCHOVER, dry_run, force=True))
+    await operations.switch_regions(home, print, lose_slots=True)
     assert [gap.name for gap in (await read_slots(standby)).gaps] == ["first", "second"]
 
 

@@ -69,14 +69,8 @@ class Operator:
             await self._context.repeat(*arguments)
 
     async def _switch_over(self, kill_after_s: float) -> None:
-        # The fixture's unlogged table requires --force, which would also accept the loss of a slot.
-        while True:
-            if not await self._context.are_slots_ready():
-                await asyncio.sleep(TIMEOUTS.soak_retry_interval_s)
-            elif await self._attempt(kill_after_s, "switchover", "--force"):
-                return
-            else:
-                kill_after_s = 0
+        while not await self._attempt(kill_after_s, "switchover", "--force"):  # the fixture has an unlogged table
+            kill_after_s = 0
 
     async def _migrate(self, event: ScheduledEvent) -> None:
         statement = _MIGRATIONS[self.migrations % len(_MIGRATIONS)]
