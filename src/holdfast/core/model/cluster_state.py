@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator
 
-from holdfast.core.model.compatibility import omit_unused_fields
+from holdfast.core.model.compatibility import AddedIn, omit_unused_fields
 from holdfast.core.model.json_record import JsonRecord, StrictRecord, check_format, get_adapter
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
@@ -441,7 +441,7 @@ class ElectionParticipant(StrictRecord):
     receive_idle_ms: int = 0
     is_wal_verified: bool = True
     """False if the member may have confirmed WAL beyond ``position``, before its disk went back in time."""
-    ready_slots: int = 0
+    ready_slots: Annotated[int, AddedIn("0.2.0")] = 0
     """The number of logical slots that would survive the member's promotion."""
 
 
