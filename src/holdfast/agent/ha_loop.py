@@ -295,6 +295,7 @@ class Agent:
         server = await self._poll_server()
         if await self._reassign_incarnation_if_replaced():
             server = await self._poll_server()
+        await self._explain_late_streaming(server)
         o = self._observer.observe(self._build_poll_result(server))
         self._last_observation = o
         self.region.observe(o)
@@ -302,6 +303,13 @@ class Agent:
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         self._peers.fast_polling |= not o.is_wal_verified and o.position is not None
         return o
+
+    async def _explain_late_streaming(self, server: ServerView) -> None:
+        state = self._dcs_cache.cluster_state
+        if state is None or state.phase is not EpochPhase.SERVING:  # a standby region can also use the archive
+            return
+        if server.status is ServerStatus.STANDBY and self._observer.is_streaming_late(monotonic_ms()):
+            self._observer.on_streaming_error(await self._server.find_server_error())
 
     async def _run_iteration(self) -> None:
         o = await self._observe()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -40,6 +41,7 @@ from holdfast.ha.slowdown import find_slowdown, scale_timeouts
 from holdfast.ha.wal_verification import WalVerifier
 
 MAX_TIMEOUT_DOUBLINGS: Final = 5
+_REMOVED_WAL: Final = re.compile(r"from WAL stream: .*requested WAL segment \w+ has already been removed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,8 @@ class Observer:
     _settled_lsn: Lsn | None = None
     _seen_alive: bool = False
     _not_streaming_since_ms: int | None = None
+    _lacks_wal_since_ms: int | None = None
+    """The value of ``_not_streaming_since_ms`` for which the primary is known to have removed the needed WAL."""
     _stream_start: tuple[str | None, WalPosition | None] = None, None
     """The standby's upstream, and its end of WAL when it last did not stream from it."""
     _restarted_for_streaming: bool = False
@@ -153,6 +157,16 @@ class Observer:
     def has_resumed_streaming(self) -> bool:
         """Whether the standby streams, and is not merely repeating a request for WAL that has been removed."""
         return self._streaming_since_ms is not None and self._not_streaming_since_ms is None
+
+    def is_streaming_late(self, now_ms: int) -> bool:
+        """Return whether the standby should be streaming by now, unless its host is slow."""
+        since_ms = self._not_streaming_since_ms
+        return since_ms is not None and now_ms - since_ms >= self.timeouts.rejoin_timeout_ms
+
+    def on_streaming_error(self, message: str | None) -> None:
+        """Note the last error of a late standby. Neither time nor a restart brings removed WAL back."""
+        if message is not None and _REMOVED_WAL.search(message):
+            self._lacks_wal_since_ms = self._not_streaming_since_ms
 
     def on_quorum_configured(self) -> None:
         """Note a change of synchronous_standby_names. The old value may release commits until the new one applies."""
@@ -382,11 +396,13 @@ class Observer:
             self._not_streaming_since_ms = (self._not_streaming_since_ms or poll.now_ms) if attached else None
 
     def _needs_reinit(self, poll: PollResult, *, streaming_overdue: bool) -> bool:
-        """Return whether the node still does not stream after a rewind or a restart.
+        """Return whether the node lacks WAL, or still does not stream after a rewind or a restart.
 
         A standby's timeout starts when it accepts connections, because replay after a rewind can take arbitrarily long.
         For a server that does not get that far it starts at the first start attempt, which elections may delay.
         """
+        if self._lacks_wal_since_ms is not None and self._lacks_wal_since_ms == self._not_streaming_since_ms:
+            return True
         if streaming_overdue and (self._restarted_for_streaming or self._is_rewound):
             return True
         return poll.server.status is not ServerStatus.STANDBY and self._is_rejoin_overdue(

@@ -275,3 +275,27 @@ def test_node_that_waits_to_be_added_does_not_suspect_the_primary() -> None:
         status = observer.observe(poll(standby(1, 100, None), now_ms, {"n1": seen})).health_status
         assert status is not None
         assert not status.is_unhealthy
+
+
+def test_standby_whose_wal_was_removed_is_cloned_without_a_restart() -> None:
+    observer = Observer("n2", TIMEOUTS)
+    late_ms = NOW_MS + TIMEOUTS.rejoin_timeout_ms
+
+    def needs_clone(now_ms: int, upstream: str = "n1:1") -> bool:
+        server = replace(standby(1, 100, upstream), streaming=False)
+        seen = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
+        return observer.observe(poll(server, now_ms, {"n1": seen})).needs_reinit
+
+    assert not needs_clone(NOW_MS)
+    assert not observer.is_streaming_late(late_ms - 1)
+    assert observer.is_streaming_late(late_ms)
+    observer.on_streaming_error("PostgreSQL: could not connect to the primary server")
+    assert not needs_clone(late_ms)
+    observer.on_streaming_error(
+        "PostgreSQL: could not receive data from WAL stream: ERROR:  "
+        "requested WAL segment 00000002000000000000004E has already been removed"
+    )
+    assert needs_clone(late_ms + 1)
+    # Another primary may have the WAL.
+    assert not needs_clone(late_ms + 2, "former:1")
+    assert not needs_clone(late_ms + 3)
