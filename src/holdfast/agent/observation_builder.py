@@ -155,7 +155,7 @@ class Observer:
 
     @property
     def has_resumed_streaming(self) -> bool:
-        """Whether the standby streams, and is not merely repeating a request for WAL that has been removed."""
+        """True if the standby streams, and is not merely repeating a request for WAL that has been removed."""
         return self._streaming_since_ms is not None and self._not_streaming_since_ms is None
 
     def is_streaming_late(self, now_ms: int) -> bool:

@@ -167,7 +167,8 @@ class ClusterControl:
             revision = self._dcs_cache.cluster_state_revision
             if cluster_state is None or cluster_state != o.cluster_state:
                 return False, CONCURRENT_CHANGE_MESSAGE
-            confirmed_target, message = select_target(self._last_observation() or o, target)
+            latest = self._last_observation() or o  # a checkpoint can take minutes
+            confirmed_target, message = await self._select_target(latest, target, select_target, lose_slots=lose_slots)
             if confirmed_target is None:
                 return False, message
             new_state = cluster_state.with_switchover_target(target)

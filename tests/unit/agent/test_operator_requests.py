@@ -146,3 +146,15 @@ async def test_switchover_needs_each_loss_to_be_accepted(
     for ok, message in results:
         assert ok == (not hint)
         assert hint in message
+
+
+async def test_slot_created_during_the_checkpoint_prevents_the_switchover(dcs: MemoryDcs) -> None:
+    problems: list[str] = []
+    server = AsyncMock(checkpoint=AsyncMock(side_effect=lambda: problems.append("feed is not ready")))
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    cache.update_cluster_state(make_state(), 1)
+    control = ClusterControl(server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading)
+    control.list_slots_not_ready = AsyncMock(return_value=problems)
+    started, message = await control.switchover(None)
+    assert not started
+    assert "--lose-slots" in message
