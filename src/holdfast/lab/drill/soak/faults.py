@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import psutil
+
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.lab.drill.hosts.host import Host
 from holdfast.lab.drill.hosts.volumes import VOLUME_DIR, fill_volume, remove_ballast, resize_small_volume
 from holdfast.lab.drill.overload.cpu_affinity import get_available_cpus, pin_process
-from holdfast.lab.drill.soak.context import TIMEOUTS, SoakContext
+from holdfast.lab.drill.soak.context import NODES, TIMEOUTS, SoakContext
 from holdfast.lab.drill.soak.schedule import Fault, ScheduledEvent
 from holdfast.lab.drill.starvation.busy_processes import starve_hosts
 
 _BALLAST_BYTES = 128 << 20
+_REPLAY_LAG_S = 0.7
 
 
 async def inject_fault(context: SoakContext, event: ScheduledEvent) -> None:
@@ -34,6 +38,37 @@ async def inject_fault(context: SoakContext, event: ScheduledEvent) -> None:
         context.report(f"{host.name} has booted from its snapshot")
         # The next rollback waits for this: a commit has two copies, so none survives the loss of both.
         await context.wait_until_healthy()
+
+
+async def delay_replay(context: SoakContext) -> None:
+    """Suspend the replay of one standby after another, briefly, until cancelled.
+
+    Otherwise a standby has nearly every write before a client can ask for it, and a stale read would go unnoticed.
+    """
+    for node in itertools.cycle(NODES):
+        await asyncio.sleep(TIMEOUTS.soak_retry_interval_s)
+        if context.locks[node].locked():
+            continue
+        async with context.locks[node]:
+            startup = await asyncio.to_thread(_find_startup_process, context.cluster.hosts[node])
+            if startup is None:
+                continue
+            with contextlib.suppress(psutil.NoSuchProcess):
+                startup.suspend()
+                try:
+                    await asyncio.sleep(_REPLAY_LAG_S)
+                finally:
+                    with contextlib.suppress(psutil.NoSuchProcess):  # it must not replace a cancellation
+                        startup.resume()
+
+
+def _find_startup_process(host: Host) -> psutil.Process | None:
+    for handle in host.list_processes():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process = psutil.Process(handle.pid)
+            if " ".join(process.cmdline()).startswith(f"postgres: {host.name}: startup"):
+                return process
+    return None
 
 
 async def _crash(context: SoakContext, host: Host) -> None:

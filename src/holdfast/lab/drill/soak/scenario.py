@@ -32,7 +32,7 @@ from holdfast.lab.drill.soak.context import (
     create_directory,
 )
 from holdfast.lab.drill.soak.copies import check_copies, check_streams
-from holdfast.lab.drill.soak.faults import inject_fault
+from holdfast.lab.drill.soak.faults import delay_replay, inject_fault
 from holdfast.lab.drill.soak.load import run_load
 from holdfast.lab.drill.soak.operations import Operator
 from holdfast.lab.drill.soak.schedule import ALL_KINDS, KINDS_WITHOUT_RESTART, Fault, ScheduledEvent, build_schedule
@@ -105,7 +105,7 @@ class _Soak:
             tasks = {group.create_task(self._run_event(event)): event for event in self._schedule}
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(60 * self._minutes):
-                    await (sampler.run() if self._is_steady else asyncio.Event().wait())
+                    await (sampler.run() if self._is_steady else delay_replay(self._context))
             _, pending = await asyncio.wait(tasks, timeout=TIMEOUTS.soak_settle_timeout_s)
             for task in pending:
                 self._result.problems.append(f"this event did not end: {tasks[task]}")
