@@ -1,9 +1,13 @@
-"""Byte-level primitives of the fast path. Compiled modules use the C versions in `headers.pxd` instead."""
+"""Byte-level primitives of the fast path. Compiled modules use the C versions in `headers.pxd` instead.
+
+The hashes are the same in every process, unlike those of `hash`, so the effects of a collision can be reproduced.
+"""
 
 from __future__ import annotations
 
 import re
 import struct
+from zlib import crc32
 
 read_header = struct.Struct("!BI").unpack_from
 """`read_header(data, position)` returns a message's type and length. The length excludes the type byte."""
@@ -69,7 +73,7 @@ _BLOCK_COMMENT = re.compile(rb"/\*.*?(?:\*/|\Z)", re.DOTALL)
 
 def hash_shape(data: bytes, start: int) -> int:
     """Hash the text from ``start`` on, ignoring numbers and block comments, to a value below `SHAPE_BUCKETS`."""
-    return hash(_BLOCK_COMMENT.sub(b"", data[start:]).translate(None, b"\0-./0123456789")) & 4095
+    return crc32(_BLOCK_COMMENT.sub(b"", data[start:]).translate(None, b"\0-./0123456789")) & 4095
 
 
 _NOT_HASHED = re.compile(rb"'[^']*'|/\*.*?\*/|--.*?(?:\n|$)|\b\d+", re.DOTALL)
@@ -78,4 +82,4 @@ _PUNCTUATION = bytes(byte for byte in range(128) if not chr(byte).isalnum() and 
 
 def hash_statement(data: bytes, start: int) -> int:
     """Hash the words and comparison operators from ``start`` on to 30 bits, ignoring literals and comments."""
-    return hash(_NOT_HASHED.sub(b"", data[start:]).translate(None, _PUNCTUATION).lower()) & 0x3FFFFFFF
+    return crc32(_NOT_HASHED.sub(b"", data[start:]).translate(None, _PUNCTUATION).lower()) & 0x3FFFFFFF

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import zlib
 
 import pytest
 
@@ -90,6 +91,10 @@ def test_hash_ignores_literals_lists_and_comments_but_not_names() -> None:
     first = hash_statement(b"SELECT a FROM t1 WHERE b IN (1, 2) AND c = 'it''s' /* trace=ab */", 0)
     assert first == hash_statement(b"select a\nfrom t1 where b in ($1) and c = $2 -- other", 0)
     assert first != hash_statement(b"SELECT a FROM t2 WHERE b IN (1, 2) AND c = 'x'", 0)
+
+
+def test_hash_is_the_same_in_every_process() -> None:
+    assert hash_statement(b"SELECT a FROM t", 0) == zlib.crc32(b"selectafromt") & 0x3FFFFFFF
 
 
 def run_saturated(limit: QueryLimit, duration_ms: int) -> int:
