@@ -113,15 +113,33 @@ async def test_connections_are_shared_despite_unusual_settings(
     assert get_catalog(pooled).has_hazards
 
 
-async def test_verification_keeps_the_statement_timeout(
-    pooled: Cluster, shared_primary: Server, connect: Connect
+@pytest.mark.parametrize(("name", "value", "default"), [("statement_timeout", "7min", "0"), ("jit", "off", "on")])
+async def test_verification_keeps_the_settings_that_it_overrides(
+    pooled: Cluster, shared_primary: Server, connect: Connect, name: str, value: str, default: str
 ) -> None:
-    install(shared_primary, define("set statement_timeout = '7min'"))
+    install(shared_primary, define(f"set {name} = '{value}'"))
     owner = await connect()
     other = await connect()
     await owner.execute("select f()")
     await other.execute("do 'begin end'")
-    assert [await fetch(each, "show statement_timeout") for each in (owner, other)] == ["7min", "0"]
+    assert [await fetch(each, f"show {name}") for each in (owner, other)] == [value, default]
+
+
+async def test_verification_is_never_compiled(pooled: Cluster, shared_primary: Server, connect: Connect) -> None:
+    """A backend logs its first use of JIT, also if the server was built without it."""
+    log = shared_primary.home / f"{shared_primary.name}.log"
+    start = log.stat().st_size
+    install(shared_primary, define("set work_mem = '7MB'"))
+    shared_primary.query("alter role app set log_min_messages = debug1")
+    try:
+        client = await connect(options="-c jit_above_cost=1")
+    finally:
+        shared_primary.query("alter role app reset log_min_messages")
+    await client.execute("select f()")
+    assert await fetch(client, "show work_mem") == "7MB"
+    assert b"JIT provider" not in log.read_bytes()[start:]
+    await client.execute("select count(*) from pg_class where relpages > 1")
+    assert b"JIT provider" in log.read_bytes()[start:]
 
 
 async def test_check_notices_that_commit_tokens_were_revoked(

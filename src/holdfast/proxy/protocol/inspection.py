@@ -68,9 +68,13 @@ def build_statement(sql: str, *values: bytes) -> bytes:
 _BEGIN: Final = build_statement("BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY")
 _COMMIT: Final = build_statement("COMMIT /* holdfast */") + _CLOSE + m.SYNC_MESSAGE
 _ROLLBACK: Final = build_statement("ROLLBACK") + _CLOSE + m.SYNC_MESSAGE
-_SHOW_TIMEOUT_AND_ROLE: Final = b"".join(
-    map(build_statement, ("SHOW statement_timeout", "SET LOCAL statement_timeout = '10s'", "SHOW role"))
-)
+# If the client disables plan types or lowers jit_above_cost, compiling the query would take up to a second.
+_OVERRIDES: Final = {b"statement_timeout": "10s", b"jit": "off"}
+"""Settings that the state query replaces, after it has read them with SHOW."""
+_SHOW_AND_OVERRIDE: Final = b"".join(
+    build_statement(f"SHOW {name.decode()}") + build_statement(f"SET LOCAL {name.decode()} = '{value}'")
+    for name, value in _OVERRIDES.items()
+) + build_statement("SHOW role")
 _RESET: Final = b"".join(map(build_statement, ("SAVEPOINT holdfast", "RESET ROLE", "RESET ALL")))
 
 
@@ -87,11 +91,11 @@ def _build_state_query(names: Sequence[bytes]) -> bytes:
         return build_statement(_ROWS_SQL % _CUSTOM_SQL, b"{%b}" % custom_names, kind) if custom_names else b""
 
     return build_transaction(
-        _SHOW_TIMEOUT_AND_ROLE,
+        _SHOW_AND_OVERRIDE,
         build_statement(_ROWS_SQL % _STATE_SQL, b"{%b}" % b",".join(names)),
         read_custom(b"current"),
         _RESET,
-        _SHOW_TIMEOUT_AND_ROLE,
+        _SHOW_AND_OVERRIDE,
         build_statement(_ROWS_SQL % _INITIAL_ROLE_SQL),
         read_custom(b"reset"),
         build_statement("ROLLBACK TO holdfast"),
@@ -104,10 +108,10 @@ def fetch_state(settings: Iterable[str]) -> RowSteps:
     result = yield from fetch_rows(_build_state_query(names))
     if isinstance(result, m.ErrorReport):
         return result
-    timeout, role, initial_timeout, initial_role = (row[0] for row in result if len(row) == 1)
-    shown_roles = {(b"identity", b"role"): role, (b"initial role", b""): initial_role}
-    current = {b"statement_timeout": timeout}
-    reset = {b"statement_timeout": initial_timeout}
+    shown = (row[0] for row in result if len(row) == 1)
+    current = {name: next(shown) for name in (*_OVERRIDES, b"role")}
+    reset = {name: next(shown) for name in (*_OVERRIDES, b"role")}
+    shown_roles = {(b"identity", b"role"): current.pop(b"role"), (b"initial role", b""): reset.pop(b"role")}
     rows: list[InspectionRow] = []
     for kind, name, value in (row for row in result if len(row) > 1):
         if kind == b"current":
@@ -116,7 +120,7 @@ def fetch_state(settings: Iterable[str]) -> RowSteps:
             reset[name] = value
         elif shown_roles.get((kind, name)) == b"none":
             rows.append((kind, name, b"none"))
-        elif (kind, name) != (b"set", b"statement_timeout"):
+        elif kind != b"set" or name not in _OVERRIDES:
             rows.append((kind, name, value))
     listed = {name for kind, name, _ in rows if kind in (b"default", b"set", b"privileged")}
     unlisted: list[InspectionRow] = []
