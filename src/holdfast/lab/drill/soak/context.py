@@ -73,11 +73,13 @@ class SoakContext:
             return False
 
     async def find_primary(self) -> str:
-        """Return the primary, or the last known one while etcd is unavailable."""
-        with contextlib.suppress(DcsUnavailableError, TimeoutError):
-            async with asyncio.timeout(TIMEOUTS.soak_retry_interval_s):
-                if state := await self.cluster.read_cluster_state():
-                    self._primary = state.committed.leader.node
+        """Return the primary, or the last known one while etcd is unavailable.
+
+        A slow response is awaited, because an outdated result would direct faults and commands at the wrong node.
+        """
+        with contextlib.suppress(DcsUnavailableError):
+            if state := await self.cluster.read_cluster_state():
+                self._primary = state.committed.leader.node
         return self._primary
 
     async def find_host(self, target: int) -> Host:
