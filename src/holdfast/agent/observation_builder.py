@@ -41,7 +41,11 @@ from holdfast.ha.slowdown import find_slowdown, scale_timeouts
 from holdfast.ha.wal_verification import WalVerifier
 
 MAX_TIMEOUT_DOUBLINGS: Final = 5
-_REMOVED_WAL: Final = re.compile(r"from WAL stream: .*requested WAL segment \w+ has already been removed")
+_REMOVED_WAL: Final = re.compile(
+    r"PostgreSQL: (?:\w{5}: )?could not receive data from WAL stream: "
+    r"ERROR:  requested WAL segment [0-9A-F]{24} has already been removed"
+)
+"""The whole message, which is too long for the names that an unauthenticated client can put into `log_line_prefix`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +169,7 @@ class Observer:
 
     def on_streaming_error(self, message: str | None) -> None:
         """Note the last error of a late standby. Neither time nor a restart brings removed WAL back."""
-        if message is not None and _REMOVED_WAL.search(message):
+        if is_removed_wal_error(message):
             self._lacks_wal_since_ms = self._not_streaming_since_ms
 
     def on_quorum_configured(self) -> None:
@@ -480,6 +484,10 @@ class Observer:
         if o.cluster_state.phase is EpochPhase.STANDBY:
             return is_relay_failed(o, o.cluster_state)
         return o.now_ms - o.progress_ms >= min(o.timeouts.election_timeout_ms, o.timeouts.promotion_timeout_ms)
+
+
+def is_removed_wal_error(message: str | None) -> bool:
+    return message is not None and _REMOVED_WAL.fullmatch(message) is not None
 
 
 def find_leader_or_candidate(cluster_state: ClusterState | None) -> Member | None:

@@ -130,7 +130,7 @@ class ServerLogCursor:
 
     def find_server_error(self) -> str | None:
         """Return the last error of a server process, ignoring client sessions and requested shutdowns."""
-        lines = self.read_text().splitlines()
+        lines = self.read_text().split("\n")  # the server does not indent the text after any other line break
         errors = [line for line in lines if _MATCH_SERVER_ERROR(line) and "due to administrator command" not in line]
         error = classify_log_error("\n".join(errors[-1:]))
         return None if error is None else str(error)
