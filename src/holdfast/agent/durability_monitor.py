@@ -11,6 +11,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import REGION_COUNT
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import UNLOGGED_TABLES, WEAKENING_CODES
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.event_log import EventLog
 from holdfast.postgres.durability import DurabilityCheck
 from holdfast.system import pacing
@@ -35,7 +36,7 @@ class DurabilityMonitor:
     async def run(self) -> None:
         """Check until cancelled. The previous findings remain while the server cannot be inspected."""
         recorded: set[tuple[int, str, str]] = set()
-        epoch = first_number = 0
+        epoch = remaining_checks = 0
         for number in itertools.count(1):
             is_scan_due = await self._pause() or number % _CHECKS_PER_FUNCTION_SCAN == 0
             if not pacing.is_idle():
@@ -48,17 +49,22 @@ class DurabilityMonitor:
             self._agent.findings.replace("durability", findings)
             if epoch != self._agent.control.epoch:
                 epoch = self._agent.control.epoch
-                first_number = number
+                remaining_checks = _CHECKS_AFTER_PROMOTION
             current = {(epoch, f.code, f.message) for f in findings if f.code in WEAKENING_CODES}
-            if epoch > 1 and number - first_number < _CHECKS_AFTER_PROMOTION:
-                if self._check.has_new_databases:
-                    first_number += 1  # the period must outlast the first scan of every database
+            if epoch > 1 and remaining_checks > 0:
+                # The period must outlast the election, the promotion, and the first scan of every database.
+                if self._is_primary() and not self._check.has_new_databases:
+                    remaining_checks -= 1
                 state = self._agent.control.cluster_state
                 previous = range(max(1, epoch - (REGION_COUNT if state and state.region else 1)), epoch)
                 current |= {(e, f.code, f.message) for e in previous for f in findings if f.code == UNLOGGED_TABLES}
             for affected, code, message in sorted(current - recorded):
                 self._event_log.record("durability.weakened", affected, code=code, reason=message)
             recorded = current
+
+    def _is_primary(self) -> bool:
+        o = self._agent.observation
+        return o is not None and o.server.status is ServerStatus.PRIMARY
 
     async def _pause(self) -> bool:
         """Wait for the next check, and return whether it has to scan a database.

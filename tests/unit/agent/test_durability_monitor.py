@@ -9,27 +9,32 @@ import pytest
 
 from holdfast.agent.durability_monitor import DurabilityMonitor
 from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.system import pacing
 
 
 @pytest.mark.parametrize(
-    ("code", "empty_checks", "databases", "epochs"),
+    ("code", "standby_checks", "empty_checks", "databases", "epochs"),
     [
-        (UNLOGGED_TABLES, 1, 1, [1, 2]),
-        (UNLOGGED_TABLES, 100, 1, [2]),
-        (UNLOGGED_TABLES, 199, 200, [1, 2]),
-        (UNLOGGED_TABLES, 300, 200, [2]),
-        ("durability_opt_out", 1, 1, [2]),
+        (UNLOGGED_TABLES, 0, 1, 1, [1, 2]),
+        (UNLOGGED_TABLES, 0, 100, 1, [2]),
+        (UNLOGGED_TABLES, 0, 199, 200, [1, 2]),
+        (UNLOGGED_TABLES, 0, 300, 200, [2]),
+        (UNLOGGED_TABLES, 100, 100, 1, [1, 2]),
+        (UNLOGGED_TABLES, 100, 200, 1, [2]),
+        ("durability_opt_out", 0, 1, 1, [2]),
     ],
 )
 async def test_only_unlogged_tables_found_soon_after_promotion_count_for_previous_epoch(
-    code: str, empty_checks: int, databases: int, epochs: list[int]
+    code: str, standby_checks: int, empty_checks: int, databases: int, epochs: list[int]
 ) -> None:
     findings = [Finding(code, Severity.WARNING, "weakened")]
     results: list[list[Finding]] = [*([] for _ in range(empty_checks)), findings, findings]
 
     async def inspect(*, scan_functions: bool) -> list[Finding]:
         check.has_new_databases = check.inspect.call_count < databases
+        is_promoted = check.inspect.call_count > standby_checks
+        agent.observation.server.status = ServerStatus.PRIMARY if is_promoted else ServerStatus.STANDBY
         return results.pop(0)
 
     check = Mock(inspect=Mock(wraps=inspect))
