@@ -5,11 +5,16 @@ With the default policy instead, the cluster could expire backups early or promo
 
 from __future__ import annotations
 
+import re
 from functools import partial
+from pathlib import Path
+
+from aiohttp import web
 
 from holdfast.agent.ha_loop import Agent
+from holdfast.api.service import ServiceRoute, build_file_route
 from holdfast.dcs.interface import ABSENT_REVISION
-from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, PolicyCopy
+from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH, PolicyCopy
 from holdfast.postgres.instance import Instance
 from holdfast.system import pacing
 from holdfast.system.disk import run_on_disk_thread
@@ -22,6 +27,8 @@ class PolicyCopier:
     def __init__(self, agent: Agent, instance: Instance) -> None:
         self._agent = agent
         self._instance = instance
+        self.unsaved: PolicyCopy | None = None
+        """A copy that is newer than the file, for example because the disk is full."""
 
     async def run(self) -> None:
         agent = self._agent
@@ -31,6 +38,20 @@ class PolicyCopier:
             await pacing.tick(agent.settings.timeouts.policy_copy_interval_ms)
             version = agent.epoch, agent.dcs_cache.policy_revision
             if version != saved and agent.is_policy_current and agent.dcs_cache.policy_revision != ABSENT_REVISION:
-                copy = PolicyCopy(*version, agent.policy.to_json().decode())
+                self.unsaved = PolicyCopy(*version, agent.policy.to_json().decode())
+            if (copy := self.unsaved) is not None:
                 await run_on_disk_thread(partial(write_durably, path, copy.to_json(), self._instance.layout.owner))
-                saved = version
+                saved = copy.epoch, copy.revision
+                self.unsaved = None
+
+
+def build_route(copier: PolicyCopier | None, state_dir: Path | None) -> ServiceRoute:
+    """Return the route that sends the newest copy. A witness has none."""
+    file_route = build_file_route(POLICY_COPY_PATH, state_dir, re.escape(POLICY_COPY_FILE))
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        if copier is not None and copier.unsaved is not None:
+            return web.Response(body=copier.unsaved.to_json())
+        return await file_route.handler(request)
+
+    return file_route._replace(handler=handle)

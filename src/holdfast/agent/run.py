@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import asyncio.sslproto
 import os
-import re
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import NamedTuple
 import structlog
 from aiohttp import web
 
-from holdfast.agent import config_service
+from holdfast.agent import config_service, policy_copy
 from holdfast.agent.backend_waits_route import build_backend_waits_route
 from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
@@ -29,7 +28,6 @@ from holdfast.agent.inventory_routes import build_inventory_routes
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
-from holdfast.agent.policy_copy import PolicyCopier
 from holdfast.agent.probation_memory import ProbationMemoryLimiter
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
@@ -43,7 +41,7 @@ from holdfast.agent.subscription_service import SubscriptionService
 from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
-from holdfast.api.service import ServiceRoute, WorkerEnvironment, build_file_route
+from holdfast.api.service import ServiceRoute, WorkerEnvironment
 from holdfast.backup import jobs
 from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
@@ -62,7 +60,6 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH
 from holdfast.health.activity import service as activity_history
 from holdfast.health.checks import service as checks
 from holdfast.health.doctor import service as doctor
@@ -140,7 +137,7 @@ async def run_node(
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
         DcsLeaderService(agent),
-        PolicyCopier(agent, instance),
+        (policy_copier := policy_copy.PolicyCopier(agent, instance)),
         _create_subscription_service(agent, server),
         FenceService(agent, instance),
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
@@ -155,6 +152,7 @@ async def run_node(
     routes = build_service_routes(
         settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
         statistics=statement_monitor, responder=responder, trials=trials, scheduler=scheduler, history=history,
+        policy_copier=policy_copier,
     )  # fmt: skip
     try:
         metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
@@ -335,6 +333,7 @@ def build_service_routes(
     responder: response.FirstResponder | None = None,
     trials: canary.TrialService | None = None,
     history: activity_history.ActivityService | None = None,
+    policy_copier: policy_copy.PolicyCopier | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
@@ -354,9 +353,7 @@ def build_service_routes(
         WorkerService(None if instance is None else get_environment).route,
         WorkerService(None if instance is None else get_environment, read_only=True).route,
         (process or ProcessControl(voter, settings)).build_route(),
-        build_file_route(
-            POLICY_COPY_PATH, None if instance is None else instance.state_dir, re.escape(POLICY_COPY_FILE)
-        ),
+        policy_copy.build_route(policy_copier, None if instance is None else instance.state_dir),
         *build_role_routes(instance),
         *build_inventory_routes(instance),
         build_backend_waits_route(instance),
