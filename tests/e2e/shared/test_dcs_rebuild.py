@@ -48,6 +48,7 @@ async def rebuild_dcs(cluster: LocalCluster, *arguments: str) -> dict[str, objec
 
 async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(cluster: LocalCluster) -> None:
     before = await read_cluster_state(cluster)
+    policy = await cluster.read_policy()
     acknowledged: list[int] = []
     stop = asyncio.Event()
 
@@ -84,6 +85,7 @@ async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(clu
         stop.set()
         with contextlib.suppress(asyncio.CancelledError):
             await writing
+        await cluster.dcs().put(DcsKeys(cluster.name).policy, policy.to_json())  # expiry may have been suspended
     await wait_until_healthy(cluster)
     async with await connect(cluster.write_dsn) as connection:
         cursor = await connection.execute("SELECT id FROM recovered")

@@ -36,8 +36,22 @@ async def rebuild(
         return await cluster.read_policy(), "policy may be lost" in str(proposal.recovery.risks)
 
 
-async def test_defaults_apply_if_no_copy_exists(tmp_path: Path) -> None:
-    assert await rebuild(tmp_path) == (DEFAULT_POLICY, False)
+@pytest.mark.parametrize("stored", [None, POLICY])
+async def test_lack_of_any_copy_suspends_expiry(tmp_path: Path, stored: Policy | None) -> None:
+    assert await rebuild(tmp_path, stored=stored) == ((stored or DEFAULT_POLICY).with_changes(KEEP_ALL), True)
+
+
+@pytest.mark.parametrize("is_copy_newer", [False, True])
+@pytest.mark.parametrize("is_newer_shorter", [False, True])
+async def test_longer_retention_of_the_discarded_policy_suspends_expiry(
+    tmp_path: Path, is_copy_newer: bool, is_newer_shorter: bool
+) -> None:
+    newer, older = (DEFAULT_POLICY, POLICY) if is_newer_shorter else (POLICY, DEFAULT_POLICY)
+    copied, stored = (newer, older) if is_copy_newer else (older, newer)
+    copy = PolicyCopy(4, 9 if is_copy_newer else 1, copied.to_json().decode())
+    (tmp_path / POLICY_COPY_FILE).write_bytes(copy.to_json())
+    expected = newer.with_changes(KEEP_ALL) if is_newer_shorter else newer
+    assert await rebuild(tmp_path, stored=stored) == (expected, is_newer_shorter)
 
 
 @pytest.mark.parametrize("stored", [None, POLICY])
