@@ -50,17 +50,25 @@ log = structlog.get_logger()
 def archive(connection: psycopg.Connection, name: str, directory: Path) -> Path:
     """Write a table to a durable file. Its name has a hash of the rows, so it never replaces a file with other rows."""
     digest = hashlib.sha256()
-    statement = SQL("COPY {} TO STDOUT (FORMAT csv, HEADER, ENCODING 'UTF8')").format(Identifier(name))
+    table = Identifier(name)
+    columns = connection.execute(SQL("SELECT * FROM {} LIMIT 0").format(table)).description or []
+    # Not CSV: psql ends the input at a line that is a backslash and a period, even within a customer's quoted text.
+    statement = SQL("COPY {} TO STDOUT (ENCODING 'UTF8')").format(table)
     for incomplete in directory.glob(f"{name}.*.partial"):
         incomplete.unlink()
-    with tempfile.NamedTemporaryFile(dir=directory, prefix=f"{name}.", suffix=".partial", delete=False) as file:
-        with gzip.GzipFile("", "wb", fileobj=file) as compressed, connection.cursor().copy(statement) as rows:
-            for row in rows:
-                digest.update(row)
-                compressed.write(row)
-        file.flush()
-        os.fsync(file.fileno())
-    path = Path(file.name).replace(directory / f"{name}.{digest.hexdigest()[:32]}.csv.gz")
+    descriptor, partial = tempfile.mkstemp(dir=directory, prefix=f"{name}.", suffix=".partial")
+    try:
+        with open(descriptor, "wb") as file:
+            with gzip.GzipFile("", "wb", fileobj=file) as compressed, connection.cursor().copy(statement) as rows:
+                compressed.write("\t".join(column.name for column in columns).encode() + b"\n")
+                for row in rows:
+                    digest.update(row)
+                    compressed.write(row)
+            file.flush()
+            os.fsync(descriptor)
+        path = Path(partial).replace(directory / f"{name}.{digest.hexdigest()[:32]}.tsv.gz")
+    finally:
+        Path(partial).unlink(missing_ok=True)  # It would otherwise keep a full disk full.
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)

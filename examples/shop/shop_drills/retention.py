@@ -122,9 +122,9 @@ async def _run(trial: Trial) -> None:
     trial.require(f"failed writes for {DAYS_AHEAD} days ahead", not (await partitions.post(last_day)).ok)
     trial.require("writes for a dropped day without status 422", (await partitions.post(partitions.day)).status != 422)
     archived: set[str] = set()
-    for path in archive.glob("*.csv.gz"):
+    for path in archive.glob("*.tsv.gz"):
         with gzip.open(path, "rt", newline="") as file:
-            archived.update(row["id"] for row in csv.DictReader(file))
+            archived.update(row["id"] for row in csv.DictReader(file, delimiter="\t", quoting=csv.QUOTE_NONE))
     kept = {id for (id,) in await shop.query("SELECT id::text FROM activity")}
     oldest = f"activity_{last_day - timedelta(DAYS_AHEAD + DAYS_KEPT):%Y%m%d}"
     expired = await shop.query("SELECT 1 FROM pg_tables WHERE tablename ~ '^activity_' AND tablename < %s", (oldest,))

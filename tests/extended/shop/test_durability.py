@@ -121,6 +121,6 @@ async def test_table_is_dropped_only_after_a_complete_and_flushed_archive(monkey
         (file,) = directory.iterdir()
         with psycopg.connect(shop.dsn) as connection:
             connection.execute("CREATE TABLE restored (LIKE activity)")
-            with connection.cursor().copy("COPY restored FROM STDIN (FORMAT csv, HEADER)") as copy:
-                copy.write(gzip.decompress(file.read_bytes()))
+            with connection.cursor().copy("COPY restored FROM STDIN") as copy:
+                copy.write(gzip.decompress(file.read_bytes()).partition(b"\n")[2])
             assert connection.execute("TABLE restored").fetchall() == rows
