@@ -16,6 +16,7 @@ from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.node_report import ProxyContactResult, ProxyHealthReport
 from holdfast.core.model.quarantine import QuarantinedQuery
+from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import (
@@ -74,6 +75,8 @@ class DcsCache:
         self.policy_revision = ABSENT_REVISION
         self.is_policy_unreadable = False
         """True if ``policy`` is not the stored one, which may pause the cluster or forbid a promotion."""
+        self.retention = NO_RETENTION_SETTING
+        """The newest setting seen, so that restoring the DCS from a backup cannot replace it."""
         self.config_entry: DcsEntry | None = None
         self.config_changed = asyncio.Event()
         self.backed_up_changes = 0
@@ -243,6 +246,8 @@ class DcsCache:
                 self.quarantined_queries[key] = QuarantinedQuery.from_json(entry.value)
             elif key == keys.policy:
                 self.update_policy(entry)
+            elif key == keys.backup_retention:
+                self.retention = max(self.retention, RetentionSetting.from_json(entry.value))
             elif key == keys.config:
                 self.config_entry = entry
                 self.config_changed.set()

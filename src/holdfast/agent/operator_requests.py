@@ -7,6 +7,7 @@ import json
 import math
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
@@ -36,6 +37,7 @@ from holdfast.core.model.quarantine import QuarantineDecision, QuarantinedQuery
 from holdfast.core.model.ramp import RampAction, RampRequest
 from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.core.model.requester import Requester
+from holdfast.core.model.retention import RetentionSetting
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import ClusterTopology
@@ -404,6 +406,8 @@ class ClusterControl:
                     return False, "; ".join(problems)
                 if blocker := find_release_blocker(before, after, self._list_releases(cluster_state)):
                     return False, f"policy {blocker}"
+                if "backup_retention_days" in changes:  # also if it is unchanged, which confirms a restored value
+                    await self._store_retention(after.backup_retention_days)
                 if after == before:
                     return True, _format_pause_message("already", changes) or "the policy already has these values"
                 timestamp = self._event_log.take_timestamp()
@@ -422,6 +426,15 @@ class ClusterControl:
         if after.durability is Durability.STRICT is not before.durability and is_async(cluster_state.committed.quorum):
             message += "; replication stays asynchronous until a standby returns, and is synchronous from then on"
         return True, message
+
+    async def _store_retention(self, days: int) -> None:
+        """Store a setting that is newer than every known one, even if this host's clock is behind."""
+        previous = self._dcs_cache.retention
+        if entry := await self._dcs.get(self._keys.backup_retention):
+            with suppress(StoredStateError):
+                previous = max(previous, RetentionSetting.from_json(entry.value))
+        set_at_ms = max(round(self._dcs.clock.wall_ms), previous.set_at_ms + 1)
+        await self._dcs.put(self._keys.backup_retention, RetentionSetting(set_at_ms, days).to_json())
 
     def _list_releases(self, cluster_state: ClusterState) -> dict[str, str]:
         """Return the version of every voter and running proxy, or "" if it is not known."""

@@ -193,7 +193,10 @@ class _BackupServices(NamedTuple):
 
 def _create_recorder(agent: Agent, instance: Instance, archiver: Archiver) -> ConfigurationRecorder:
     report_findings = partial(agent.findings.replace, f"stored configuration {archiver.number}")
-    return ConfigurationRecorder(agent, instance, archiver, lambda: agent.dcs_cache.backed_up_changes, report_findings)
+    cache = agent.dcs_cache
+    return ConfigurationRecorder(
+        agent, instance, archiver, lambda: cache.backed_up_changes, lambda: cache.retention, report_findings
+    )
 
 
 def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:

@@ -64,6 +64,7 @@ async def read_listing(repository: Repository) -> BackupListing:
     listing = BackupListing(
         repository.store.url, tuple(backups), incomplete, pinned=tuple(await repository.list_pinned())
     )
+    listing = replace(listing, retention=await repository.read_retention())
     if incomplete:
         finished = await repository.engine.list_backups()
         listing = replace(listing, unrecorded=tuple(backup for backup in finished if backup.label in incomplete))

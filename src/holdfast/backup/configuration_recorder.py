@@ -22,6 +22,7 @@ from holdfast.core.model.errors import BackupError, DcsUnavailableError, Holdfas
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.quarantine import QuarantinedQuery
+from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.operator_files import has_access
@@ -43,12 +44,15 @@ class ConfigurationRecorder:
         instance: Instance,
         archiver: Archiver,
         count_changes: Callable[[], int],
+        get_retention: Callable[[], RetentionSetting],
         report_findings: Callable[[list[Finding]], None],
     ) -> None:
         self._agent = agent
         self._instance = instance
         self._archiver = archiver
         self._count_changes = count_changes
+        self._get_retention = get_retention
+        self._stored_retention = NO_RETENTION_SETTING
         self._report_findings = report_findings
         self._keys = DcsKeys(agent.settings.cluster.name)
         self._sampling = asyncio.Lock()
@@ -137,11 +141,31 @@ class ConfigurationRecorder:
                 if self._pending[0] is oldest:
                     self._pending.popleft()
 
+    @property
+    def retention(self) -> RetentionSetting:
+        """The newest setting that this node knows. A policy that was copied from another cluster comes without one."""
+        setting = self._get_retention()
+        if setting == NO_RETENTION_SETTING and self._agent.is_policy_current:
+            return RetentionSetting(0, self._agent.policy.backup_retention_days)
+        return setting
+
+    async def store_retention(self) -> None:
+        """Add `retention` to the repository. Raises `HoldfastError`."""
+        setting = self.retention
+        await (await self._archiver.get_repository()).add_retention(setting)
+        self._stored_retention = setting
+
     async def _write_in_background(self) -> None:
         succeeded_ms = monotonic_ms()
         while True:
             await pacing.tick(round(1000 * CONFIGURATION_POLL_INTERVAL_S))
             try:
+                if (
+                    self._archiver.is_enabled
+                    and self._agent.serves_writes()
+                    and self.retention > self._stored_retention
+                ):
+                    await self.store_retention()
                 await self.flush()
             except HoldfastError as error:
                 if monotonic_ms() - succeeded_ms >= self._agent.settings.timeouts.archive_stall_timeout_ms:

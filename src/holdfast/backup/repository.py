@@ -9,6 +9,7 @@ Layout below ``<repository>/<cluster name>-<cluster ID>/``:
 - ``progress/``: the `ArchiveState` of each epoch
 - ``backups/``, ``verifications/``: one record per backup, and a pin for each running restore
 - ``gaps/``: the ranges of WAL that were never archived, as opposed to those that have disappeared
+- ``retention/``: each `RetentionSetting`, as ``<time>-<days>``
 - ``pgbackrest/``: backups and WAL, as an ordinary pgBackRest repository
 """
 
@@ -49,6 +50,7 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.json_record import JsonRecord, check_format
 from holdfast.core.model.lsn import Lsn, TimelineHistory
+from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
 from holdfast.postgres.wal.timelines import format_history_name, parse_history
 from holdfast.system.disk import run_on_disk_thread
 
@@ -59,6 +61,7 @@ _PIN_NAME = re.compile(r"backups/([^.]+)\.(\d+)\.\w+\.pin")
 _GAP_NAME = re.compile(r"gaps/([0-9A-F]{16})-([0-9A-F]{16})")
 _HISTORY_NAME = re.compile(r"timelines/([0-9A-F]{8}_)?[0-9A-F]{8}\.history")
 _PROGRESS_NAME = re.compile(r"progress/[0-9A-F]{8}\.json")
+_RETENTION_NAME = re.compile(r"retention/(\d+)-(\d+)")
 _RECORD_NAME = "repository.json"
 
 
@@ -98,6 +101,15 @@ class Repository:
         """Return the gaps that the archiver has recorded, and that a backup follows."""
         matches = map(_GAP_NAME.fullmatch, await self.store.list_objects("gaps"))
         return [WalGap(Lsn(int(match[1], 16)), Lsn(int(match[2], 16))) for match in matches if match]
+
+    async def add_retention(self, setting: RetentionSetting) -> None:
+        """Record a setting. Each has its own object, so an outdated one cannot replace a newer one."""
+        await self.store.put(f"retention/{setting.set_at_ms}-{setting.days}", b"\n")
+
+    async def read_retention(self) -> RetentionSetting:
+        """Return the newest setting."""
+        matches = map(_RETENTION_NAME.fullmatch, await self.store.list_objects("retention"))
+        return max((RetentionSetting(int(m[1]), int(m[2])) for m in matches if m), default=NO_RETENTION_SETTING)
 
     @asynccontextmanager
     async def pin(self, label: str) -> AsyncIterator[None]:

@@ -166,7 +166,16 @@ def select_kept(backups: Sequence[ListedBackup], retention_days: int, now_ms: in
     return kept
 
 
-def plan_expiry(listing: BackupListing, retention_days: int, now_ms: int) -> ExpiryPlan:
+def plan_expiry(listing: BackupListing, policy_days: int, now_ms: int) -> ExpiryPlan:
+    """Return what to remove. The policy may come from a backup of the DCS, so a longer recorded period also applies."""
+    days = max(policy_days, listing.retention.days)
+    plan = _plan_for_period(listing, days, now_ms)
+    reason = f"backup_retention_days was last set to {days}, although the policy has {policy_days}"
+    protected = plan.kept.keys() & _plan_for_period(listing, policy_days, now_ms).expired
+    return replace(plan, kept=plan.kept | dict.fromkeys(protected, reason))
+
+
+def _plan_for_period(listing: BackupListing, retention_days: int, now_ms: int) -> ExpiryPlan:
     """Return what to remove. A backup outside the recoverable windows never takes the place of one inside."""
     kept = select_kept(listing.backups, retention_days, now_ms)
     if listing.problem is not None:

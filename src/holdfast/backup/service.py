@@ -133,9 +133,10 @@ class BackupService:
             return BackupListing(str(self._settings.repository))
         try:
             async with asyncio.timeout(BACKUP_LISTING_TIMEOUT_MS / 1000):
-                return await catalog.read_listing(await self._archiver.get_repository())
+                listing = await catalog.read_listing(await self._archiver.get_repository())
         except TimeoutError:
             raise BackupError(f"{self._settings.repository} does not respond: check the mount or the network") from None
+        return replace(listing, retention=max(listing.retention, self._recorder.retention))
 
     async def _evaluate(self) -> None:
         agent = self._agent
@@ -419,6 +420,7 @@ class BackupService:
             progress("removing backups and WAL", None)
             repository = await self._archiver.get_repository()
             await catalog.remove_backups(repository, listing, plan)
+            await self._recorder.store_retention()  # for a recreated repository; last, because it may have been full
             if plan.expired:
                 self._record("backup.expired", labels=", ".join(plan.expired))
             await self._refresh_summary(repository, expired_ms=self._get_time_ms())

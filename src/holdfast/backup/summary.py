@@ -11,6 +11,7 @@ from holdfast.backup.types import BackupKind, BackupRecord, JobStatus, Verificat
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +66,8 @@ class BackupListing(JsonRecord):
     """Labels of the backups that are being restored."""
     unrecorded: tuple[BackupRecord, ...] = ()
     """The incomplete backups that pgBackRest has finished. They may only have lost their record."""
+    retention: RetentionSetting = NO_RETENTION_SETTING
+    """The newest known setting of the retention period. Expiry applies no shorter one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,6 +59,8 @@ class DcsKeys:
         """Never exists; the target of the health check's failing compare-and-swap."""
         self.backup_jobs = f"{self.prefix}backup-jobs/"
         self.backup_summary = f"{self.prefix}backup-summary"
+        self.backup_retention = f"{self.prefix}backup-retention"
+        """The last `RetentionSetting`."""
         self.ramp_request = f"{self.prefix}ramp-request"
         self.error_budget = f"{self.prefix}error-budget/"
         self.game_days = f"{self.prefix}game-days"
