@@ -69,8 +69,6 @@ async def propose_rebuild(cluster: ClusterClient, ignored: frozenset[str]) -> Re
     policy = await _find_lost_policy(cluster, copies, existing)
     if not (copies or unknown):
         unknown.append("no agent has a copy: either no policy was ever set, or none could write it")
-    elif copies and (conflict := await _find_retention_conflict(cluster, max(copies), is_restored=policy is not None)):
-        unknown.append(conflict)
     if policy is not None:
         reason = "the policy is restored from the agents' copy"
         if policy.paused:
@@ -121,24 +119,6 @@ async def _find_lost_policy(
     if stored is not None and (epoch, stored.revision) >= (newest.epoch, newest.revision):
         return None
     return Policy.from_json(newest.policy.encode())
-
-
-async def _find_retention_conflict(cluster: ClusterClient, copy: PolicyCopy, *, is_restored: bool) -> str | None:
-    """Describe a longer retention in the policy that is discarded.
-
-    The revisions do not prove which one the operator wants, because a restored DCS accepts changes to its old policy.
-    """
-    stored = await cluster.dcs().get(DcsKeys(cluster.name).policy)
-    if stored is None:
-        return None
-    try:
-        stored_days = Policy.from_json(stored.value).backup_retention_days
-        copied_days = Policy.from_json(copy.policy.encode()).backup_retention_days
-    except StoredStateError as error:
-        return str(error)
-    is_shortened = copied_days < stored_days if is_restored else stored_days < copied_days
-    conflict = f"backup_retention_days is {stored_days} in the DCS and {copied_days} in the agents' copy"
-    return conflict if is_shortened else None
 
 
 async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> None:

@@ -42,16 +42,11 @@ async def test_lack_of_any_copy_suspends_expiry(tmp_path: Path, stored: Policy |
 
 
 @pytest.mark.parametrize("is_copy_newer", [False, True])
-@pytest.mark.parametrize("is_newer_shorter", [False, True])
-async def test_longer_retention_of_the_discarded_policy_suspends_expiry(
-    tmp_path: Path, is_copy_newer: bool, is_newer_shorter: bool
-) -> None:
-    newer, older = (DEFAULT_POLICY, POLICY) if is_newer_shorter else (POLICY, DEFAULT_POLICY)
-    copied, stored = (newer, older) if is_copy_newer else (older, newer)
+async def test_newer_of_the_copy_and_the_stored_policy_applies(tmp_path: Path, is_copy_newer: bool) -> None:
+    copied, stored = (POLICY, DEFAULT_POLICY) if is_copy_newer else (DEFAULT_POLICY, POLICY)
     copy = PolicyCopy(4, 9 if is_copy_newer else 1, copied.to_json().decode())
     (tmp_path / POLICY_COPY_FILE).write_bytes(copy.to_json())
-    expected = newer.with_changes(KEEP_ALL) if is_newer_shorter else newer
-    assert await rebuild(tmp_path, stored=stored) == (expected, is_newer_shorter)
+    assert await rebuild(tmp_path, stored=stored) == (POLICY, False)
 
 
 @pytest.mark.parametrize("stored", [None, POLICY])
