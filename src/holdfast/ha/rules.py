@@ -258,9 +258,15 @@ def _start_following(o: Observation) -> tuple[Action, ...]:
     return (*_promise_epoch(o), StartPostgres(standby=True))
 
 
+def _must_clone(o: Observation, on_history: bool | None) -> bool:
+    """Return whether to clone at once. Divergent WAL is first given to one rewind, which lists and salvages it."""
+    can_rewind = on_history is False and o.stopped_end_of_wal is not None and not o.server.is_rewound
+    return o.needs_reinit and not can_rewind
+
+
 def _rejoin(o: Observation) -> tuple[Action, ...]:
     source = _require_leader(o)
-    if o.needs_reinit:
+    if _must_clone(o, o.is_on_leader_history()):
         return (*_promise_epoch(o), Clone(source))
     return (*_promise_epoch(o), StartPostgres(standby=True) if o.is_on_leader_history() else Rewind(source))
 
@@ -298,7 +304,7 @@ def _attach_in_region(o: Observation) -> tuple[Action, ...]:
 def _rejoin_region(o: Observation) -> tuple[Action, ...]:
     """Rewind to the other region's primary; pg_rewind cannot use a standby as its source."""
     region = _require_cluster_state(o).region
-    if o.needs_reinit:
+    if _must_clone(o, is_on_remote_history(o)):
         return _clone_in_region(o)
     if is_on_remote_history(o) is not False:
         return (StartPostgres(standby=True),)

@@ -306,6 +306,7 @@ def test_diverged_relay_is_rewound_only_after_rejoin() -> None:
     assert (decide(o).goal_state, decide(o).actions) == (GoalState.REGION_DIVERGED, ())
     rejoining = replace(o, cluster_state=request(o, "rejoin"))
     assert decide(rejoining).actions == (a.Rewind(Upstream("n1 of dr", "remote-n1", 5432, is_remote=True)),)
+    assert decide(replace(rejoining, needs_reinit=True)).actions == decide(rejoining).actions
     assert decide(replace(rejoining, remote=None)).actions == (), "a start would destroy old row versions"
 
 

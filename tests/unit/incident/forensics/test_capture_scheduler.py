@@ -1,0 +1,24 @@
+"""The captures that precede a clone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from holdfast.core.config.settings import CaptureSettings
+from holdfast.core.model.capture import CaptureTrigger
+from holdfast.core.model.lsn import WalPosition
+from holdfast.incident.forensics.capture.scheduler import CaptureManager
+from tests.support.ha.builders import at
+from tests.unit.ha.test_state_table import served_by_n2
+
+
+@pytest.mark.parametrize(("end", "is_due"), [(at(1, 100), False), (at(1, 101), True), (None, True)])
+def test_node_that_cannot_stream_is_captured_unless_the_primary_has_all_its_wal(
+    end: WalPosition | None, is_due: bool
+) -> None:
+    manager = CaptureManager(Mock(settings=Mock(capture=CaptureSettings())), Mock())
+    o = replace(served_by_n2(), stopped_end_of_wal=end, needs_reinit=True)
+    assert manager.is_due(CaptureTrigger.CLONE, o) is is_due
