@@ -38,6 +38,8 @@ WAITING = "orders:waiting"
 MAX_WAITING = 100_000
 DURABLE = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no", "maxmemory": "0"}
 """The settings with which the server flushes a write before it replies, and evicts nothing."""
+REWRITING = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
+"""After `CONFIG SET appendonly yes`, no write is durable until a rewrite has ended. `INFO` shows it like any other."""
 KEY_TTL_S = 100 * 365 * 86400
 """An outage can be longer than the default of one day, after which an interrupted commit would be repeated."""
 STATUS_TTL_S = 30 * 86400
@@ -103,16 +105,26 @@ def require_durability(configuration: dict[str, str]) -> None:
         raise HTTPException(503, "queue_not_durable", {"Retry-After": "10"})
 
 
+def require_complete_file(persistence: dict[str, Any]) -> None:
+    if any(persistence.get(name) != 0 for name in REWRITING):
+        log.warning("order_queue.rewriting", hint="If this persists, read the log of the server at SHOP_QUEUE_URL.")
+        raise HTTPException(503, "queue_not_durable", {"Retry-After": "1"})
+
+
 async def add(order: QueuedOrder) -> None:
     """Return once the order is on the queue's disk. A repeated request adds a copy, so it also waits for a flush."""
     require_durability(await server().config_get(*DURABLE))
+    require_complete_file(await server().info("persistence"))
     if await server().llen(WAITING) >= MAX_WAITING:
         raise HTTPException(503, "queue_full", {"Retry-After": "10"})
     async with server().pipeline(transaction=True) as pipeline:
         pipeline.config_get(*DURABLE)  # The server may have been replaced since the check.
+        pipeline.info("persistence")
         pipeline.set(status_key(order.customer, order.id), json.dumps({"status": "queued"}), nx=True)
         pipeline.rpush(WAITING, order.model_dump_json())
-        require_durability((await pipeline.execute())[0])
+        configuration, persistence, *_ = await pipeline.execute()
+    require_durability(configuration)
+    require_complete_file(persistence)
 
 
 async def process_next() -> bool:
