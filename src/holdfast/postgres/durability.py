@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,6 +14,7 @@ from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_s
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import (
+    UNLOGGED_DATABASES_QUERY,
     UNLOGGED_QUERY,
     list_unlogged_relations,
 )
@@ -49,6 +49,7 @@ SELECT name FROM unnest(ARRAY['pglogical.synchronous_commit', 'spock.synchronous
 """
 """These extensions have apply workers of their own. A server that only publishes has no replication origin."""
 _DATABASES_QUERY: Final = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate"
+_UNLOGGED_FILES_QUERY: Final = f"SELECT 1 FROM ({UNLOGGED_DATABASES_QUERY.replace('%', '%%')}) d WHERE datname = %s"
 _FUNCTIONS_QUERY: Final = """
 SELECT pronamespace::regnamespace || '.' || quote_ident(proname), body, coalesce(array_to_string(proconfig, ';'), ''),
        EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e')
@@ -175,20 +176,30 @@ class DurabilityCheck:
         names = {name for (name,) in await self._instance.get_session("durability").fetch(_DATABASES_QUERY)}
         known = {name: current for name, current in self._by_database.items() if name in names}
         self._by_database = known
-        self.has_new_databases = len(names) > len(known) + 1
+        self.has_new_databases = len(names) > len(known)
         if not names or (names == known.keys() and not rescan):
             return
         database = min(names - known.keys(), default=None) or next(iter(known))
-        known[database] = known.pop(database, [])
+        findings = await self._scan_database(database)
+        known.pop(database, None)
+        known[database] = findings
         self._current_scans.add(database)
+        self.has_new_databases = len(names) > len(known)
+
+    async def _scan_database(self, database: str) -> list[Finding]:
+        """Return a database's findings. If it cannot be queried, its files show whether it has unlogged tables."""
+        findings = [finding for finding in self._by_database.get(database, []) if finding.code != UNLOGGED_TABLES]
         session = self._instance.new_session(database=database, is_probe=True)
         try:
-            with contextlib.suppress(PostgresError):  # one database must not keep the others from being checked
-                current = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))
-                unlogged = [name for (name,) in await session.fetch(UNLOGGED_QUERY)]
-                known[database] = current + _describe_unlogged(database, unlogged)
+            findings = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))
+            unlogged = [name for (name,) in await session.fetch(UNLOGGED_QUERY)]
+        except PostgresError:
+            shared = self._instance.get_session("durability")
+            has_files = await shared.fetch(_UNLOGGED_FILES_QUERY, (database,), as_superuser=True)
+            unlogged = ["their names could not be read"] if has_files else []
         finally:
             await session.close()
+        return findings + _describe_unlogged(database, unlogged)
 
 
 def _read_options(pid: int) -> dict[str, str]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
+from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Severity
+from holdfast.postgres import durability
 from holdfast.postgres.config import REPLICATION_ROLE, ConfigWriter
 from holdfast.postgres.server import Server
 from tests.support.postgres.lab import DEADLINE_S, PASSWORD, Lab
@@ -135,3 +138,16 @@ async def test_databases_count_as_new_until_the_last_one_is_scanned(lab: Lab) ->
     for expected in ((0, True), (1, False), (1, False)):
         findings = await primary.durability.inspect(scan_functions=False)
         assert (len(findings), primary.durability.has_new_databases) == expected
+
+
+async def test_failed_scan_does_not_hide_unlogged_tables(lab: Lab) -> None:
+    primary = await lab.primary()
+    await lab.execute("a", "CREATE DATABASE without")
+    await lab.execute("a", "CREATE UNLOGGED TABLE t ()")
+    with patch.object(durability, "_FUNCTIONS_QUERY", "SELECT 1 / 0"):
+        assert await inspect(primary) == {'database "postgres" has unlogged tables': Severity.WARNING}
+        assert not primary.durability.has_new_databases
+        await lab.execute("a", "CREATE DATABASE later")
+        with patch.object(durability, "_UNLOGGED_FILES_QUERY", "SELECT %s, 1 / 0"), pytest.raises(PostgresError):
+            await primary.durability.inspect(scan_functions=False)
+        assert primary.durability.has_new_databases
