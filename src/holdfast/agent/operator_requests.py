@@ -161,10 +161,13 @@ class ClusterControl:
         target, message = await self._select_target(o, to, select_target, lose_slots=lose_slots)
         if o is None or target is None or o.cluster_state is None:
             return False, message
-        if target != o.node and (refusal := await self._check_unlogged(force=force)):
+        is_restart = target == o.node and region is None
+        if not is_restart and (refusal := await self._check_unlogged(force=force)):
             return False, refusal
         try:
             await self._prepare_stop(o.cluster_state.epoch)
+            if not is_restart and (refusal := await self._check_unlogged(force=force)):  # one may have been created
+                return False, refusal
             cluster_state = self._dcs_cache.cluster_state
             revision = self._dcs_cache.cluster_state_revision
             if cluster_state is None or cluster_state != o.cluster_state:
@@ -373,7 +376,7 @@ class ClusterControl:
         if request.dry_run:
             return True, "\n".join((message, *region_requests.describe_switchover_steps(o, o.region.peer)))
         self._accepted_slots = slots
-        return await self.switchover(None, region_requests.select_switchover_node, region=o.region)
+        return await self.switchover(None, region_requests.select_switchover_node, force=request.force, region=o.region)
 
     async def find_demotion_blocker(self) -> str | None:
         """Return why the stopped primary must not complete a region switchover, or None."""

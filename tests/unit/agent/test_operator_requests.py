@@ -158,3 +158,26 @@ async def test_slot_created_during_the_checkpoint_prevents_the_switchover(dcs: M
     started, message = await control.switchover(None)
     assert not started
     assert "--lose-slots" in message
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("is_paired", [False, True])
+async def test_unlogged_table_created_during_the_checkpoint_needs_force(
+    dcs: MemoryDcs, is_paired: bool, force: bool
+) -> None:
+    tables: list[str] = []
+    server = AsyncMock(checkpoint=AsyncMock(side_effect=lambda: tables.append("cache")))
+    o = leader() if is_paired else leading()
+    assert o.cluster_state is not None
+    revision = await dcs.compare_and_swap(KEYS.cluster_state, o.cluster_state.to_json(), 0)
+    assert revision is not None
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    cache.update_cluster_state(o.cluster_state, revision)
+    control = ClusterControl(server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, lambda: o)
+    control.list_unlogged_tables = AsyncMock(return_value=tables)
+    if is_paired:
+        started, message = await control.change_region({"operation": "switchover", "force": force})
+    else:
+        started, message = await control.switchover(None, force=force)
+    assert started is force
+    assert ("would empty unlogged tables" in message) is not force
