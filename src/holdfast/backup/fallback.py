@@ -59,6 +59,9 @@ class ArchiveFallback:
     def extend_report(self, report: NodeReport) -> NodeReport:
         if self._find_region() is None:
             return report
+        if self._settings.repository is None:  # the other region may have an archive nevertheless
+            error = "the relay has neither backup.repository nor backup.peer_repository"
+            return replace(report, archive_fallback=ArchiveFallbackReport(FallbackState.UNAVAILABLE, error=error))
         own = self._report
         if self._is_streaming():
             own = own if own.error else replace(own, state=FallbackState.READY)
@@ -92,9 +95,9 @@ class ArchiveFallback:
             await asyncio.sleep(0 if has_more else 2 * self._timeouts.heartbeat_interval_ms / 1000)
 
     def _find_region(self) -> Region | None:
-        """Return the description of the regions if this node is the running relay and has a repository to read."""
+        """Return the description of the regions if this node is the running relay."""
         o = self._agent.observation
-        if o is None or o.cluster_state is None or o.state_problem or self._settings.repository is None:
+        if o is None or o.cluster_state is None or o.state_problem:
             return None
         is_relay = o.cluster_state.relay == o.node and o.server.status is ServerStatus.STANDBY
         return o.cluster_state.region if is_relay else None

@@ -14,8 +14,6 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import UpdateRegion
 from holdfast.ha.observation import Observation
 from holdfast.ha.region import (
-    DIVERGED_GOAL,
-    RELAY_GOAL,
     build_fencing,
     build_promotion,
     find_final_position,
@@ -98,9 +96,9 @@ def find_archive_blocker(state: ClusterState, reports: Mapping[str, NodeReport],
         return None  # a fenced region has its own history
     if (relay := reports.get(state.relay or "")) is None:
         return f"the agent of the relay {state.relay} does not respond"
-    if (fallback := relay.archive_fallback) is None:  # a running relay omits it only if no repository is configured
-        is_running = relay.status is ServerStatus.STANDBY and relay.goal_state in (RELAY_GOAL, DIVERGED_GOAL)
-        return None if is_running else f"the relay {relay.node} is not running"
+    if (fallback := relay.archive_fallback) is None:
+        problem = "has not checked the archive" if relay.status is ServerStatus.STANDBY else "is not running"
+        return f"the relay {relay.node} {problem}"
     if relay.streaming:
         return f"{relay.node} still streams from the other region"
     is_current = fallback.check_age_ms is not None and fallback.check_age_ms < since_fencing_ms

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from holdfast.agent.operator_requests import CONCURRENT_CHANGE_MESSAGE, ClusterControl
+from holdfast.backup.fallback import ArchiveFallback
+from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.ha.observation import Observation
 from holdfast.lab.memory_dcs import MemoryDcs
-from tests.support.ha.builders import N1, N2, peer, report
+from tests.support.ha.builders import N1, N2, TIMEOUTS, peer, report
 from tests.unit.agent.test_operator_requests import stale_control
 from tests.unit.ha.test_region import DR, relay, with_region
 
@@ -35,8 +38,15 @@ async def test_promotion_uses_the_position_after_a_new_check() -> None:
     assert await control.change_region(PROMOTE) == (True, "n1 becomes the primary, with WAL to 0/C0 on timeline 1")
 
 
-async def test_promotion_without_a_repository_does_not_wait() -> None:
-    assert (await create_control([relay()] * 2, None).change_region(PROMOTE))[0]
+@pytest.mark.parametrize("dry_run", [False, True])
+async def test_promotion_of_a_relay_without_a_repository_needs_skip_archive(dry_run: bool) -> None:
+    agent = Mock(observation=relay(), settings=Mock(backup=BackupSettings(), timeouts=TIMEOUTS))
+    own = ArchiveFallback(agent, Mock(state_dir=Path("state"))).extend_report(report(N1))
+    control = create_control([relay()] * 3, own.archive_fallback)
+    ok, message = await control.change_region({**PROMOTE, "dry_run": dry_run})
+    assert not ok
+    assert "backup.peer_repository" in message
+    assert (await control.change_region({**PROMOTE, "skip_archive": True}))[0]
 
 
 async def test_promotion_is_refused_if_the_region_changes_during_the_wait() -> None:

@@ -67,7 +67,7 @@ ABSENT = replace(EXHAUSTED, state=FallbackState.UNAVAILABLE, error="no backups")
     [
         (EXHAUSTED, {}, None),
         (ABSENT, {}, "no backups"),
-        (None, {}, None),
+        (None, {}, "the relay n1 has not checked the archive"),
         (replace(EXHAUSTED, check_age_ms=1500), {}, "n1 has not reached the end of the archive"),
         (replace(EXHAUSTED, check_age_ms=None), {}, "n1 has not reached the end of the archive"),
         (replace(EXHAUSTED, state=FallbackState.CATCHING_UP), {}, "n1 has not reached the end of the archive"),
