@@ -265,6 +265,11 @@ def status(target: Path | None, as_json: bool) -> None:
         echo(expand_commands("\n".join(lines)))
 
 
+_lose_slots_option = click.option(
+    "--lose-slots", is_flag=True, help="Lose the logical slots of CDC consumers, which stay in the inactive cluster."
+)
+
+
 def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
     timeouts = CutoverTimeouts()
     options = (
@@ -278,9 +283,13 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
         ),
         click.option(
             "--force", is_flag=True,
-            help="Accept differing roles or definitions, an irreversible switch, and the end of pinned sessions.",
+            help="Switch even if that ends pinned sessions, or if switching back might not be possible.",
         ),
-        _target_option, _dry_run_option, cluster_options, json_option,
+        click.option(
+            "--lose-changes", is_flag=True,
+            help="Lose the changes that were not replicated: to roles, databases, definitions and large objects.",
+        ),
+        _lose_slots_option, _target_option, _dry_run_option, cluster_options, json_option,
     )  # fmt: skip
     for option in reversed(options):
         command = option(command)
@@ -332,11 +341,12 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
 
 
 @major.command()
+@_lose_slots_option
 @_target_option
 @_dry_run_option
 @cluster_options
 @json_option
-def finish(target: Path | None, dry_run: bool, as_json: bool) -> None:
+def finish(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
     """End the replication after the cutover, and allow schema changes. A rollback is then no longer possible."""
     from holdfast.change.upgrade.operations import finish_upgrade
     from holdfast.deploy.sandbox.cluster import LocalCluster
@@ -346,12 +356,12 @@ def finish(target: Path | None, dry_run: bool, as_json: bool) -> None:
         source = context.source
         if isinstance(source, LocalCluster):
             hint = "`holdfast down` and `holdfast up` leave only the new cluster running, on the same ports."
-            steps = await finish_upgrade(procedure, context, partial(retire, source))
+            steps = await finish_upgrade(procedure, context, partial(retire, source), lose_slots=lose_slots)
         else:
             hint = (
                 "The source's proxies still need the source's etcd: see docs/admin/major-upgrade.md before you stop it."
             )
-            steps = await finish_upgrade(procedure, context, lambda: None)
+            steps = await finish_upgrade(procedure, context, lambda: None, lose_slots=lose_slots)
         return steps, procedure.data["notices"], hint
 
     steps, notices, hint = _run(work, target, dry_run, as_json)

@@ -54,7 +54,11 @@ class CutoverOptions:
     timeout_s: int = _TIMEOUTS.cutover_timeout_s
     """Time after which no further attempt is made."""
     force: bool = False
-    """True to accept differing definitions, a switch that could not be reversed, and the end of pinned sessions."""
+    """True to accept a switch that might not be reversible, and the end of pinned sessions. Neither loses a commit."""
+    lose_changes: bool = False
+    """True to accept the loss of changes that are not replicated: those of roles, definitions and large objects."""
+    lose_slots: bool = False
+    """True to accept the loss of the logical slots of CDC consumers."""
     compares_rows: bool = False
 
 
@@ -207,29 +211,35 @@ class _Switch:
 
     async def _check(self, link: Link) -> None:
         upgrade = self._upgrade
-        force = self._options.force
         if self._new is upgrade.target and (problems := await find_unready_proxies(upgrade.source)):
             raise _NotReadyError(format_names(problems))
         if refusals := await link.publisher.find_untrusted_code():  # it is about to become the subscriber
             raise _NotReadyError(format_names([str(refusal) for refusal in refusals]))
         await self._check_definitions(link, is_shared_only=False)
-        await self._check_reverse_connection(link)
-        if not force and (problems := await replication.list_slots_at_risk(upgrade, self._new)):
-            raise _NotReadyError(f"{format_names(problems)}. A failover could prevent switching back; use --force")
-        if not force and (sessions := await list_pinned_sessions(upgrade.source)):
-            raise _NotReadyError(f"sessions cannot move: {format_names(sessions)}. End them, or use --force")
+        await self._check_slots()
+        if not self._options.force and (problems := await self._list_forcible_problems(link)):
+            raise _NotReadyError(f"{'; '.join(problems)}. Correct that, or use --force to accept all of it")
 
-    async def _check_reverse_connection(self, link: Link) -> None:
-        """Try the path that is unused so far. Switching back needs it, and so does an agent that ends a cutover."""
-        if self._options.force:
-            return
+    async def _list_forcible_problems(self, link: Link) -> list[str]:
+        """Describe everything that ``force`` would accept, so that the operator sees it all before giving it."""
+        problems = []
         try:
+            # This path is unused so far. Switching back needs it, and so does an agent that ends a cutover.
             await link.publisher.check_publishers()
         except PostgresError as error:
-            raise _NotReadyError(
-                f"the primary of {self._old.name} cannot connect to the proxies of {self._new.name} ({error}). "
-                "Allow that connection, or use --force and do without switching back"
-            ) from error
+            problems.append(
+                f"the primary of {self._old.name} cannot connect to the proxies of {self._new.name} ({error}), "
+                "which prevents switching back"
+            )
+        if slots := await replication.list_slots_at_risk(self._upgrade, self._new):
+            problems.append(f"{format_names(slots)}, so a failover could prevent switching back")
+        if sessions := await list_pinned_sessions(self._upgrade.source):
+            problems.append(f"sessions cannot move, and would be terminated: {format_names(sessions)}")
+        return problems
+
+    async def _check_slots(self) -> None:
+        if not self._options.lose_slots:
+            await replication.require_no_consumer_slots(self._upgrade, self._old)
 
     async def _prepare(self, link: Link) -> None:
         """Do everything that needs no hold, and wait until the lag is low."""
@@ -239,6 +249,7 @@ class _Switch:
         while (lag_ms := await replication.catch_up(self._upgrade, link, self._old, self._deadline_s)) > self._wait_ms:
             if time.monotonic() > self._deadline_s:
                 raise _NotReadyError(f"the replication lag is {lag_ms:.0f} ms, but may be at most {self._wait_ms} ms")
+        await self._check_slots()  # the wait can take minutes
 
     async def _transfer(self, link: Link, generation: int, deadline_s: float) -> None:
         """Fence the old cluster, and make the new one its equal. The clients are waiting."""
@@ -251,11 +262,11 @@ class _Switch:
         await link.publisher.skip_to(generation, position)
 
     async def _check_definitions(self, link: Link, *, is_shared_only: bool) -> None:
-        if self._options.force:
+        if self._options.lose_changes:
             return
         if differences := await replication.compare_definitions(link, is_shared_only=is_shared_only):
             raise HoldfastError(
                 f"cluster {self._new.name} differs from {self._old.name} in: {format_names(differences)}. Replication "
                 "does not copy such changes. Make them in both clusters (`pg_dumpall --globals-only` prints the roles "
-                "with their password hashes), or accept their loss with --force"
+                "with their password hashes), or accept their loss with --lose-changes"
             )

@@ -177,11 +177,14 @@ async def abort_upgrade(
 
 
 async def finish_upgrade(
-    procedure: Procedure, upgrade: Upgrade, retire_source: Callable[[], None]
+    procedure: Procedure, upgrade: Upgrade, retire_source: Callable[[], None], *, lose_slots: bool = False
 ) -> list[ProcedureStep]:
     """Make the cutover final, and end the replication. Return the steps."""
     if not await is_target_active(upgrade):
         raise HoldfastError(f"cannot finish while the source serves the clients: run `{COMMAND} cutover` first")
+    # Replication connections to the source's proxies still reach the source, so a consumer can create its slot there.
+    if not lose_slots and (move := await read_move(upgrade.source)) is not None and not move.is_final:
+        await replication.require_no_consumer_slots(upgrade, upgrade.source)
     steps = [
         ProcedureStep(
             "finalize", "make the cutover final", partial(end_move, upgrade.source, upgrade.target),

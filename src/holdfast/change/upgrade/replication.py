@@ -21,7 +21,7 @@ from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.objects import NAME, get_slot_name
 from holdfast.change.upgrade.queries import ReplicatedDatabases, gather_all
 from holdfast.change.upgrade.types import Refusal
-from holdfast.cluster.cdc.operations import read_slots
+from holdfast.cluster.cdc.operations import list_slot_names, read_slots
 from holdfast.cluster.cdc.types import SlotStatus
 from holdfast.cluster.ops.cluster_config import change_config, read_config
 from holdfast.core.config.timeouts import CutoverTimeouts
@@ -158,6 +158,16 @@ async def list_slots_at_risk(upgrade: Upgrade, cluster: ClusterClient) -> list[s
         for database, slot in (await read_upgrade_slots(upgrade, cluster)).items()
         for standby, reason in ({} if slot is None else slot.not_ready_on).items()
     ]
+
+
+async def require_no_consumer_slots(upgrade: Upgrade, cluster: ClusterClient) -> None:
+    """Raise if ``cluster``, which the clients are leaving, has a logical slot that is not the upgrade's own."""
+    own = {get_slot_name(database) for database in upgrade.plan.databases}
+    if names := [name for name in await list_slot_names(cluster) if name not in own]:
+        raise HoldfastError(
+            f"logical slots of {cluster.name} do not move to the other cluster ({format_names(names)}), so their "
+            "consumers would miss changes. Stop the consumers and drop the slots, or use --lose-slots to lose them"
+        )
 
 
 async def catch_up(upgrade: Upgrade, link: Link, publisher: ClusterClient, deadline_s: float | None = None) -> float:

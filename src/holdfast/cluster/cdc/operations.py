@@ -38,6 +38,15 @@ async def list_slots_at_risk(cluster: ClusterClient) -> list[str]:
         return [f'slot "{name}" could not be checked: the primary does not respond' for name in registry.slot_ids]
 
 
+async def list_slot_names(cluster: ClusterClient) -> list[str]:
+    """Name the primary's slots or, if it does not respond, those that it last recorded. Raises `HoldfastError`."""
+    try:
+        return [slot.name for slot in (await read_slots(cluster)).slots]
+    except HoldfastError:
+        registry, _ = await _read_registry(cluster)
+        return list(registry.slot_ids)
+
+
 async def clear_gap(cluster: ClusterClient, name: str) -> None:
     """Remove the record of a lost slot. Raises `ConfigurationError` if there is none."""
     await require_operator_right(cluster)

@@ -114,8 +114,13 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
 
         await fetch(await target.direct_dsn(await wait_for_primary(target)), "CREATE ROLE newcomer")
         assert "role newcomer" in await run(cluster, "rollback", "--dry-run", status=1)
+        assert "--lose-changes" in await run(cluster, "rollback", "--dry-run", "--force", status=1)
+        await run(cluster, "rollback", "--dry-run", "--force", "--lose-changes")
+        source_dsn = await cluster.direct_dsn(await wait_for_primary(cluster))
+        await fetch(source_dsn, "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")
+        assert "--lose-slots" in await run(cluster, "finish", status=1)
         assert "the target serves the clients" in await run(cluster, "status")
-        await run(cluster, "finish")
+        await run(cluster, "finish", "--lose-slots")
         await client.execute(b"ALTER TABLE events ADD note text")
         assert await fetch(cluster.write_dsn, "SELECT count(*) FROM events") == [(4,)]
         with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):

@@ -1,0 +1,152 @@
+"""The options with which the operator accepts a loss in a cutover, a rollback or the end of an upgrade."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from holdfast.change.upgrade import cutover, operations, replication
+from holdfast.change.upgrade.context import Upgrade
+from holdfast.change.upgrade.cutover import CutoverOptions
+from holdfast.change.upgrade.objects import get_slot_name
+from holdfast.change.upgrade.types import UpgradePlan
+from holdfast.cluster.cdc.types import SlotRegistry, SlotsReport, SlotStatus
+from holdfast.core.model.cluster_move import ClusterMove
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.lab.memory_dcs import MemoryDcs
+
+OWN_SLOT = SlotStatus(get_slot_name("app"), "app", "pgoutput", "streaming", None, Lsn(0), 0, 0, (), {})
+FEED = replace(OWN_SLOT, name="feed")
+OPTIONS = {"difference": "lose_changes", "slot": "lose_slots", "session": "force", "copy": "force", "path": "force"}
+"""The option that accepts each problem."""
+
+
+def create_cluster(name: str) -> Any:
+    cluster = Mock(find_serving_primary=AsyncMock(return_value="n1"), dcs=Mock(return_value=MemoryDcs(name)))
+    cluster.name = name
+    set_slots(cluster, OWN_SLOT)
+    return cluster
+
+
+def set_slots(cluster: Any, *slots: SlotStatus) -> None:
+    cluster.agent_client.return_value.get = AsyncMock(return_value=SlotsReport("n1", True, False, slots, ()))
+
+
+class Clusters:
+    """Two clusters that are ready for a switch from ``old`` to ``new``."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.source = create_cluster("main")
+        self.target = create_cluster("next")
+        self.old = self.source
+        self.new = self.target
+        self.upgrade = Upgrade(UpgradePlan("", 15, 18, ("app",), ""), self.source, self.target, print)
+        self.link = SimpleNamespace(publisher=AsyncMock(), subscriber=AsyncMock())
+        self.link.publisher.find_untrusted_code.return_value = []
+        self.link.publisher.list_unprepared_tables.return_value = []
+        self.link.publisher.read_definitions.return_value = {}
+        self.link.subscriber.read_definitions.return_value = {}
+        self.sessions: list[str] = []
+        monkeypatch.setattr(replication, "open_link", lambda *_: nullcontext(self.link))
+        monkeypatch.setattr(cutover, "find_unready_proxies", AsyncMock(return_value=[]))
+        monkeypatch.setattr(cutover, "list_pinned_sessions", AsyncMock(return_value=self.sessions))
+
+    async def activate(self, name: str, *, is_final: bool = False) -> None:
+        self.old = self.source if name == "main" else self.target
+        self.new = self.target if name == "main" else self.source
+        await self.source.dcs().put(DcsKeys("main").cluster_move, ClusterMove("main", "next", name, is_final).to_json())
+
+    def add(self, problem: str) -> None:
+        if problem == "difference":
+            self.link.publisher.read_definitions.return_value = {"large objects in database app": "1"}
+        elif problem == "slot":
+            set_slots(self.old, OWN_SLOT, FEED)
+        elif problem == "session":
+            self.sessions.append("session 7")
+        elif problem == "copy":
+            set_slots(self.new, replace(OWN_SLOT, not_ready_on={"n2": "it is down"}))
+        else:
+            self.link.publisher.check_publishers.side_effect = PostgresError("no route")
+
+    async def check(self, **options: Any) -> None:
+        await cutover.check_switch(self.upgrade, self.new, CutoverOptions(**options))
+
+
+@pytest.fixture
+def clusters(monkeypatch: pytest.MonkeyPatch) -> Clusters:
+    return Clusters(monkeypatch)
+
+
+@pytest.mark.parametrize("active", ["main", "next"])
+@pytest.mark.parametrize("problem", ["difference", "slot"])
+async def test_forced_switch_loses_no_data(clusters: Clusters, active: str, problem: str) -> None:
+    await clusters.activate(active)
+    clusters.add(problem)
+    with pytest.raises(HoldfastError, match=r"large objects|feed"):
+        await clusters.check(force=True)
+
+
+@pytest.mark.parametrize(("problem", "option"), OPTIONS.items())
+async def test_each_problem_is_accepted_only_by_its_option(clusters: Clusters, problem: str, option: str) -> None:
+    await clusters.activate("main")
+    await clusters.check()
+    clusters.add(problem)
+    with pytest.raises(HoldfastError, match=f"--{option.replace('_', '-')}"):
+        await clusters.check(**{other: True for other in OPTIONS.values() if other != option})
+    await clusters.check(**{option: True})
+
+
+async def test_refusal_names_everything_that_force_would_accept(clusters: Clusters) -> None:
+    await clusters.activate("main")
+    for problem in ("path", "copy", "session"):
+        clusters.add(problem)
+    with pytest.raises(HoldfastError, match=r"(?s)no route.*it is down.*session 7.*--force"):
+        await clusters.check()
+
+
+async def test_slot_created_during_the_wait_for_the_lag_prevents_the_hold(
+    clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def catch_up(*_: object) -> float:
+        clusters.add("slot")
+        return 0
+
+    await clusters.activate("next")
+    monkeypatch.setattr(replication, "catch_up", catch_up)
+    monkeypatch.setattr(cutover, "hold_clients", Mock(side_effect=AssertionError("the switch has begun")))
+    with pytest.raises(HoldfastError, match="--lose-slots"):
+        await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions())
+
+
+@pytest.mark.parametrize("has_primary", [True, False])
+async def test_finish_is_refused_while_the_source_has_a_slot_of_a_consumer(
+    clusters: Clusters, has_primary: bool
+) -> None:
+    await clusters.activate("next")
+    if has_primary:
+        set_slots(clusters.source, OWN_SLOT, FEED)
+    else:
+        clusters.source.find_serving_primary.return_value = None
+        registry = SlotRegistry(slot_ids=dict.fromkeys((OWN_SLOT.name, FEED.name), WalPosition(1, Lsn(0))))
+        await clusters.source.dcs().put(DcsKeys("main").logical_slots, registry.to_json())
+    procedure = AsyncMock()
+    with pytest.raises(HoldfastError, match=r"\(feed\).*--lose-slots"):
+        await operations.finish_upgrade(procedure, clusters.upgrade, Mock())
+    assert not procedure.method_calls
+    await operations.finish_upgrade(procedure, clusters.upgrade, Mock(), lose_slots=True)
+    procedure.finish.assert_awaited_once()
+
+
+async def test_interrupted_finish_continues_once_the_cutover_is_final(clusters: Clusters) -> None:
+    await clusters.activate("next", is_final=True)
+    set_slots(clusters.source, FEED)
+    procedure = AsyncMock()
+    await operations.finish_upgrade(procedure, clusters.upgrade, Mock())
+    procedure.finish.assert_awaited_once()
