@@ -320,8 +320,11 @@ class ClusterControl:
             return await self._switch_regions(o, request)
         try:
             change, message = region_requests.plan_request(o, state, request)
-            if change is not None and request.operation is RegionOperation.PROMOTE and not request.skip_archive:
-                o = await self._wait_for_archive(state, dry_run=request.dry_run)
+            if change is not None and request.operation is RegionOperation.PROMOTE:
+                if not request.skip_archive:
+                    o = await self._wait_for_archive(state, dry_run=request.dry_run)
+                if not request.dry_run:
+                    o = await self._wait_for_candidate(o, state)
                 change, message = region_requests.plan_request(o, state, request)  # the positions have advanced
             if change is None or request.dry_run:
                 return True, message
@@ -360,6 +363,20 @@ class ClusterControl:
                 return o
             await asyncio.sleep(RegionCommandTimeouts.poll_interval_ms / 1000)
         raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+
+    async def _wait_for_candidate(self, o: Observation, state: ClusterState) -> Observation:
+        """Return an observation in which the candidate has the WAL that the relay has in ``o``, or raise."""
+        position = region_requests.find_relay_position(o, state)  # read once, because the relay may still stream
+        deadline_ms = monotonic_ms() + RegionCommandTimeouts.candidate_timeout_ms
+        while (blocker := region_requests.find_candidate_blocker(o, state, position)) is not None:
+            if monotonic_ms() >= deadline_ms:
+                raise HoldfastError(f"could not promote the region: {blocker}")
+            await asyncio.sleep(RegionCommandTimeouts.poll_interval_ms / 1000)
+            latest = self._last_observation()
+            if latest is None or latest.cluster_state != state or latest.state_problem is not None:
+                raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+            o = latest
+        return o
 
     async def _switch_regions(self, o: Observation, request: RegionRequest) -> tuple[bool, str]:
         node, message = region_requests.select_switchover_node(o, None)

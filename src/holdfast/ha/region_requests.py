@@ -8,6 +8,7 @@ from dataclasses import replace
 from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, Region
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.core.model.server_view import ServerStatus
@@ -19,6 +20,8 @@ from holdfast.ha.region import (
     find_final_position,
     find_promotion_blocker,
     find_remote_primary,
+    get_following_relay,
+    is_on_remote_history,
     select_candidate,
 )
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
@@ -110,6 +113,29 @@ def find_archive_blocker(state: ClusterState, reports: Mapping[str, NodeReport],
         if report.streaming and report.position and report.position.lsn < (relay.replay_lsn or 0):
             return f"{report.node} has not received all WAL from {relay.node}"
     return None
+
+
+def find_relay_position(o: Observation, state: ClusterState) -> WalPosition | None:
+    """Return the end of the WAL that the other nodes can still get from the relay; None if it serves none."""
+    if o.node != state.relay:
+        report = get_following_relay(o, state)
+        return None if report is None else report.position
+    is_following = o.server.status is ServerStatus.STANDBY and is_on_remote_history(o) is not False
+    return o.server.position if is_following else None
+
+
+def find_candidate_blocker(o: Observation, state: ClusterState, relay_position: WalPosition | None) -> str | None:
+    """Return why a promotion would discard WAL of the relay, which may not be promotable itself, or None."""
+    candidate, _ = select_candidate(o, state)
+    if candidate is None or relay_position is None or candidate.member.node == state.relay:
+        return None
+    if candidate.position >= relay_position:
+        return None
+    return (
+        f"{candidate.member.node} has WAL to {candidate.position.lsn}, but the relay {state.relay}, which cannot be "
+        f"promoted, has WAL to {relay_position.lsn}. Try again once `holdfast status` shows that it has caught up, "
+        "make the relay promotable, or stop the relay to lose those commits"
+    )
 
 
 def describe_archive_refusal(name: str, peer: str, reason: str) -> str:

@@ -703,6 +703,8 @@ class RegionCommandTimeouts:
     """The same, while the other region stops its primary."""
     archive_timeout_ms: ClassVar[int] = 30_000
     """The same, while the relay replays the archive before a promotion. A dead stream takes 5 s of it to end."""
+    candidate_timeout_ms: ClassVar[int] = 20_000
+    """Time for which an agent lets the node to promote catch up with the relay. It is below the request's timeout."""
     fencing_timeout_s: ClassVar[int] = 60
     """Default time for a fencing command."""
     kill_timeout_ms: ClassVar[int] = 2000
