@@ -37,6 +37,7 @@ from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs
 from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
+from holdfast.ha.switchover import is_switching_away
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.tasks import cancel_and_wait
 
@@ -148,12 +149,13 @@ class ActionExecutor(Coordinator):
         return self._start_job(action, self._inspect_stopped_server(rule, o), rebuilding=False)
 
     async def _inspect_stopped_server(self, rule: str, o: Observation) -> None:
-        """Find the end of WAL and, in a region switchover, check the logical slots, which can no longer change."""
-        state = o.cluster_state
-        is_switching = state is not None and state.is_region_switchover and state.leader == o.member
+        """Find the end of WAL and, in a switchover, check the slots and unlogged rows, which can no longer change."""
+        is_switching = is_switching_away(o)
         blocker = await self.find_demotion_blocker() if is_switching and self.find_demotion_blocker else None
         if blocker is not None:
-            self._event_log.record("region.switchover_aborted", o.promised_epoch, rule, reason=blocker)
+            is_regional = o.region is not None and o.region.is_switching
+            kind = "region.switchover_aborted" if is_regional else "switchover.aborted"
+            self._event_log.record(kind, o.promised_epoch, rule, reason=blocker)
         self._observer.may_demote = is_switching and blocker is None
         self._observer.local_wal_end = await self._server.find_end_of_wal()
 

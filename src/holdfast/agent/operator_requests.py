@@ -49,7 +49,7 @@ from holdfast.ha.durability import is_async
 from holdfast.ha.membership import validate_policy_change
 from holdfast.ha.observation import Observation
 from holdfast.ha.region import get_fresh_report
-from holdfast.ha.switchover import describe_switchover_steps, select_switchover_target
+from holdfast.ha.switchover import SwitchoverConsent, describe_switchover_steps, select_switchover_target
 from holdfast.system.clock import monotonic_ms
 
 NOT_READY_MESSAGE = "the agent is still starting: try again"
@@ -94,8 +94,10 @@ class ClusterControl:
         """Describes the logical slots that a switchover to a node would lose. The slot service sets it."""
         self.list_logical_slots: Callable[[], Awaitable[list[str]]] | None = None
         """Names the logical slots, even of a stopped server. It can raise `HoldfastError` and `OSError`."""
-        self._accepted_slots: list[str] = []
-        """The slots that the last region switchover may lose. If the agent restarts, that switchover is aborted."""
+        self._consent = SwitchoverConsent()
+        """The consent for the last switchover. It is not stored, so a restarted agent accepts no loss."""
+        self.list_unlogged_files: Callable[[], Awaitable[list[str]]] | None = None
+        """Names the files of the stopped server that a promotion would empty. Raises `HoldfastError` and `OSError`."""
         self.list_unlogged_tables: Callable[[], Awaitable[list[str]]] | None = None
         """Names the relations that a promotion would empty. It can raise `PostgresError`."""
         self.build_report: Callable[[], NodeReport] | None = None
@@ -152,10 +154,12 @@ class ClusterControl:
         force: bool = False,
         lose_slots: bool = False,
         region: Region | None = None,
+        accepted_slots: frozenset[str] | None = frozenset(),
     ) -> tuple[bool, str]:
         """Start a switchover to ``to``, to the peer of ``region``, or else to the best standby.
 
         ``force`` accepts the loss of the contents of unlogged tables, and ``lose_slots`` that of logical slots.
+        With ``region``, only ``accepted_slots`` may be lost.
         """
         o = self._last_observation()
         target, message = await self._select_target(o, to, select_target, lose_slots=lose_slots)
@@ -168,6 +172,8 @@ class ClusterControl:
             await self._prepare_stop(o.cluster_state.epoch)
             if not is_restart and (refusal := await self._check_unlogged(force=force)):  # one may have been created
                 return False, refusal
+            if not is_restart and region is None:  # before the target is checked, so that the check covers them all
+                accepted_slots = None if lose_slots else await self._list_slots()
             cluster_state = self._dcs_cache.cluster_state
             revision = self._dcs_cache.cluster_state_revision
             if cluster_state is None or cluster_state != o.cluster_state:
@@ -180,9 +186,10 @@ class ClusterControl:
             if region is not None:
                 new_state = cluster_state.start_region_switchover(region)
                 target = region.peer
+            self._consent = SwitchoverConsent(accepted_slots, force)
             timestamp = self._event_log.take_timestamp()
             new_revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), revision)
-        except (PostgresError, DcsUnavailableError) as error:
+        except HoldfastError as error:
             return False, str(error) if self._dcs_cache.cluster_state == o.cluster_state else CONCURRENT_CHANGE_MESSAGE
         if new_revision is None:
             return False, CONCURRENT_CHANGE_MESSAGE
@@ -216,6 +223,12 @@ class ClusterControl:
             f"the switchover would lose logical slots: {'; '.join(problems)}. "
             "Wait until `holdfast status slots` shows them as ready, or use --lose-slots to lose them"
         )
+
+    async def _list_slots(self) -> frozenset[str]:
+        try:
+            return frozenset(await self.list_logical_slots() if self.list_logical_slots else ())
+        except (HoldfastError, OSError) as error:
+            raise HoldfastError(f"could not check the logical slots: {error}. Try again") from error
 
     async def _check_unlogged(self, *, force: bool) -> str | None:
         """Return the refusal of a switchover that would, or might, empty an unlogged relation."""
@@ -383,26 +396,41 @@ class ClusterControl:
         if node is None or o.region is None:
             return False, message
         try:
-            slots = await self.list_logical_slots() if self.list_logical_slots else []
-        except (HoldfastError, OSError) as error:
-            return False, f"could not check the logical slots: {error}. Try again"
+            slots = await self._list_slots()
+        except HoldfastError as error:
+            return False, str(error)
         if slots and not request.lose_slots:
             return False, f"{region_requests.describe_slot_loss(slots)}. Drop them, or use --lose-slots to lose them"
         if refusal := await self._check_unlogged(force=request.force):
             return False, refusal
         if request.dry_run:
             return True, "\n".join((message, *region_requests.describe_switchover_steps(o, o.region.peer)))
-        self._accepted_slots = slots
-        return await self.switchover(None, region_requests.select_switchover_node, force=request.force, region=o.region)
+        select = region_requests.select_switchover_node
+        return await self.switchover(None, select, force=request.force, region=o.region, accepted_slots=slots)
 
     async def find_demotion_blocker(self) -> str | None:
-        """Return why the stopped primary must not complete a region switchover, or None."""
+        """Return why the stopped primary must not complete its switchover, or None."""
         try:
-            slots = await self.list_logical_slots() if self.list_logical_slots else []
+            return await self._find_slot_loss() or await self._find_unlogged_loss()
+        except HoldfastError as error:
+            return str(error)
+
+    async def _find_slot_loss(self) -> str | None:
+        accepted = self._consent.slots
+        if accepted is None or not (names := await self._list_slots() - accepted):
+            return None
+        if self.cluster_state is not None and self.cluster_state.is_region_switchover:
+            return region_requests.describe_slot_loss(names)
+        return f"logical slots are not known to be ready on the target ({format_names(sorted(names))})"
+
+    async def _find_unlogged_loss(self) -> str | None:
+        if self._consent.loses_unlogged or self.list_unlogged_files is None:
+            return None
+        try:
+            paths = await self.list_unlogged_files()
         except (HoldfastError, OSError) as error:
-            return f"could not check the logical slots: {error}"
-        unaccepted = [name for name in slots if name not in self._accepted_slots]
-        return region_requests.describe_slot_loss(unaccepted) if unaccepted else None
+            return f"could not check for unlogged tables: {error}"
+        return f"unlogged tables or sequences would be emptied ({format_names(paths)})" if paths else None
 
     def policy(self) -> Policy:
         return self._dcs_cache.policy

@@ -112,6 +112,7 @@ async def run_node(
     request = BootstrapRequest(settings.node.state_dir)
     agent = Agent(settings, dependencies, bootstrap=bootstrap or request.exists)
     agent.control.list_unlogged_tables = server.durability.list_unlogged_tables
+    agent.control.list_unlogged_files = server.durability.list_unlogged_files
     configuration = config_service.ConfigService(agent, instance)
     process = ProcessControl(agent, settings, read_settings, configuration)
     await agent.prepare()

@@ -97,7 +97,7 @@ class Observation:
     rebuilding: bool = False
     stopped_end_of_wal: WalPosition | None = None
     may_demote: bool = True
-    """False if the stopped server may have a logical slot whose loss in a region switchover was not accepted."""
+    """False if the stopped server may have a logical slot or unlogged rows that its switchover must not lose."""
     stopped_ms: int | None = None
     """Time since which the local server is known to be stopped."""
     seen_alive: bool = False

@@ -187,7 +187,7 @@ def select_switchover_node(o: Observation, requested: str | None) -> tuple[str |
 
 
 def describe_slot_loss(names: Iterable[str]) -> str:
-    return f"logical slots do not move to the other region ({', '.join(names)})"
+    return f"logical slots do not move to the other region ({', '.join(sorted(names))})"
 
 
 def describe_switchover_steps(o: Observation, peer: str) -> tuple[str, ...]:

@@ -203,7 +203,7 @@ def has_all_wal(o: Observation, successor: NodeReport) -> bool:
 
 def _complete_switchover(o: Observation) -> tuple[Action, ...]:
     state = _require_cluster_state(o)
-    if state.is_region_switchover and not o.may_demote:
+    if not o.may_demote:
         return (StartPostgres(standby=False),)
     if state.is_region_switchover and (demotion := build_demotion(o, state)) is not None:
         return (demotion,)

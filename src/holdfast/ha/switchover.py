@@ -2,11 +2,30 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.ha.observation import Observation
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES, find_caught_up_members
 from holdfast.ha.zones import ZoneRule
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchoverConsent:
+    """The slots and unlogged rows that the stopped primary may have without aborting its switchover."""
+
+    slots: frozenset[str] | None = frozenset()
+    """The logical slots that are ready on the target, or whose loss was accepted; None to accept any loss."""
+    loses_unlogged: bool = False
+
+
+def is_switching_away(o: Observation) -> bool:
+    """Return whether this is the primary in a switchover to another node or region, and not in a planned restart."""
+    state = o.cluster_state
+    if state is None or state.leader is None or state.leader != o.member:
+        return False
+    return state.is_region_switchover or state.switchover_target not in (None, o.node)
 
 
 def select_switchover_target(o: Observation, requested: str | None) -> tuple[str | None, str]:

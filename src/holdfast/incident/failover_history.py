@@ -292,6 +292,7 @@ _FAILOVER_TEMPLATES = {
     "procedure.forgotten": "removed the record of {title}{requested_by}",
     "procedure.aborted": "aborted {title}{requested_by}",
     "procedure.finished": "completed {title}{requested_by}",
+    "switchover.aborted": "aborted the switchover: {reason}",
     "switchover.cancelled": "cancelled the switchover",
     "epoch.opened": "opened epoch {epoch}: {reason}",
     "region.promoted": "chose {candidate} to take over from region {peer} in epoch {epoch}, {promotion}{requested_by}",

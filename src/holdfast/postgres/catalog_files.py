@@ -5,6 +5,8 @@ Dead rows count too, because their visibility is unknown. Rows written since the
 
 from __future__ import annotations
 
+import filecmp
+import os
 import struct
 from collections.abc import Iterator
 from pathlib import Path
@@ -28,6 +30,25 @@ def read_version_directory_name(data_dir: Path, major: int) -> str:
     control = (data_dir / "global" / "pg_control").read_bytes()
     (catalog_version,) = struct.unpack_from("=I", control, _CATALOG_VERSION_OFFSET)
     return f"PG_{major}_{catalog_version}"
+
+
+def list_unlogged_files(data_dir: Path) -> list[str]:
+    """Name the main forks whose contents recovery would discard (manual, "The Initialization Fork"). Raises OSError.
+
+    Files that a crash has orphaned are not listed, because recovery has already reset them.
+    """
+    version = read_version_directory_name(data_dir, int((data_dir / "PG_VERSION").read_text()))
+    roots = [data_dir / "base", *(link / version for link in (data_dir / "pg_tblspc").iterdir())]
+    databases = [path for root in roots if root.exists() for path in root.iterdir() if path.name.isdigit()]
+    paths = []
+    for database in databases:
+        for name in os.listdir(database):  # several times faster than a glob, and the clients are waiting
+            if not name.endswith("_init"):
+                continue
+            main = database / name.removesuffix("_init")
+            if main.exists() and not filecmp.cmp(main, database / name, shallow=False):
+                paths.append(str(main.relative_to(data_dir)))
+    return sorted(paths)
 
 
 def may_hold_data(data_dir: Path, major: int, tablespace_oid: int) -> bool:

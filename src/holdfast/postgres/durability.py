@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
 from holdfast.core.model.inventory import format_names
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
+from holdfast.postgres.catalog_files import list_unlogged_files
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import (
     UNLOGGED_DATABASES_QUERY,
@@ -121,6 +123,11 @@ class DurabilityCheck:
     async def list_unlogged_tables(self) -> list[str]:
         """Scan every database now, because the findings can be old or incomplete. Raises `PostgresError`."""
         return await list_unlogged_relations(self._instance.build_superuser_conninfo())
+
+    async def list_unlogged_files(self) -> list[str]:
+        """Name the files of the stopped server that a promotion would empty. Raises `HoldfastError` and `OSError`."""
+        read = partial(list_unlogged_files, self._instance.layout.data_dir)
+        return await self._instance.run_disk_io("unlogged files", read)
 
     async def _check_synchronous_commit(self) -> list[Finding]:
         """Derive the server-wide value from its sources, because the agent's sessions override it."""

@@ -30,6 +30,7 @@ from tests.support.e2e.fixtures import (
     watch_cluster_state,
 )
 from tests.support.e2e.health import frozen, walreceiver
+from tests.support.e2e.scenarios import wait_for_state
 
 pytestmark = pytest.mark.live
 
@@ -101,6 +102,23 @@ async def test_only_one_of_two_concurrent_switchovers_runs(cluster: LocalCluster
 
 
 @pytest.mark.extended
+async def test_switchover_aborts_if_an_unlogged_table_is_committed_during_the_drain(cluster: LocalCluster) -> None:
+    leader = await current_leader(cluster)
+    async with await connect(await cluster.direct_dsn(leader)) as session:
+        await session.execute("BEGIN; CREATE UNLOGGED TABLE late AS SELECT 1")
+        switchover = asyncio.create_task(switch_over(cluster, other_node(cluster, leader)))
+        await wait_for_state(cluster, lambda state: state.switchover_target is not None)
+        await session.execute("COMMIT")
+    with pytest.raises(HoldfastError, match=f"aborted, and {leader} remains primary"):
+        await switchover
+    await wait_until_healthy(cluster)
+    async with await connect(await cluster.direct_dsn(leader)) as session:
+        assert await (await session.execute("TABLE late")).fetchall() == [(1,)]
+        await session.execute("DROP TABLE late")
+    await switch_over(cluster, other_node(cluster, leader))  # the next test also needs an epoch without that table
+    await wait_until_healthy(cluster)
+
+
 async def test_switchover_aborts_if_target_misses_shutdown_checkpoint(cluster: LocalCluster) -> None:
     """The fast shutdown waits for the frozen target and times out. The primary then restarts in the same epoch."""
     before = await read_cluster_state(cluster)

@@ -53,6 +53,23 @@ async def test_inventory_lists_every_kind_of_object_on_primary_and_standby(lab: 
     assert (await read_inventory(primary)).closed_databases == ("fixture",)
 
 
+async def test_stopped_server_lists_only_unlogged_files_with_contents(lab: Lab) -> None:
+    server = await lab.primary()
+    await lab.execute("a", "ALTER ROLE postgres SET allow_in_place_tablespaces = on")
+    await lab.execute("a", "CREATE TABLESPACE other LOCATION ''")
+    await lab.execute("a", "CREATE UNLOGGED TABLE empty (n int); CREATE TABLE logged AS SELECT 1")
+    await lab.execute(
+        "a", "CREATE UNLOGGED TABLE one AS SELECT 1; CREATE UNLOGGED TABLE two TABLESPACE other AS SELECT 2"
+    )
+    await lab.execute("a", "CREATE UNLOGGED TABLE dropped AS SELECT 1")
+    await lab.execute("a", "DROP TABLE dropped")
+    [paths] = await lab.execute("a", "SELECT pg_relation_filepath('one'), pg_relation_filepath('two')")
+    session = await lab.connect("a")
+    await session.execute("BEGIN; CREATE UNLOGGED TABLE uncommitted AS SELECT 1")
+    await server.stop_writing(60_000, lambda: None)
+    assert await server.durability.list_unlogged_files() == list(paths)
+
+
 async def test_installed_extensions_are_found(lab: Lab) -> None:
     assert lab.installation.list_extensions() >= {"plpgsql", "hstore"}
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+from dataclasses import replace
 from typing import cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from holdfast.agent.action_executor import ActionExecutor
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.membership import delete_node_records
@@ -16,10 +19,12 @@ from holdfast.agent.zones import ZoneService
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.event_log import EventLog
+from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
+from holdfast.ha.state_table import decide
 from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
-from tests.support.ha.builders import TIMEOUTS, make_state, observation
-from tests.unit.ha.test_region import leader
+from tests.support.ha.builders import N2, TIMEOUTS, make_state, observation, peer
+from tests.unit.ha.test_region import FINAL, leader, stopped
 from tests.unit.ha.test_switchover import leading
 
 KEYS = DcsKeys("main")
@@ -181,3 +186,48 @@ async def test_unlogged_table_created_during_the_checkpoint_needs_force(
         started, message = await control.switchover(None, force=force)
     assert started is force
     assert ("would empty unlogged tables" in message) is not force
+
+
+async def start_switchover(dcs: MemoryDcs, *, force: bool, lose_slots: bool) -> ClusterControl:
+    """Start a switchover to n2, on which the only slot is ready."""
+    revision = await dcs.compare_and_swap(KEYS.cluster_state, make_state().to_json(), 0)
+    assert revision is not None
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    cache.update_cluster_state(make_state(), revision)
+    control = ClusterControl(AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading)
+    control.list_logical_slots = AsyncMock(return_value=["ready"])
+    assert (await control.switchover("n2", force=force, lose_slots=lose_slots))[0]
+    return control
+
+
+async def decide_after_shutdown(control: ClusterControl) -> tuple[a.Action, ...]:
+    assert control.cluster_state is not None
+    o = stopped(FINAL, control.cluster_state, remote=None, peers={"n2": peer(N2, position=FINAL)})
+    executor = ActionExecutor(*(Mock() for _ in inspect.signature(ActionExecutor).parameters))
+    executor._server = AsyncMock()
+    executor.find_demotion_blocker = control.find_demotion_blocker
+    await executor._inspect_stopped_server("switchover.stop", o)
+    return decide(replace(o, may_demote=executor._observer.may_demote)).actions
+
+
+@pytest.mark.parametrize(
+    ("slots", "files", "force", "lose_slots", "is_aborted"),
+    [
+        ([["ready"]], [[]], False, False, False),
+        ([["ready", "new"]], [[]], True, False, True),
+        ([["ready", "new"]], [[]], False, True, False),
+        ([["ready"]], [["base/5/16384"]], False, True, True),
+        ([["ready"]], [["base/5/16384"]], True, False, False),
+        (OSError(), [[]], True, False, True),
+        ([["ready"]], OSError(), False, True, True),
+        (OSError(), OSError(), True, True, False),
+    ],
+)
+async def test_loss_that_arises_during_the_drain_aborts_the_switchover_unless_accepted(
+    dcs: MemoryDcs, slots: object, files: object, force: bool, lose_slots: bool, is_aborted: bool
+) -> None:
+    control = await start_switchover(dcs, force=force, lose_slots=lose_slots)
+    control.list_logical_slots = AsyncMock(side_effect=slots)
+    control.list_unlogged_files = AsyncMock(side_effect=files)
+    expected = a.StartPostgres(standby=False) if is_aborted else a.OpenSwitchoverEpoch(N2)
+    assert await decide_after_shutdown(control) == (expected,)

@@ -142,5 +142,7 @@ async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, tar
                         )
                     return f"{leader.node} is primary of epoch {cluster_state.epoch}"
                 if started and leader is not None and cluster_state.switchover_target is None:
-                    raise HoldfastError(f"the switchover was aborted, and {leader.node} remains primary")
+                    raise HoldfastError(
+                        f"the switchover was aborted, and {leader.node} remains primary: see `holdfast incident events`"
+                    )
         await asyncio.sleep(cluster.timeouts.local_poll_interval_ms / 1000)
