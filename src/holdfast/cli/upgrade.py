@@ -373,11 +373,12 @@ def finish(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) 
 
 
 @major.command()
+@_lose_slots_option
 @_target_option
 @_dry_run_option
 @cluster_options
 @json_option
-def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
+def abort(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
     """Remove everything that the upgrade has added to the source. The target of a local cluster is deleted."""
     from holdfast.api.client import ClusterClient
     from holdfast.change.upgrade import operations
@@ -405,8 +406,9 @@ def abort(target: Path | None, dry_run: bool, as_json: bool) -> None:
                 if isinstance(client, LocalCluster):
                     await remove_companion(client)
 
+            context = Upgrade(plan, source, client, progress)
             try:
-                steps = await operations.abort_upgrade(procedure, Upgrade(plan, source, client, progress), host, remove)
+                steps = await operations.abort_upgrade(procedure, context, host, remove, lose_slots=lose_slots)
             finally:
                 await client.close()
             return steps, isinstance(source, LocalCluster)

@@ -25,6 +25,7 @@ from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.inspection import COPY_ROLE, CopySource
 from holdfast.change.upgrade.node import FirstNode
 from holdfast.change.upgrade.types import UpgradePlan
+from holdfast.cluster.cdc.operations import read_slots
 from holdfast.cluster.ops.cluster_config import change_config, read_config
 from holdfast.core.config.timeouts import Timeouts, UpgradeCopyTimeouts
 from holdfast.core.model.cluster_config import ClusterConfig
@@ -159,11 +160,18 @@ async def is_target_active(upgrade: Upgrade) -> bool:
 
 
 async def abort_upgrade(
-    procedure: Procedure, upgrade: Upgrade, host: TargetHost | None, remove_target: Callable[[], Awaitable[None]]
+    procedure: Procedure,
+    upgrade: Upgrade,
+    host: TargetHost | None,
+    remove_target: Callable[[], Awaitable[None]],
+    *,
+    lose_slots: bool = False,
 ) -> list[ProcedureStep]:
     """Remove everything that the upgrade has added to the source. Return the steps that were undone."""
     if await is_target_active(upgrade):
         raise HoldfastError(f"cannot abort while the target serves the clients: run `{COMMAND} rollback` first")
+    if not lose_slots and "subscribe" in procedure.record.begun:  # before that, no change reaches the target's slots
+        await _check_target_slots(upgrade)
     steps = build_start_steps(procedure, upgrade, host)
     begun = [step for step in reversed(steps) if step.undo and step.name in procedure.record.begun]
     if not procedure.dry_run:
@@ -174,6 +182,21 @@ async def abort_upgrade(
         await remove_target()
     await procedure.abort(())
     return begun
+
+
+async def _check_target_slots(upgrade: Upgrade) -> None:
+    """Raise if the end of the replication would, or might, make a consumer of the target miss changes."""
+    if (move := await read_move(upgrade.source)) is None or move.is_final:  # an abort has already begun
+        return
+    try:
+        await upgrade.target.discover()
+        await read_slots(upgrade.target)
+    except HoldfastError as error:
+        raise HoldfastError(
+            f"cannot abort: {upgrade.target.name} may have logical slots of CDC consumers ({error}). "
+            "Start it and name it with --target, or use --lose-slots if it is lost"
+        ) from error
+    await replication.require_no_consumer_slots(upgrade, upgrade.target)
 
 
 async def finish_upgrade(

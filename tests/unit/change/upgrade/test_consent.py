@@ -31,6 +31,7 @@ OPTIONS = {"difference": "lose_changes", "slot": "lose_slots", "session": "force
 def create_cluster(name: str) -> Any:
     cluster = Mock(find_serving_primary=AsyncMock(return_value="n1"), dcs=Mock(return_value=MemoryDcs(name)))
     cluster.name = name
+    cluster.discover = AsyncMock()
     set_slots(cluster, OWN_SLOT)
     return cluster
 
@@ -150,3 +151,26 @@ async def test_interrupted_finish_continues_once_the_cutover_is_final(clusters: 
     procedure = AsyncMock()
     await operations.finish_upgrade(procedure, clusters.upgrade, Mock())
     procedure.finish.assert_awaited_once()
+
+
+async def abort(clusters: Clusters, begun: tuple[str, ...], *, lose_slots: bool = False) -> None:
+    procedure = AsyncMock(dry_run=True, record=Mock(begun=begun))
+    await operations.abort_upgrade(procedure, clusters.upgrade, None, AsyncMock(), lose_slots=lose_slots)
+
+
+@pytest.mark.parametrize("has_primary", [True, False])
+async def test_abort_is_refused_while_the_target_may_have_a_slot_of_a_consumer(
+    clusters: Clusters, has_primary: bool
+) -> None:
+    await clusters.activate("main")
+    await abort(clusters, ("subscribe",))
+    if has_primary:
+        set_slots(clusters.target, OWN_SLOT, FEED)
+    else:
+        clusters.target.find_serving_primary.return_value = None
+    with pytest.raises(HoldfastError, match="--lose-slots"):
+        await abort(clusters, ("subscribe",))
+    await abort(clusters, ("subscribe",), lose_slots=True)
+    await abort(clusters, ("install",))
+    await clusters.activate("main", is_final=True)
+    await abort(clusters, ("subscribe",))
