@@ -152,6 +152,8 @@ class _Switch:
         self._wait_ms = max(1, options.max_stall_ms // _WAIT_SHARE)
         self._settle_timeout = RetryTimeout(_TIMEOUTS.settle_timeout_ms / 1000)
         self._held_ms: int | None = None
+        self._large_objects: dict[str, str] | None = None
+        """Their versions in the old cluster before the last full comparison; None if changes may be lost."""
 
     async def run(self) -> CutoverResult:
         upgrade = self._upgrade
@@ -215,10 +217,29 @@ class _Switch:
             raise _NotReadyError(format_names(problems))
         if refusals := await link.publisher.find_untrusted_code():  # it is about to become the subscriber
             raise _NotReadyError(format_names([str(refusal) for refusal in refusals]))
-        await self._check_definitions(link, is_shared_only=False)
+        await self._compare_all_definitions(link)
         await self._check_slots()
         if not self._options.force and (problems := await self._list_forcible_problems(link)):
             raise _NotReadyError(f"{'; '.join(problems)}. Correct that, or use --force to accept all of it")
+
+    async def _compare_all_definitions(self, link: Link) -> None:
+        """Make the full comparison, which is too slow for the hold, and prepare `_check_large_objects`."""
+        if self._options.lose_changes:
+            return
+        began_s = time.monotonic()
+        self._large_objects = await link.publisher.read_large_object_versions()
+        scan_ms = (time.monotonic() - began_s) * 1000
+        await self._check_definitions(link, is_shared_only=False)
+        if scan_ms > self._options.max_stall_ms / 2:
+            raise _NotReadyError(
+                f"the clients would wait {scan_ms:.0f} ms for the check of the large objects, which is over half of "
+                "--max-stall. Raise that or, if no superuser writes large objects, use --lose-changes"
+            )
+
+    async def _check_large_objects(self, link: Link) -> None:
+        """Raise if a superuser, whom nothing stops, has written a large object since the full comparison."""
+        if self._large_objects is not None and self._large_objects != await link.publisher.read_large_object_versions():
+            raise _NotReadyError(f"large objects of {self._old.name} have changed since the clusters were compared")
 
     async def _list_forcible_problems(self, link: Link) -> list[str]:
         """Describe everything that ``force`` would accept, so that the operator sees it all before giving it."""
@@ -256,6 +277,7 @@ class _Switch:
         markers = await link.publisher.close_fence(generation, self._wait_ms)
         sequences = await link.publisher.read_sequences()
         await self._check_definitions(link, is_shared_only=True)
+        await self._check_large_objects(link)
         if behind := await link.subscriber.wait_for_markers(markers, (deadline_s - time.monotonic()) * 1000):
             raise _NotReadyError(f"the replication of {', '.join(behind)} did not catch up in time")
         position = await link.subscriber.write_sequences(generation, sequences)

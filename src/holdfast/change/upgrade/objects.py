@@ -250,6 +250,11 @@ SELECT 'large objects', ROW((SELECT sum(hashtextextended(ROW(oid, lomowner::regr
        FROM pg_largeobject_metadata), sum(hashtextextended(ROW(loid, pageno, data)::text, 0)))::text FROM pg_largeobject
 """
 """The same for the objects of one database, which a superuser can change in spite of the event triggers."""
+LARGE_OBJECT_VERSIONS: Final = """
+SELECT ROW(count(*), sum(xmin::text::bigint))::text
+  FROM (SELECT xmin FROM pg_largeobject UNION ALL SELECT xmin FROM pg_largeobject_metadata) AS versions
+"""
+"""A value that changes with every committed write of a large object. It is much cheaper than a hash of the data."""
 
 
 def get_slot_name(database: str) -> str:

@@ -403,6 +403,10 @@ class ReplicatedDatabases:
             rows += ((f"{name} in database {database}", v) for name, v in await session.fetch(objects.DEFINITIONS))
         return {name: hashlib.sha256(value.encode()).hexdigest()[:16] for name, value in rows}
 
+    async def read_large_object_versions(self) -> dict[str, str]:
+        """Return a value for each database that changes when a large object is written in this cluster."""
+        return await self._for_each(lambda session: session.fetch_value(objects.LARGE_OBJECT_VERSIONS))
+
     async def list_unprepared_tables(self) -> list[str]:
         found = await self._for_each(lambda session: session.fetch(objects.UNPREPARED_TABLES))
         return [f"{row[0]} in database {database}" for database, rows in found.items() for row in rows]

@@ -191,6 +191,18 @@ async def test_comparison_under_writes_reports_only_real_differences(lab: Lab, s
     ]
 
 
+async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    seen = [await source.read_large_object_versions()]
+    for write in ("lo_create(7)", "lo_put(7, 0, 'a')", "lo_put(7, 0, 'b')", "lo_create(8)", "lo_unlink(7)"):
+        await lab.execute("a", f"SELECT {write}")
+        versions = await source.read_large_object_versions()
+        assert versions not in seen
+        seen.append(versions)
+        await lab.execute("a", "VACUUM FREEZE pg_largeobject, pg_largeobject_metadata")
+        assert await source.read_large_object_versions() == versions
+
+
 async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: AsyncExitStack) -> None:
     source = await start(lab, "a", stack)
     await lab.execute(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.change.upgrade import cutover, operations, replication
+from holdfast.change.upgrade import cutover, fence, operations, replication
 from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.cutover import CutoverOptions
 from holdfast.change.upgrade.objects import get_slot_name
@@ -54,6 +55,7 @@ class Clusters:
         self.link.publisher.list_unprepared_tables.return_value = []
         self.link.publisher.read_definitions.return_value = {}
         self.link.subscriber.read_definitions.return_value = {}
+        self.link.publisher.read_large_object_versions.return_value = {}
         self.sessions: list[str] = []
         monkeypatch.setattr(replication, "open_link", lambda *_: nullcontext(self.link))
         monkeypatch.setattr(cutover, "find_unready_proxies", AsyncMock(return_value=[]))
@@ -174,3 +176,33 @@ async def test_abort_is_refused_while_the_target_may_have_a_slot_of_a_consumer(
     await abort(clusters, ("install",))
     await clusters.activate("main", is_final=True)
     await abort(clusters, ("subscribe",))
+
+
+@pytest.mark.parametrize("lose_changes", [False, True])
+async def test_large_object_written_after_the_comparison_prevents_the_switch(
+    clusters: Clusters, monkeypatch: pytest.MonkeyPatch, lose_changes: bool
+) -> None:
+    async def catch_up(*_: object) -> float:
+        clusters.link.publisher.read_large_object_versions.return_value = {"app": "(1,800)"}
+        return 0
+
+    await clusters.activate("next")
+    clusters.link.subscriber.wait_for_markers.return_value = []
+    monkeypatch.setattr(replication, "catch_up", catch_up)
+    monkeypatch.setattr(cutover, "hold_clients", lambda *_, **__: nullcontext(Mock(started_at_s=0)))
+    monkeypatch.setattr(fence, "decide_switch", AsyncMock(side_effect=HoldfastError("the switch was decided")))
+    with pytest.raises(HoldfastError, match="was decided" if lose_changes else "large objects of next have changed"):
+        await cutover.switch_clusters(
+            clusters.upgrade, clusters.new, CutoverOptions(timeout_s=0, lose_changes=lose_changes)
+        )
+
+
+async def test_slow_scan_of_large_objects_is_refused_before_the_hold(clusters: Clusters) -> None:
+    async def scan() -> None:
+        await asyncio.sleep(0.06)
+
+    await clusters.activate("main")
+    clusters.link.publisher.read_large_object_versions.side_effect = scan
+    with pytest.raises(HoldfastError, match="--max-stall"):
+        await clusters.check(max_stall_ms=100)
+    await clusters.check(max_stall_ms=60_000)
