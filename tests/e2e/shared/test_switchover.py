@@ -119,6 +119,7 @@ async def test_switchover_aborts_if_an_unlogged_table_is_committed_during_the_dr
     await wait_until_healthy(cluster)
 
 
+@pytest.mark.extended
 async def test_switchover_aborts_if_target_misses_shutdown_checkpoint(cluster: LocalCluster) -> None:
     """The fast shutdown waits for the frozen target and times out. The primary then restarts in the same epoch."""
     before = await read_cluster_state(cluster)
