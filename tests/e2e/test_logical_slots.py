@@ -96,6 +96,10 @@ async def read_orders(cluster: LocalCluster) -> list[int]:
 async def test_slot_follows_switchover_with_unconsumed_changes(cluster: LocalCluster) -> None:
     await fetch(cluster, CREATE)
     await wait_for_slots(cluster, is_ready, step=ADVANCE)
+    standby = other_node(cluster, await current_leader(cluster))
+    logs = [path.read_text() for path in cluster.layout.node(standby).rglob("postgresql-*.log")]
+    assert logs
+    assert not any("starting logical decoding" in text for text in logs)
     await fetch(cluster, "INSERT INTO orders VALUES (1)")
     shown = await asyncio.to_thread(holdfast, "slots", "--dir", cluster.layout.root)
     assert "orders_cdc  app" in shown.stdout

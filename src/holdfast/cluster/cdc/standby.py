@@ -33,6 +33,8 @@ _RESERVED_SLOTS: Final = len(AGENT_SLOTS)
 """Slots that copies leave unused, because the agent needs them after a promotion."""
 _IDLE_FACTOR: Final = 4
 """Ratio of pause to work. Each advance decodes all WAL from the slot's ``restart_lsn`` again."""
+_SESSION_SETTINGS: Final = {"log_min_messages": "fatal"}
+"""The server would log six lines for each advance. The agent reports the session's errors itself."""
 _UNDEFINED_FILE: Final = "58P01"
 _DROP_QUERY: Final = "SELECT pg_drop_replication_slot(%s)"
 _NOT_COPIED: Final = "the standby has not copied it yet"
@@ -48,6 +50,7 @@ class _Copy:
     missing_since_ms: int
     problem: str | None = _NOT_COPIED
     task: asyncio.Task[None] | None = None
+    is_failing: bool = False
     confirmed_lsn: int | None = None
     """The position beyond which the agent has not advanced the copy."""
     is_creating: bool = False
@@ -128,7 +131,7 @@ class StandbySlots:
         await self._set_feedback(enabled=bool(sources))
         for name, source in sources.items():
             if name not in self._copies:
-                session = self._instance.new_session(database=source.database)
+                session = self._instance.new_session(database=source.database, settings=_SESSION_SETTINGS)
                 self._copies[name] = _Copy((source.slot_id, source.database), session, monotonic_ms())
             if name in local:
                 self._copies[name].wants_files = False
@@ -224,8 +227,11 @@ class StandbySlots:
                 if temporary in slots:
                     await copy.session.fetch(_DROP_QUERY, (temporary,))
                 await self._advance(copy, source, response)
+            copy.is_failing = False
         except (PostgresError, OSError) as error:
-            log.debug("slots.step_failed", slot=source.name, error=str(error))
+            if not copy.is_failing:
+                log.warning("slots.step_failed", slot=source.name, error=str(error))
+            copy.is_failing = True
             if copy.problem is not None:  # a ready copy remains usable at its position
                 copy.problem = str(error)
 
