@@ -15,6 +15,7 @@ from holdfast.core.model.cluster_state import Member, NodeRecord
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.node_report import HealthStatus
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.ha.failure_detection import SERVING_RULE
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import PeerState
 from holdfast.system import pacing
@@ -105,8 +106,14 @@ class PeerMonitor:
         if report.node != name:  # another node has taken over the address, and its vote must not count twice
             return state
         now_ms = monotonic_ms()
-        primary_ms = now_ms if report.status is ServerStatus.PRIMARY else state.seen_primary_ms
-        return replace(state, report=report, responded_ms=now_ms, seen_primary_ms=primary_ms, last_poll_succeeded=True)
+        return replace(
+            state,
+            report=report,
+            responded_ms=now_ms,
+            seen_primary_ms=now_ms if report.status is ServerStatus.PRIMARY else state.seen_primary_ms,
+            seen_busy_ms=state.seen_busy_ms if report.rule == SERVING_RULE else now_ms,
+            last_poll_succeeded=True,
+        )
 
 
 MAX_CONCURRENT_PROBES = 4

@@ -35,7 +35,8 @@ __all__ = [
 
 SWITCHOVER_GOAL = "switchover"
 """Value of `GoalState.SWITCHOVER`."""
-_SERVING_RULE = "serve.steady"
+SERVING_RULE = "serve.steady"
+"""The rule of an agent that finds nothing to correct in its primary."""
 _NO_SPACE = ("No space left on device", "Disk quota exceeded")
 
 
@@ -214,9 +215,11 @@ def _check_not_primary(case: DetectionInput) -> str | None:
     s = case.evidence
     if s.is_candidate or s.sql.unwritable_since_ms is None or s.sql.responded_ms is None:
         return None
-    if s.is_agent_report_fresh and s.agent.report is not None and s.agent.report.rule != _SERVING_RULE:
+    if s.is_agent_report_fresh and s.agent.report is not None and s.agent.report.rule != SERVING_RULE:
         return None
-    duration_ms = s.sql.responded_ms - max(s.sql.unwritable_since_ms, s.since_ms, s.resumed_ms)
+    # A probe from the time when the agent was stopping or opening the server can be the latest one afterwards.
+    unnoticed_since_ms = max(s.sql.unwritable_since_ms, s.since_ms, s.resumed_ms, s.agent.seen_busy_ms or 0)
+    duration_ms = s.sql.responded_ms - unnoticed_since_ms
     if duration_ms < case.timeouts.hang_timeout_ms:
         return None
     return f"its PostgreSQL {s.sql.unwritable_reason}, which its agent has not corrected in {duration_ms} ms"

@@ -78,6 +78,8 @@ class PeerState:
     polled_ms: int | None = None
     seen_primary_ms: int | None = None
     """Time at which it last reported a running primary."""
+    seen_busy_ms: int | None = None
+    """Time at which it last reported any other rule than that of a serving primary."""
     last_poll_succeeded: bool = False
 
 

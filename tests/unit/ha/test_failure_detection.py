@@ -19,6 +19,7 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failure_detection import (
     LOCAL_RULES,
     PEER_RULES,
+    SERVING_RULE,
     any_standby_has_free_space,
     assess_local,
     assess_peer,
@@ -298,6 +299,22 @@ def test_leader_in_switchover_is_hung_unless_its_shutdown_checkpoint_progresses(
     assert assess_state(stopping, sql) is HealthState.HUNG
     writing = peer(N1, status=ServerStatus.UNRESPONSIVE, goal_state=GoalState.SWITCHOVER.value, progress="4 s")
     assert assess_state(writing, sql) is HealthState.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("busy_ms", "is_hung"), [(None, True), (LONG_AGO_MS, True), (NOW_MS - 700, False), (NOW_MS - 100, False)]
+)
+def test_time_in_which_the_agent_closed_its_server_does_not_count_as_unnoticed(
+    busy_ms: int | None, is_hung: bool
+) -> None:
+    """The last probe can be from the slow shutdown of a planned restart or of an aborted switchover."""
+    closed = SqlProbeState(
+        responded_ms=NOW_MS - 500, unwritable_reason="accepts no sessions", unwritable_since_ms=NOW_MS - 10_000
+    )
+    serving = peer(N1, status=ServerStatus.PRIMARY, health=HEALTHY, rule=SERVING_RULE)
+    status = assess(replace(serving, seen_busy_ms=busy_ms), closed)
+    assert (status.state is HealthState.HUNG) is is_hung
+    assert (status.rule == "health.not-primary") is is_hung
 
 
 def test_leader_stopped_for_switchover_is_not_dead() -> None:
