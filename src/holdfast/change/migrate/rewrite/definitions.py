@@ -19,9 +19,10 @@ def _comment(kind: str, name: str, oid: str, catalog: str) -> str:
 
 
 def _options(array: str, prefix: str = "") -> str:
+    """Return the options that a user has set. PostgreSQL 15.20 also keeps a column's version among them."""
     return (
         f"(SELECT '(' || string_agg(format('{prefix}%I = %L', option_name, option_value), ', ') || ')' "
-        f"FROM pg_options_to_table({array}))"
+        f"FROM pg_options_to_table({array}) WHERE option_name <> 'pg_attver')"
     )
 
 
