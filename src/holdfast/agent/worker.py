@@ -91,6 +91,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.skip_to,
         ReplicatedDatabases.read_definitions,
         ReplicatedDatabases.list_unprepared_tables,
+        ReplicatedDatabases.read_large_object_versions,
         ReplicatedDatabases.stop_at_next_marker,
         ReplicatedDatabases.take_publisher_snapshot,
         ReplicatedDatabases.take_subscriber_snapshot,
