@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -110,7 +111,8 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
         await wait_for(is_copied, "the target's agent to update its copy of the record")
         for side in (cluster, target):
             dsn = await side.direct_dsn(await wait_for_primary(side))
-            assert await fetch(dsn, "SELECT 1 FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions'")
+            trigger = "SELECT 1 FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions'"
+            await wait_for(partial(fetch, dsn, trigger), "the agent to install its event trigger")
 
         await fetch(await target.direct_dsn(await wait_for_primary(target)), "CREATE ROLE newcomer")
         assert "role newcomer" in await run(cluster, "rollback", "--dry-run", status=1)
