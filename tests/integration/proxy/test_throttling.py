@@ -205,7 +205,9 @@ async def test_running_writes_are_never_cancelled(overload: Overload) -> None:
     assert (overload.throttle.requeued_count, await overload.finish()) == (0, [1, 1, 1])
 
 
-async def test_statements_that_all_differ_share_one_limit(overload: Overload) -> None:
+async def test_statements_that_all_differ_share_one_limit(overload: Overload, monkeypatch: pytest.MonkeyPatch) -> None:
+    # An adjustment would find the statements alone, and rightly let as many run as have just completed.
+    monkeypatch.setattr(throttle_module, "_CONTROL_INTERVAL_MS", math.inf)
     connections = [(await overload.start(f"select count(*) as c{n} from throttled"))[0] for n in range(4)]
     await overload.wait_until_blocked(4)
     await overload.sample_until(lambda: overload.count("running") == 4)
