@@ -166,12 +166,12 @@ class ClusterControl:
         if o is None or target is None or o.cluster_state is None:
             return False, message
         is_restart = target == o.node and region is None
-        if not is_restart and (refusal := await self._check_unlogged(force=force)):
-            return False, refusal
         try:
+            if not is_restart and (refusal := await self._check_unlogged(force=force)):
+                raise HoldfastError(refusal)
             await self._prepare_stop(o.cluster_state.epoch)
             if not is_restart and (refusal := await self._check_unlogged(force=force)):  # one may have been created
-                return False, refusal
+                raise HoldfastError(refusal)
             if not is_restart and region is None:  # before the target is checked, so that the check covers them all
                 accepted_slots = None if lose_slots else await self._list_slots()
             cluster_state = self._dcs_cache.cluster_state
@@ -181,7 +181,7 @@ class ClusterControl:
             latest = self._last_observation() or o  # a checkpoint can take minutes
             confirmed_target, message = await self._select_target(latest, target, select_target, lose_slots=lose_slots)
             if confirmed_target is None:
-                return False, message
+                raise HoldfastError(message)
             new_state = cluster_state.with_switchover_target(target)
             if region is not None:
                 new_state = cluster_state.start_region_switchover(region)
@@ -189,7 +189,7 @@ class ClusterControl:
             self._consent = SwitchoverConsent(accepted_slots, force)
             timestamp = self._event_log.take_timestamp()
             new_revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), revision)
-        except HoldfastError as error:
+        except HoldfastError as error:  # a check also fails if a concurrent switchover stops the server
             return False, str(error) if self._dcs_cache.cluster_state == o.cluster_state else CONCURRENT_CHANGE_MESSAGE
         if new_revision is None:
             return False, CONCURRENT_CHANGE_MESSAGE
