@@ -29,6 +29,8 @@ from holdfast.dcs.interface import (
     WatchDisconnected,
     WatchResync,
 )
+from holdfast.ha.dcs_rebuild import PolicyCopy
+from holdfast.ha.observation import ClusterStateProblem
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.resolver import use_published_address
 
@@ -75,6 +77,8 @@ class DcsCache:
         self.policy_revision = ABSENT_REVISION
         self.is_policy_unreadable = False
         """True if ``policy`` is not the stored one, which may pause the cluster or forbid a promotion."""
+        self.policy_copy: PolicyCopy | None = None
+        """The newest policy that this node has accepted, as set by `PolicyCopier`."""
         self.retention = NO_RETENTION_SETTING
         """The newest setting seen, so that restoring the DCS from a backup cannot replace it."""
         self.config_entry: DcsEntry | None = None
@@ -95,6 +99,17 @@ class DcsCache:
         while not (self.synced.is_set() or should_stop()):
             await wake.wait()
             wake.clear()
+
+    @property
+    def policy_problem(self) -> ClusterStateProblem | None:
+        """The reason why ``policy`` may not be the one that was set last."""
+        if self.is_policy_unreadable:
+            return ClusterStateProblem.POLICY_UNREADABLE
+        if self.policy_copy is None or self.cluster_state is None:
+            return None
+        if self.policy_copy.supersedes(self.cluster_state, self.policy_revision, self.policy):
+            return ClusterStateProblem.POLICY_OUTDATED
+        return None
 
     def list_participants(self) -> tuple[ElectionParticipant, ...]:
         """Return the participants of the current epoch's election."""

@@ -571,7 +571,7 @@ class Agent:
             cluster_state=self._dcs_cache.cluster_state,
             cluster_state_revision=self._dcs_cache.cluster_state_revision,
             unreadable=self._dcs_cache.parse_error is not None,
-            is_policy_unreadable=self._dcs_cache.is_policy_unreadable,
+            policy_problem=self._dcs_cache.policy_problem,
             participants=self._dcs_cache.list_participants(),
             nodes=self._dcs_cache.nodes,
             peers=self._peers.states,

@@ -78,7 +78,7 @@ class PollResult:
     progress: str | None = None
     """The step of this agent's background job."""
     remote: RemoteView | None = None
-    is_policy_unreadable: bool = False
+    policy_problem: ClusterStateProblem | None = None
 
 
 @dataclass(slots=True)
@@ -251,7 +251,7 @@ class Observer:
             self._newest_state_version = poll.cluster_state.version
             if self._membership is None or self._membership.version != self._newest_state_version:
                 self._membership = poll.cluster_state.membership
-        return ClusterStateProblem.POLICY_UNREADABLE if problem is None and poll.is_policy_unreadable else problem
+        return problem or poll.policy_problem
 
     def _track_retirement(self, poll: PollResult, member: Member | None) -> None:
         state = poll.cluster_state

@@ -47,7 +47,7 @@ from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry
 from holdfast.ha import region_requests
 from holdfast.ha.durability import is_async
 from holdfast.ha.membership import validate_policy_change
-from holdfast.ha.observation import Observation
+from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.region import get_fresh_report
 from holdfast.ha.switchover import SwitchoverConsent, describe_switchover_steps, select_switchover_target
 from holdfast.system.clock import monotonic_ms
@@ -444,6 +444,8 @@ class ClusterControl:
         cluster_state = self._dcs_cache.cluster_state
         if cluster_state is None:
             return False, "the cluster has not been initialized: set the policy once a primary is running"
+        if self._is_policy_outdated():  # a change would conceal the loss
+            return False, ClusterStateProblem.POLICY_OUTDATED.description
         try:
             for _ in range(MAX_POLICY_ATTEMPTS):
                 # Bypass the cache: the operator may have seen a newer policy through another agent.
@@ -474,6 +476,14 @@ class ClusterControl:
         if after.durability is Durability.STRICT is not before.durability and is_async(cluster_state.committed.quorum):
             message += "; replication stays asynchronous until a standby returns, and is synchronous from then on"
         return True, message
+
+    def _is_policy_outdated(self) -> bool:
+        """Return whether this node or a responding peer has a newer policy than the DCS."""
+        problem = ClusterStateProblem.POLICY_OUTDATED
+        o = self._last_observation()
+        peers = o.peers.values() if o is not None else ()
+        alarms = [peer.report.alarm for peer in peers if peer.report is not None and peer.last_poll_succeeded]
+        return self._dcs_cache.policy_problem is problem or problem.description in alarms
 
     async def _store_retention(self, days: int) -> None:
         """Store a setting that is newer than every known one, even if this host's clock is behind."""

@@ -1,11 +1,13 @@
 """The service that keeps a copy of the policy on disk, from which a rebuild of the DCS restores it.
 
 With the default policy instead, the cluster could expire backups early or promote a node that must not be promoted.
+The copy also reveals a DCS that was restored with an earlier policy.
 """
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from aiohttp import web
 
 from holdfast.agent.ha_loop import Agent
 from holdfast.api.service import ServiceRoute, build_file_route
+from holdfast.core.model.errors import StoredStateError
 from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH, PolicyCopy
 from holdfast.postgres.instance import Instance
@@ -26,21 +29,29 @@ class PolicyCopier:
 
     def __init__(self, agent: Agent, instance: Instance) -> None:
         self._agent = agent
-        self._instance = instance
+        self._path = instance.state_dir / POLICY_COPY_FILE
+        self._owner = instance.layout.owner
         self.unsaved: PolicyCopy | None = None
         """A copy that is newer than the file, for example because the disk is full."""
 
+    def load(self) -> None:
+        """Read the file, if there is a valid one. Call this before the agent acts on the DCS's policy."""
+        with suppress(OSError, StoredStateError):
+            self._agent.dcs_cache.policy_copy = PolicyCopy.from_json(self._path.read_bytes())
+
     async def run(self) -> None:
         agent = self._agent
-        path = self._instance.state_dir / POLICY_COPY_FILE
+        cache = agent.dcs_cache
         saved = None
         while True:
             await pacing.tick(agent.settings.timeouts.policy_copy_interval_ms)
-            version = agent.epoch, agent.dcs_cache.policy_revision
-            if version != saved and agent.is_policy_current and agent.dcs_cache.policy_revision != ABSENT_REVISION:
-                self.unsaved = PolicyCopy(*version, agent.policy.to_json().decode())
+            version = agent.epoch, cache.policy_revision
+            is_acceptable = agent.is_policy_current and cache.policy_revision != ABSENT_REVISION
+            if version != saved and is_acceptable and cache.cluster_state is not None:
+                self.unsaved = PolicyCopy(*version, agent.policy.to_json().decode(), cache.cluster_state.cluster_id)
+                cache.policy_copy = self.unsaved
             if (copy := self.unsaved) is not None:
-                await run_on_disk_thread(partial(write_durably, path, copy.to_json(), self._instance.layout.owner))
+                await run_on_disk_thread(partial(write_durably, self._path, copy.to_json(), self._owner))
                 saved = copy.epoch, copy.revision
                 self.unsaved = None
 

@@ -116,6 +116,8 @@ async def run_node(
     configuration = config_service.ConfigService(agent, instance)
     process = ProcessControl(agent, settings, read_settings, configuration)
     await agent.prepare()
+    policy_copier = policy_copy.PolicyCopier(agent, instance)
+    policy_copier.load()
     log.info("agent.started", node=settings.node.name, postgresql=version)
     outcomes = _create_outcome_service(agent, instance, token)
     advisor = IndexAdvisor(agent, instance)
@@ -138,7 +140,7 @@ async def run_node(
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
         DcsLeaderService(agent),
-        (policy_copier := policy_copy.PolicyCopier(agent, instance)),
+        policy_copier,
         _create_subscription_service(agent, server),
         FenceService(agent, instance),
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),

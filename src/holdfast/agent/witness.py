@@ -155,7 +155,7 @@ class Witness:
             cluster_state=dcs_cache.cluster_state,
             cluster_state_revision=dcs_cache.cluster_state_revision,
             unreadable=dcs_cache.parse_error is not None,
-            is_policy_unreadable=dcs_cache.is_policy_unreadable,
+            policy_problem=dcs_cache.policy_problem,
             participants=dcs_cache.list_participants(),
             nodes=dcs_cache.nodes,
             peers=self._peers.states,

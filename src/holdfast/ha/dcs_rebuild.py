@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_state import (
     NO_QUORUM,
     ClusterState,
@@ -18,6 +19,7 @@ from holdfast.core.model.cluster_state import (
     Quorum,
     Region,
 )
+from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
@@ -34,6 +36,19 @@ class PolicyCopy(JsonRecord):
     epoch: int
     revision: int
     policy: str
+    cluster_id: str = ""
+
+    def supersedes(self, state: ClusterState, revision: int, policy: Policy) -> bool:
+        """Return whether the DCS, which has ``state`` and ``policy`` at ``revision``, has lost a change of the policy.
+
+        A DCS with an earlier epoch is known to be outdated anyway, and a later epoch may follow a rebuild.
+        """
+        if (self.cluster_id, self.epoch) != (state.cluster_id, state.epoch) or self.revision <= revision:
+            return False
+        try:
+            return Policy.from_json(self.policy.encode()) != policy
+        except StoredStateError:  # written by another release, so a rebuild could not restore it
+            return False
 
 
 @dataclass(frozen=True, slots=True)

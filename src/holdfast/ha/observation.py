@@ -36,6 +36,7 @@ class ClusterStateProblem(StrEnum):
     FORCED_TWICE = "two nodes were forced independently, and each may have commits that the other lacks"
     UNREADABLE = "the cluster state cannot be read"
     POLICY_UNREADABLE = "the policy cannot be read"
+    POLICY_OUTDATED = "the policy is older than one that this node has seen before"
     UNKNOWN_DATA_DIRECTORY = "there is a data directory, but neither agent state nor cluster state"
 
     @property
@@ -63,6 +64,7 @@ _HINTS = {
     "earlier format, run `holdfast cluster dcs rebuild`",
     ClusterStateProblem.POLICY_UNREADABLE: "upgrade Holdfast on this host, or reset the setting that the agent's log "
     "names; if the value is damaged, see docs/runbooks/dcs-loss.md",
+    ClusterStateProblem.POLICY_OUTDATED: _STALE_DCS_HINT,
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "
     "postgres.data_dir; to create a new cluster, move postgres.data_dir away",
 }

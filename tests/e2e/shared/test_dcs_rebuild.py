@@ -93,7 +93,8 @@ async def test_deleted_cluster_state_is_rebuilt_under_load_without_data_loss(clu
     assert result >= set(acknowledged)
 
 
-async def test_rebuild_restores_the_policy(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("loses_state", [True, pytest.param(False, marks=pytest.mark.extended)])
+async def test_rebuild_restores_the_policy(cluster: LocalCluster, loses_state: bool) -> None:
     keys = DcsKeys(cluster.name)
     original = await cluster.read_policy()
     policy = original.model_copy(update={"backup_retention_days": 365})
@@ -101,12 +102,15 @@ async def test_rebuild_restores_the_policy(cluster: LocalCluster) -> None:
 
     async def is_copied() -> bool:
         copies = [PolicyCopy.from_json(path.read_bytes()) for path in cluster.layout.root.rglob(POLICY_COPY_FILE)]
-        return any(copy.policy.encode() == policy.to_json() for copy in copies)
+        epoch = (await read_cluster_state(cluster)).epoch
+        current = [copy for copy in copies if (copy.epoch, copy.policy.encode()) == (epoch, policy.to_json())]
+        return len(current) == len(cluster.nodes)
 
     try:
         assert await wait_until(is_copied, TIMEOUT_S, 0.2)
         await cluster.dcs().delete(keys.policy)
-        await cluster.dcs().delete(keys.cluster_state)
+        if loses_state:
+            await cluster.dcs().delete(keys.cluster_state)
         await wait_until_alarmed(cluster)
         await rebuild_dcs(cluster, "--yes")
         assert await cluster.read_policy() == policy

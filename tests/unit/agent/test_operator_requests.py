@@ -20,7 +20,7 @@ from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha import actions as a
-from holdfast.ha.observation import Observation
+from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.state_table import decide
 from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
 from tests.support.ha.builders import N2, TIMEOUTS, make_state, observation, peer
@@ -56,6 +56,13 @@ async def test_policy_change_records_previous_values(dcs: MemoryDcs) -> None:
         "durability": "strict",
         "nodes": {"n2": {"priority": None}},
     }
+
+
+async def test_policy_is_not_changed_while_a_peer_has_a_newer_one(dcs: MemoryDcs) -> None:
+    alarm = ClusterStateProblem.POLICY_OUTDATED.description
+    o = observation(peers={"n2": replace(peer(N2, alarm=alarm), last_poll_succeeded=True)})
+    assert await stale_control(dcs, "n1", o).set_policy({"durability": "degrading"}) == (False, alarm)
+    assert await dcs.get(KEYS.policy) is None
 
 
 async def test_policy_change_preserves_change_made_through_another_agent(dcs: MemoryDcs) -> None:
