@@ -259,8 +259,11 @@ def _start_following(o: Observation) -> tuple[Action, ...]:
 
 
 def _must_clone(o: Observation, on_history: bool | None) -> bool:
-    """Return whether to clone at once. Divergent WAL is first given to one rewind, which lists and salvages it."""
-    can_rewind = on_history is False and o.stopped_end_of_wal is not None and not o.server.is_rewound
+    """Return whether to clone at once. Divergent WAL is first given to a rewind, which lists and salvages it.
+
+    That cannot repeat without a new timeline: a rewind either ends on the source's history or is followed by a clone.
+    """
+    can_rewind = on_history is False and o.stopped_end_of_wal is not None
     return o.needs_reinit and not can_rewind
 
 

@@ -267,10 +267,12 @@ def test_former_leader_is_rewound_only_if_diverged() -> None:
     assert actions_for(replace(served_by_n2(), stopped_end_of_wal=at(1, 100), needs_reinit=True)) == (a.Clone(N2),)
 
 
-def test_node_that_diverges_while_it_awaits_a_clone_is_rewound_once() -> None:
+def test_node_that_diverges_while_it_awaits_a_clone_is_rewound() -> None:
     diverged = replace(served_by_n2(), stopped_end_of_wal=at(1, 101), needs_reinit=True)
     assert actions_for(diverged) == (a.Rewind(N2),)
-    assert actions_for(replace(diverged, server=replace(STOPPED, is_rewound=True))) == (a.Clone(N2),)
+    again = replace(diverged, server=replace(STOPPED, is_rewound=True))
+    assert actions_for(again) == (a.Rewind(N2),)
+    assert actions_for(replace(again, stopped_end_of_wal=at(1, 100))) == (a.Clone(N2),)
 
 
 def test_quorum_member_is_not_rewound() -> None:

@@ -105,6 +105,39 @@ async def test_region_that_failed_over_lists_all_timelines_and_is_rewound_to_a_l
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("is_started", [False, True])
+async def test_rewound_node_that_diverges_again_before_it_streams_is_salvaged(lab: Lab, is_started: bool) -> None:
+    """The first rewind copies a commit that the next primary lacks."""
+    a = await lab.primary("a")
+    b, _ = await lab.standby("b")
+    await run(lab, "a", "CREATE TABLE t (id int PRIMARY KEY, words text)")
+    await lab.until_equal(a, b)
+    await promote(lab, b, 2)
+    await run(lab, "a", "INSERT INTO t VALUES (1, 'only on a')")
+    await a.stop("immediate", 60_000)
+    await run(lab, "b", "CHECKPOINT")
+    remote, _ = await lab.standby("remote", of="b")
+    await lab.until_equal(b, remote)
+    await promote(lab, remote, 3)
+    await remote.stop("fast", 60_000)
+    await run(lab, "b", "INSERT INTO t VALUES (2, 'only on b')")
+    first = await a.rewind(lab.upstream("b"), await a.find_end_of_wal(), ignore_progress)
+    assert isinstance(first, LostTransactionReport)
+    await b.stop("immediate", 60_000)
+    if is_started:
+        await a.start(standby=True)
+        await lab.until(a, lambda view: view.status is ServerStatus.STANDBY)
+        await a.stop("immediate", 60_000)
+
+    await remote.start(standby=False)
+    await lab.until(remote, lambda view: view.status is ServerStatus.PRIMARY)
+    assert (await a.poll()).is_rewound
+    second = await rewind(lab, a)
+    assert get_notes(second) == ""
+    assert [[row["after"]["id"] for row in rows_in(report)] for report in (first, second)] == [["1"], ["2"]]
+
+
+@pytest.mark.extended
 async def test_standby_retains_wal_for_listing_and_rewind_while_the_other_region_is_away(lab: Lab) -> None:
     for node in ("a", "b"):
         lab.settings_of(node, parameters={**PARAMETERS, "wal_keep_size": "0"})
