@@ -1,6 +1,7 @@
 """Replay of the other region's archive by a relay that cannot stream (docs/internals/archiving.md).
 
 The relay's agent writes segments into ``pg_wal``, where the startup process looks whenever streaming has failed.
+Either of two repositories can be ahead, so they are read as one archive, whose end is unknown while one of them fails.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import signal
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,7 +21,7 @@ from holdfast.backup.planning import Archive
 from holdfast.backup.repository import CommittedHistory, Repository, open_repository
 from holdfast.backup.segments import holds_segment, install_segment
 from holdfast.core.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S, FALLBACK_CHECK_INTERVAL_S, FALLBACK_POLL_INTERVAL_S
-from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
+from holdfast.core.model.archive import ArchiveFallbackReport, ArchiveState, FallbackState
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.errors import BackupError, HoldfastError
 from holdfast.core.model.lsn import Lsn, WalPosition, is_on_history
@@ -48,8 +50,11 @@ class ArchiveFallback:
         self._instance = instance
         self._timeouts = agent.settings.timeouts
         self._settings = agent.settings.backup.peer
+        self._second = agent.settings.backup.select(2)
         self._work_dir = instance.state_dir.absolute() / "archive-fallback"
-        self._repository: Repository | None = None
+        self._repositories: dict[int, Repository] = {}
+        self._failures: dict[int, str] = {}
+        """The repositories that have failed, by number. They are not asked again while the other one has more WAL."""
         self._installed: set[str] = set()
         """The segments that were written since the server last streamed, except those that it has replayed."""
         self._report = ArchiveFallbackReport(FallbackState.READY)
@@ -92,6 +97,8 @@ class ArchiveFallback:
                 except (HoldfastError, OSError) as error:
                     self._report = ArchiveFallbackReport(FallbackState.UNAVAILABLE, error=str(error) or "timed out")
                     self._checked_ms = started_ms
+            if not has_more:
+                self._failures.clear()
             await asyncio.sleep(0 if has_more else 2 * self._timeouts.heartbeat_interval_ms / 1000)
 
     def _find_region(self) -> Region | None:
@@ -110,12 +117,13 @@ class ArchiveFallback:
 
     async def _run_once(self, region: Region, started_ms: int) -> bool:
         """Check the archive and, unless the server streams, replay one batch. Return whether there may be more."""
-        is_stale = self._report.error is not None and self._is_streaming()  # it may have been recreated
-        if self._repository is None or is_stale or self._repository.record.cluster.cluster_id != region.peer_id:
-            self._repository = await open_repository(self._settings, region.peer, region.peer_id, self._work_dir)
-        archive = await self._read_archive(self._repository)
+        if self._report.error is not None and self._is_streaming():
+            self._repositories.clear()  # one may have been recreated
+        has_skipped = bool(self._failures)
+        archive = await self._read_archive(region)
         archived_lsn = archive.mark.archived_lsn if archive.mark else None
         if self._is_streaming():
+            self._raise_failures()
             self._report = ArchiveFallbackReport(FallbackState.READY, archived_lsn)
             return False
         first = await self._find_next_segment(archive)
@@ -124,11 +132,15 @@ class ArchiveFallback:
         numbers = range(first, first + min(_BATCH_SEGMENTS, max(0, (archived_lsn or 0) // size - first) + 1))
         catching_up = ArchiveFallbackReport(FallbackState.CATCHING_UP, archived_lsn)
         self._report = catching_up if len(numbers) > 1 else self._report
-        if count := await self._install(self._repository, archive, numbers):
+        if count := await self._install(archive, numbers):
             self._report = catching_up
             await self._wait_for_replay()
         if count or not self._is_needed():
             return count > 0
+        if has_skipped:
+            self._failures.clear()
+            return True
+        self._raise_failures()
         if first * size < (archived_lsn or 0):
             raise BackupError(
                 f"WAL segment {archive.get_segment_name(first)} is missing from the archive of {region.peer}. "
@@ -138,14 +150,58 @@ class ArchiveFallback:
         self._checked_ms = started_ms
         return False
 
-    async def _read_archive(self, repository: Repository) -> Archive:
+    @contextlib.contextmanager
+    def _note_failure(self, number: int) -> Iterator[None]:
+        try:
+            yield
+        except (HoldfastError, OSError) as error:
+            prefix = "" if number == 1 else "[backup.second]: "
+            self._failures[number] = prefix + (str(error) or "timed out")
+
+    def _raise_failures(self) -> None:
+        if self._failures:
+            raise BackupError("; ".join(self._failures.values()))
+
+    async def _read_archive(self, region: Region) -> Archive:
         """Return the archive without a listing. If the server knows a newer timeline, that one names the segments."""
-        mark = await repository.read_archive_state()
-        stored = await repository.read_history()
+        marks: list[ArchiveState | None] = []
+        histories: list[CommittedHistory | None] = []
+        for number in (1,) if self._second.repository is None else (1, 2):
+            if number in self._failures:
+                continue
+            with self._note_failure(number):
+                async with asyncio.timeout(ARCHIVE_BATCH_TIMEOUT_S / 2):  # leaves time for the other one
+                    repository = await self._open(number, region)
+                    marks.append(await repository.read_archive_state())
+                    histories.append(await repository.read_history())
+                    if self._second.repository is None and await repository.has_second():
+                        self._failures[2] = f"{region.peer} has a second repository: add it as [backup.second]"
+        if not histories:
+            self._raise_failures()
+        stored = max(filter(None, histories), key=lambda h: (h.superseded or h.timeline, h.superseded), default=None)
         local = CommittedHistory(*await run_on_disk_thread(partial(read_newest_history, self._instance.layout.wal_dir)))
         history = stored if stored is not None and stored.timeline > local.timeline else local
-        mark = mark if mark is not None and mark.timeline == history.timeline else None
+        current = [mark for mark in marks if mark is not None and mark.timeline == history.timeline]
+        mark = max(current, key=lambda mark: mark.archived_lsn, default=None)
         return Archive(history, repository.record.cluster.wal_segment_bytes, frozenset(), (), mark)
+
+    async def _open(self, number: int, region: Region) -> Repository:
+        repository = self._repositories.pop(number, None)
+        if repository is None or repository.record.cluster.cluster_id != region.peer_id:
+            settings = self._settings if number == 1 else self._second
+            work_dir = self._work_dir if number == 1 else self._work_dir / "second"
+            repository = await open_repository(settings, region.peer, region.peer_id, work_dir)
+        self._repositories[number] = repository
+        return repository
+
+    async def _fetch(self, path: Path) -> bool:
+        """Fetch a segment from any repository, and return whether one has it."""
+        for number, repository in sorted(self._repositories.items()):
+            if number not in self._failures:
+                with self._note_failure(number):
+                    if await repository.engine.fetch_wal(path.name, path):
+                        return True
+        return False
 
     async def _poll(self) -> ServerPoll:
         return await poll_server(self._instance.get_session(_PURPOSE), self._timeouts.agent_statement_timeout_ms)
@@ -172,13 +228,13 @@ class ArchiveFallback:
             raise BackupError(f"replay of the archived WAL has stopped at {lsn}. See the server log")
         return number
 
-    async def _install(self, repository: Repository, archive: Archive, numbers: range) -> int:
+    async def _install(self, archive: Archive, numbers: range) -> int:
         """Fetch segments and write them into ``pg_wal`` in order, up to the first missing one. Return their number."""
         spool_dir = self._work_dir / "spool"
         count = 0
         await run_on_disk_thread(partial(empty_directory, spool_dir))
         paths = [spool_dir / archive.get_segment_name(number) for number in numbers]
-        fetches = [asyncio.create_task(repository.engine.fetch_wal(path.name, path)) for path in paths]
+        fetches = [asyncio.create_task(self._fetch(path)) for path in paths]
         try:
             for number, path, fetch in zip(numbers, paths, fetches, strict=True):
                 if not await fetch or not self._is_needed():
