@@ -19,7 +19,7 @@ from psycopg.adapt import Loader
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.session_options import TRANSACTION_TIMEOUT_MAJOR, build_options
+from holdfast.core.model.session_options import ALLOW_DDL, TRANSACTION_TIMEOUT_MAJOR, build_options
 from holdfast.system.cpu_wait import CpuAwareTimeout, PidSource
 
 T = TypeVar("T")
@@ -36,6 +36,7 @@ UNTRACKED = {"pg_stat_statements.track": "none"}
 """Setting that keeps the statements of a superuser's session out of `holdfast traffic queries`."""
 SUPERUSER_SETTINGS = {
     **UNTRACKED,
+    ALLOW_DDL: "on",
     "session_replication_role": "replica",  # no triggers or event triggers
     "session_preload_libraries": "",
     "lc_messages": "C",

@@ -44,6 +44,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quoting import format_name
 from holdfast.postgres.as_owner import Connection
 from holdfast.postgres.instance import Instance
+from holdfast.core.model.session_options import ALLOW_DDL
 from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, connect
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
@@ -158,9 +159,10 @@ class RescueService:
     async def _connect(self, dbname: str) -> AsyncIterator[Connection]:
         if not self._agent.serves_writes():
             raise NotPrimaryError(f"{self._instance.node} is not the primary any more: run the command again")
+        settings = {**SUPERUSER_SETTINGS, ALLOW_DDL: "off", "synchronous_commit": "on"}
         try:
             async with await connect(
-                self._instance.build_superuser_conninfo(), {**SUPERUSER_SETTINGS, "synchronous_commit": "on"},
+                self._instance.build_superuser_conninfo(), settings,
                 dbname=dbname, application_name=APPLICATION_NAME, close_on_cancel=True,
             ) as connection:  # fmt: skip
                 yield connection

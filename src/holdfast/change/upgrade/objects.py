@@ -13,6 +13,8 @@ import hashlib
 import re
 from typing import Final
 
+from holdfast.core.model.session_options import ALLOW_DDL
+
 NAME: Final = "holdfast_upgrade"
 """The name of the schema, the role, the triggers, the publications and the subscriptions."""
 FENCE_VALUE: Final = f"{NAME}.read_fence()"
@@ -84,8 +86,9 @@ DECLARE
 BEGIN
     IF TG_TAG = 'REINDEX' THEN
         RETURN;
-    ELSIF current_setting('session_replication_role') = 'replica' AND {_IS_SUPERUSER} THEN
-        RETURN;  -- other roles can be granted that parameter
+    ELSIF current_setting('session_replication_role') = 'replica' AND current_setting('{ALLOW_DDL}', true) = 'on'
+          AND {_IS_SUPERUSER} THEN
+        RETURN;  -- data loaders also use the first parameter, and other roles can be granted it
     ELSIF TG_EVENT = 'ddl_command_start' THEN  -- a later error would not roll these back, or would come too late
         is_refused := TG_TAG ~ 'SUBSCRIPTION|REFRESH|DROP OWNED' OR current_query() ~* '\mconcurrently\M';
     ELSIF TG_EVENT = 'table_rewrite' THEN
@@ -106,7 +109,7 @@ END $$;
 {" ".join(f"ALTER EVENT TRIGGER {NAME}_{e} ENABLE ALWAYS;" for e in DDL_EVENTS)}
 
 CREATE FUNCTION {NAME}.settle(generation bigint, is_active boolean) RETURNS void LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp SET session_replication_role = replica AS $$
+SET search_path = pg_catalog, pg_temp SET session_replication_role = replica SET {ALLOW_DDL} = 'on' AS $$
 DECLARE
     state bigint := 2 * generation + (NOT is_active)::int;
 BEGIN

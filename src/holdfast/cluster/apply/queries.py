@@ -25,12 +25,14 @@ from holdfast.cluster.apply.types import (
 )
 from holdfast.core.config.timeouts import APPLY_LOCK_TIMEOUT_S
 from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.session_options import ALLOW_DDL
 from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
 
 _Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 _SETTINGS: Final = {
     **SUPERUSER_SETTINGS,
+    ALLOW_DDL: "off",
     "synchronous_commit": "on",
     "log_transaction_sample_rate": "0",  # the choice is made before a transaction can turn off its logging
     "lock_timeout": f"{APPLY_LOCK_TIMEOUT_S}s",

@@ -15,6 +15,8 @@ SAFE_SEARCH_PATH: Final = "pg_catalog,pg_temp"
 TRANSACTION_TIMEOUT_MAJOR: Final = 17
 """The first version that has ``transaction_timeout``. Older ones reject a connection that names it."""
 
+ALLOW_DDL: Final = "holdfast_upgrade.allow_ddl"
+"""Needed for DDL during a major upgrade. It is off in sessions that create users' objects, which would be lost."""
 _PARAMETERS: Final[Mapping[str, str]] = {
     # Identity and name resolution
     "role": "none",

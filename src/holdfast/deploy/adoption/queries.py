@@ -30,6 +30,7 @@ from holdfast.postgres.inventory import (
 )
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.role_repair import password_matches
+from holdfast.core.model.session_options import ALLOW_DDL
 from holdfast.postgres.session import DATABASE, UNTRACKED, connect, format_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.wal.timelines import list_timelines, locate_lsn, read_history
@@ -41,6 +42,7 @@ _SESSION_SETTINGS: Final = {
     **UNTRACKED,
     "synchronous_commit": "local",  # the quorum may be the very thing that has to be changed
     "session_replication_role": "replica",
+    ALLOW_DDL: "on",  # the data may have been restored to a time during a major upgrade
     "log_statement": "none",
     "log_min_duration_statement": "-1",
     "log_min_error_statement": "panic",

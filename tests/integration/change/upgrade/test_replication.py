@@ -26,6 +26,7 @@ from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
 pytestmark = pytest.mark.live
 
 TIMEOUT_MS = 60_000
+ALLOW_DDL = "SET session_replication_role = replica; SET holdfast_upgrade.allow_ddl = on"
 SCHEMA = """
 CREATE ROLE app LOGIN;
 CREATE TABLE orders (id serial PRIMARY KEY, body json, twice int GENERATED ALWAYS AS (2 * id) STORED);
@@ -175,13 +176,13 @@ async def test_comparison_under_writes_reports_only_real_differences(lab: Lab, s
         for _ in range(3):
             assert await compare(link) == {}
         assert await compare_definitions(link) == []
-        bypass = "SET session_replication_role = replica; ALTER TABLE part_1 DISABLE TRIGGER ALL"
+        bypass = f"{ALLOW_DDL}; ALTER TABLE part_1 DISABLE TRIGGER ALL"
         await lab.execute("b", f"{bypass}; INSERT INTO part_1 VALUES (1)")
         assert await compare(link) == {"public.part_1": "0 rows and 1 rows"}
     finally:
         await cancel_and_wait(writer)
     await lab.execute("a", "ALTER ROLE app PASSWORD 'new'; ALTER ROLE app SET work_mem = 64; SELECT lo_creat(0)")
-    await lab.execute("a", "SET session_replication_role = replica; CREATE TABLE hidden ()")
+    await lab.execute("a", f"{ALLOW_DDL}; CREATE TABLE hidden ()")
     assert await compare_definitions(link) == [
         "large objects in database postgres",
         "relation public.hidden in database postgres",
@@ -221,13 +222,15 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     await lab.execute("a", "ALTER TABLE parts ADD FOREIGN KEY (n) REFERENCES orders")
     with pytest.raises(PostgresError, match="bare in database postgres has no replica identity"):
         await source.prepare()
-    await lab.execute("a", "DELETE FROM bare; SET session_replication_role = replica; DROP TABLE bare")
+    await lab.execute("a", f"DELETE FROM bare; {ALLOW_DDL}; DROP TABLE bare")
     await source.prepare()
 
     for statement in (
         "TRUNCATE orders CASCADE",
         *("CREATE TABLE new ()", "DROP TABLE parts", "ALTER TABLE orders ALTER body TYPE text"),
         *("GRANT SELECT ON orders TO app", "CREATE INDEX CONCURRENTLY new ON orders (id)"),
+        "SET session_replication_role = replica; CREATE FUNCTION new() RETURNS int RETURN 1",
+        "SET session_replication_role = replica; ALTER TABLE measures ALTER value TYPE float8 USING 2 * value",
     ):
         with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="upgrade major finish"):
             await lab.execute("a", statement)
@@ -253,7 +256,7 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
                 "a", f"SET session_replication_role = replica; SET SESSION AUTHORIZATION app; {statement}"
             )
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
-        await lab.execute("a", "SET session_replication_role = replica; SET ROLE app; ALTER TABLE secured ADD m int")
+        await lab.execute("a", f"{ALLOW_DDL}; SET ROLE app; ALTER TABLE secured ADD m int")
 
     direct = await lab.connect("a")
     await direct.execute("BEGIN; DELETE FROM orders")
