@@ -104,7 +104,9 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Relay:
 
 
 @pytest.mark.parametrize(("first", "second"), [([0], range(12)), (range(12), [0]), ([0, 1, 11], range(2, 11))])
-async def test_archive_ends_where_neither_repository_continues(node: Relay, first: list[int], second: list[int]) -> None:
+async def test_archive_ends_where_neither_repository_continues(
+    node: Relay, first: list[int], second: list[int]
+) -> None:
     result = await node.replay(FakeRepository(name_segments(first)), FakeRepository(name_segments(second)))
     assert (result.state, node.replayed) == (FallbackState.EXHAUSTED, name_segments(range(12)))
 

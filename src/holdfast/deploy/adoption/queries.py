@@ -19,6 +19,7 @@ from psycopg.conninfo import make_conninfo
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
+from holdfast.core.model.session_options import ALLOW_DDL
 from holdfast.deploy.adoption.types import FormerSlot, LoginRole, Parameter, ServerFacts, Slot, WalSenderInfo
 from holdfast.postgres.authentication import IS_PRIVILEGED_SQL, RULES_QUERY, build_hba_rules
 from holdfast.postgres.config import CONF_FILE, REPLICATION_ROLE, read_secret
@@ -30,7 +31,6 @@ from holdfast.postgres.inventory import (
 )
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.role_repair import password_matches
-from holdfast.core.model.session_options import ALLOW_DDL
 from holdfast.postgres.session import DATABASE, UNTRACKED, connect, format_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.wal.timelines import list_timelines, locate_lsn, read_history
