@@ -268,6 +268,9 @@ def status(target: Path | None, as_json: bool) -> None:
 _lose_slots_option = click.option(
     "--lose-slots", is_flag=True, help="Lose the logical slots of CDC consumers, which stay in the inactive cluster."
 )
+_lose_large_objects_option = click.option(
+    "--lose-changes", is_flag=True, help="Lose the large objects that were written in the inactive cluster."
+)
 
 
 def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -341,12 +344,13 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
 
 
 @major.command()
+@_lose_large_objects_option
 @_lose_slots_option
 @_target_option
 @_dry_run_option
 @cluster_options
 @json_option
-def finish(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
+def finish(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
     """End the replication after the cutover, and allow schema changes. A rollback is then no longer possible."""
     from holdfast.change.upgrade.operations import finish_upgrade
     from holdfast.deploy.sandbox.cluster import LocalCluster
@@ -354,14 +358,15 @@ def finish(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) 
 
     async def work(procedure: Procedure, context: Upgrade) -> tuple[list[ProcedureStep], list[str], str]:
         source = context.source
+        run = partial(finish_upgrade, procedure, context, lose_slots=lose_slots, lose_changes=lose_changes)
         if isinstance(source, LocalCluster):
             hint = "`holdfast down` and `holdfast up` leave only the new cluster running, on the same ports."
-            steps = await finish_upgrade(procedure, context, partial(retire, source), lose_slots=lose_slots)
+            steps = await run(partial(retire, source))
         else:
             hint = (
                 "The source's proxies still need the source's etcd: see docs/admin/major-upgrade.md before you stop it."
             )
-            steps = await finish_upgrade(procedure, context, lambda: None, lose_slots=lose_slots)
+            steps = await run(lambda: None)
         return steps, procedure.data["notices"], hint
 
     steps, notices, hint = _run(work, target, dry_run, as_json)
@@ -373,12 +378,13 @@ def finish(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) 
 
 
 @major.command()
+@_lose_large_objects_option
 @_lose_slots_option
 @_target_option
 @_dry_run_option
 @cluster_options
 @json_option
-def abort(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
+def abort(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
     """Remove everything that the upgrade has added to the source. The target of a local cluster is deleted."""
     from holdfast.api.client import ClusterClient
     from holdfast.change.upgrade import operations
@@ -408,7 +414,9 @@ def abort(lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -
 
             context = Upgrade(plan, source, client, progress)
             try:
-                steps = await operations.abort_upgrade(procedure, context, host, remove, lose_slots=lose_slots)
+                steps = await operations.abort_upgrade(
+                    procedure, context, host, remove, lose_slots=lose_slots, lose_changes=lose_changes
+                )
             finally:
                 await client.close()
             return steps, isinstance(source, LocalCluster)

@@ -266,6 +266,8 @@ class _Switch:
         """Do everything that needs no hold, and wait until the lag is low."""
         await link.subscriber.create_slots()
         await self._check(link)
+        if self._large_objects is not None:  # `_transfer` confirms them
+            await link.publisher.record_large_object_versions(self._large_objects)
         await gather_all(side.read_sequences() for side in (link.publisher, link.subscriber))  # fills the caches
         while (lag_ms := await replication.catch_up(self._upgrade, link, self._old, self._deadline_s)) > self._wait_ms:
             if time.monotonic() > self._deadline_s:
@@ -275,6 +277,8 @@ class _Switch:
     async def _transfer(self, link: Link, generation: int, deadline_s: float) -> None:
         """Fence the old cluster, and make the new one its equal. The clients are waiting."""
         markers = await link.publisher.close_fence(generation, self._wait_ms)
+        if not self._options.lose_changes:
+            await link.publisher.wait_for_writers(self._wait_ms)
         sequences = await link.publisher.read_sequences()
         await self._check_definitions(link, is_shared_only=True)
         await self._check_large_objects(link)

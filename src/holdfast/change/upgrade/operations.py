@@ -166,12 +166,15 @@ async def abort_upgrade(
     remove_target: Callable[[], Awaitable[None]],
     *,
     lose_slots: bool = False,
+    lose_changes: bool = False,
 ) -> list[ProcedureStep]:
     """Remove everything that the upgrade has added to the source. Return the steps that were undone."""
     if await is_target_active(upgrade):
         raise HoldfastError(f"cannot abort while the target serves the clients: run `{COMMAND} rollback` first")
     if not lose_slots and "subscribe" in procedure.record.begun:  # before that, no change reaches the target's slots
         await _check_target_slots(upgrade)
+    if not lose_changes:
+        await _check_inactive_cluster(upgrade, upgrade.target)
     steps = build_start_steps(procedure, upgrade, host)
     begun = [step for step in reversed(steps) if step.undo and step.name in procedure.record.begun]
     if not procedure.dry_run:
@@ -182,6 +185,12 @@ async def abort_upgrade(
         await remove_target()
     await procedure.abort(())
     return begun
+
+
+async def _check_inactive_cluster(upgrade: Upgrade, cluster: ClusterClient) -> None:
+    """Raise if ``cluster``, which is about to be given up, may have been written to after a switch."""
+    if (move := await read_move(upgrade.source)) is not None and move.generation and not move.is_final:
+        await replication.require_unchanged_large_objects(upgrade, cluster)
 
 
 async def _check_target_slots(upgrade: Upgrade) -> None:
@@ -200,7 +209,12 @@ async def _check_target_slots(upgrade: Upgrade) -> None:
 
 
 async def finish_upgrade(
-    procedure: Procedure, upgrade: Upgrade, retire_source: Callable[[], None], *, lose_slots: bool = False
+    procedure: Procedure,
+    upgrade: Upgrade,
+    retire_source: Callable[[], None],
+    *,
+    lose_slots: bool = False,
+    lose_changes: bool = False,
 ) -> list[ProcedureStep]:
     """Make the cutover final, and end the replication. Return the steps."""
     if not await is_target_active(upgrade):
@@ -208,6 +222,8 @@ async def finish_upgrade(
     # Replication connections to the source's proxies still reach the source, so a consumer can create its slot there.
     if not lose_slots and (move := await read_move(upgrade.source)) is not None and not move.is_final:
         await replication.require_no_consumer_slots(upgrade, upgrade.source)
+    if not lose_changes:
+        await _check_inactive_cluster(upgrade, upgrade.source)
     steps = [
         ProcedureStep(
             "finalize", "make the cutover final", partial(end_move, upgrade.source, upgrade.target),

@@ -57,6 +57,9 @@ _CANCEL_AUTOVACUUM: Final = (
     f"SELECT pg_cancel_backend(pid) FROM {_LOCKS} AND backend_type = 'autovacuum worker' AND query !~ 'wraparound'"
 )
 """The server does the same, but only for a statement that has waited for ``deadlock_timeout``."""
+_WRITERS: Final = """pg_locks LEFT JOIN pg_stat_activity USING (pid)
+ WHERE locktype = 'transactionid' AND granted AND backend_type IS DISTINCT FROM 'autovacuum worker'"""
+"""The transactions that have written anything, in any database. A prepared one has no process."""
 _ALL_DATABASES: Final = (
     "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> 'template1'"
 )
@@ -348,6 +351,18 @@ class ReplicatedDatabases:
 
         return await self._for_each(close)
 
+    async def wait_for_writers(self, timeout_ms: int) -> None:
+        """Wait for the open transactions that the fence does not stop, such as those of roles and large objects."""
+        session = self._shared
+        xids = [xid for (xid,) in await session.fetch(f"SELECT transactionid::text FROM {_WRITERS}")]
+        still_open = f"{_WRITERS} AND transactionid::text = ANY (%s)"
+        if xids and not await session.wait_for(
+            f"SELECT 1 WHERE NOT EXISTS (SELECT FROM {still_open})", timeout_ms, xids
+        ):
+            pids = await session.fetch_value(f"SELECT string_agg(DISTINCT pid::text, ', ') FROM {still_open}", xids)
+            writer = f"process {pids}" if pids else "a prepared or a past transaction"
+            raise PostgresError(f"writes are in progress by {writer}. End long transactions and try again")
+
     async def read_sequences(self) -> SequenceStates:
         async def read(session: _Session) -> dict[str, tuple[int, bool]]:
             states = {}
@@ -406,6 +421,17 @@ class ReplicatedDatabases:
     async def read_large_object_versions(self) -> dict[str, str]:
         """Return a value for each database that changes when a large object is written in this cluster."""
         return await self._for_each(lambda session: session.fetch_value(objects.LARGE_OBJECT_VERSIONS))
+
+    async def record_large_object_versions(self, versions: dict[str, str]) -> None:
+        """Store the result of `read_large_object_versions` with which the clients leave this cluster."""
+        comment = f"COMMENT ON TABLE {NAME}.marker IS "
+        await self._for_each(lambda session: session.fetch(comment + quote_literal(versions[session.database])))
+
+    async def list_changed_large_objects(self) -> list[str]:
+        """Return the databases in which a large object was written after `record_large_object_versions`."""
+        query = f"SELECT obj_description(to_regclass('{NAME}.marker'), 'pg_class') <> ({objects.LARGE_OBJECT_VERSIONS})"
+        changed = await self._for_each(lambda session: session.fetch_value(query))
+        return [database for database, is_changed in changed.items() if is_changed]
 
     async def list_unprepared_tables(self) -> list[str]:
         found = await self._for_each(lambda session: session.fetch(objects.UNPREPARED_TABLES))

@@ -170,6 +170,24 @@ async def require_no_consumer_slots(upgrade: Upgrade, cluster: ClusterClient) ->
         )
 
 
+async def require_unchanged_large_objects(upgrade: Upgrade, cluster: ClusterClient) -> None:
+    """Raise if a superuser, whom no fence stops, may have written a large object since the clients left ``cluster``."""
+    try:
+        await cluster.discover()
+        async with open_primary(cluster, upgrade.plan.databases) as primary:
+            databases = await primary.list_changed_large_objects()
+    except HoldfastError as error:
+        raise HoldfastError(
+            f"could not check {cluster.name} for large objects that were not replicated: {error}. "
+            "Start that cluster, or use --lose-changes if it is lost"
+        ) from error
+    if databases:
+        raise HoldfastError(
+            f"large objects were written in the inactive cluster {cluster.name}, and are not replicated "
+            f"(database {format_names(databases)}). Copy those that you need, and then use --lose-changes"
+        )
+
+
 async def catch_up(upgrade: Upgrade, link: Link, publisher: ClusterClient, deadline_s: float | None = None) -> float:
     """Wait until the subscriber has all commits up to now, and return how long that took, in milliseconds.
 

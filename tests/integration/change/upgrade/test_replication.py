@@ -203,6 +203,18 @@ async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, s
         await lab.execute("a", "VACUUM FREEZE pg_largeobject, pg_largeobject_metadata")
         assert await source.read_large_object_versions() == versions
 
+    await source.prepare()
+    assert await source.list_changed_large_objects() == []
+    await source.record_large_object_versions(versions)
+    direct = await lab.connect("a")
+    await direct.execute("BEGIN; SELECT lo_unlink(8)")
+    await source.close_fence(1, TIMEOUT_MS)
+    with pytest.raises(PostgresError, match=f"writes are in progress by process {direct.info.backend_pid}"):
+        await source.wait_for_writers(10)
+    assert await source.list_changed_large_objects() == []
+    await asyncio.gather(source.wait_for_writers(TIMEOUT_MS), direct.execute("COMMIT"))
+    assert await source.list_changed_large_objects() == ["postgres"]
+
 
 async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: AsyncExitStack) -> None:
     source = await start(lab, "a", stack)

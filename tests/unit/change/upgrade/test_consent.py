@@ -56,15 +56,19 @@ class Clusters:
         self.link.publisher.read_definitions.return_value = {}
         self.link.subscriber.read_definitions.return_value = {}
         self.link.publisher.read_large_object_versions.return_value = {}
+        self.inactive = AsyncMock()
+        self.inactive.list_changed_large_objects.return_value = []
+        monkeypatch.setattr(replication, "open_primary", lambda *_: nullcontext(self.inactive))
         self.sessions: list[str] = []
         monkeypatch.setattr(replication, "open_link", lambda *_: nullcontext(self.link))
         monkeypatch.setattr(cutover, "find_unready_proxies", AsyncMock(return_value=[]))
         monkeypatch.setattr(cutover, "list_pinned_sessions", AsyncMock(return_value=self.sessions))
 
-    async def activate(self, name: str, *, is_final: bool = False) -> None:
+    async def activate(self, name: str, *, is_final: bool = False, generation: int = 0) -> None:
         self.old = self.source if name == "main" else self.target
         self.new = self.target if name == "main" else self.source
-        await self.source.dcs().put(DcsKeys("main").cluster_move, ClusterMove("main", "next", name, is_final).to_json())
+        move = ClusterMove("main", "next", name, is_final, generation=generation)
+        await self.source.dcs().put(DcsKeys("main").cluster_move, move.to_json())
 
     def add(self, problem: str) -> None:
         if problem == "difference":
@@ -195,6 +199,42 @@ async def test_large_object_written_after_the_comparison_prevents_the_switch(
         await cutover.switch_clusters(
             clusters.upgrade, clusters.new, CutoverOptions(timeout_s=0, lose_changes=lose_changes)
         )
+
+
+async def test_large_object_of_a_transaction_that_outlasts_the_fence_prevents_the_switch(
+    clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(timeout_ms: int) -> None:
+        clusters.link.publisher.read_large_object_versions.return_value = {"app": "(1,800)"}
+
+    await clusters.activate("next")
+    clusters.link.publisher.wait_for_writers.side_effect = commit
+    monkeypatch.setattr(replication, "catch_up", AsyncMock(return_value=0))
+    monkeypatch.setattr(cutover, "hold_clients", lambda *_, **__: nullcontext(Mock(started_at_s=0)))
+    monkeypatch.setattr(fence, "decide_switch", AsyncMock(side_effect=HoldfastError("the switch was decided")))
+    with pytest.raises(HoldfastError, match="large objects of next have changed"):
+        await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions(timeout_s=0))
+    clusters.link.publisher.record_large_object_versions.assert_awaited_once_with({})
+
+
+@pytest.mark.parametrize("active", ["main", "next"])
+@pytest.mark.parametrize("result", [["app"], PostgresError("it is down")])
+async def test_cluster_that_may_have_a_later_large_object_is_not_given_up(
+    clusters: Clusters, active: str, result: object
+) -> None:
+    async def end(*, lose_changes: bool = False) -> None:
+        procedure = AsyncMock(dry_run=True, record=Mock(begun=()))
+        if active == "next":
+            await operations.finish_upgrade(procedure, clusters.upgrade, Mock(), lose_changes=lose_changes)
+        else:
+            await operations.abort_upgrade(procedure, clusters.upgrade, None, AsyncMock(), lose_changes=lose_changes)
+
+    await clusters.activate(active, generation=4)
+    await end()
+    clusters.inactive.list_changed_large_objects.side_effect = [result]
+    with pytest.raises(HoldfastError, match=f" {clusters.new.name}.*--lose-changes"):
+        await end()
+    await end(lose_changes=True)
 
 
 async def test_slow_scan_of_large_objects_is_refused_before_the_hold(clusters: Clusters) -> None:
