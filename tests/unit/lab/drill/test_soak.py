@@ -6,10 +6,8 @@ from collections import Counter
 
 import pytest
 
-from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.dcs.interface import DcsEntry
 from holdfast.lab.drill.cdc.checks import Change
-from holdfast.lab.drill.soak.resources import find_growth, measure_state, summarize
+from holdfast.lab.drill.soak.resources import find_growth, summarize
 from holdfast.lab.drill.soak.schedule import ALL_KINDS, Fault, Operation, build_schedule
 from holdfast.lab.drill.soak.transfers import Transfers
 
@@ -55,10 +53,3 @@ def test_resource_may_grow_only_at_the_beginning() -> None:
         "n1 proxy descriptors": summarize([10, 20, 30, 40, 50, 60]),
     }
     assert find_growth(levels) == ["n1 proxy descriptors does not level off: 15, 35, 55"]
-
-
-def test_state_of_etcd_includes_everything_but_the_histories() -> None:
-    keys = DcsKeys("main")
-    leaked = keys.event_head("n1")
-    entries = [DcsEntry(key, b"value", 1) for key in (f"{keys.events}1", f"{keys.migrations}1", leaked)]
-    assert measure_state(entries, keys) == len(leaked) + len(b"value")

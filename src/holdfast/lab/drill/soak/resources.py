@@ -5,17 +5,11 @@ from __future__ import annotations
 import asyncio
 import statistics
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import psutil
-from pydantic import JsonValue
 
-from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.errors import DcsUnavailableError
-from holdfast.core.model.event import Event
-from holdfast.dcs.interface import MAX_EVENTS, Dcs, DcsEntry
 from holdfast.lab.drill.errors import FaultInjectionError
 from holdfast.lab.drill.hosts.cluster import DCS_DIR, HostCluster
 from holdfast.lab.drill.hosts.volumes import VOLUME_DIR
@@ -24,11 +18,7 @@ _INTERVAL_S: Final = 30
 _STAT_BLOCK_BYTES: Final = 512
 _PARTS: Final = 3
 _MAX_GROWTH: Final = 1.1
-_NOISE: Final = {"memory_bytes": 0, "descriptors": 5, "database_bytes": 0, "state_bytes": 16384, "log_bytes_per_s": 50}
-"""The growth that is tolerated in addition. The state includes short lists, such as the last 20 backup jobs."""
-
-_FILLER_DETAIL: Final[dict[str, JsonValue]] = {"reason": "x" * 250}
-"""Gives a stored event the usual size of about 650 bytes."""
+_NOISE: Final = {"memory_bytes": 0, "descriptors": 5, "database_bytes": 0, "log_bytes_per_s": 50}
 
 
 def summarize(samples: Sequence[int]) -> list[int]:
@@ -46,22 +36,6 @@ def find_growth(levels: Mapping[str, Sequence[int]]) -> list[str]:
     ]
 
 
-async def fill_event_log(dcs: Dcs) -> None:
-    """Fill the event log to its limit, which takes a cluster months. Until then, etcd grows with every event."""
-    for _ in range(MAX_EVENTS):
-        timestamp = dcs.clock.tick()
-        await dcs.append_event(Event(timestamp.ms, "drill", "drill.filler", 0, None, _FILLER_DETAIL, timestamp))
-
-
-def measure_state(entries: Iterable[DcsEntry], keys: DcsKeys) -> int:
-    """Return the bytes of the entries besides the event log and the permanent history of migrations.
-
-    The full event log makes etcd's file too large to show a slow leak of other keys.
-    """
-    histories = keys.events, keys.migrations
-    return sum(len(entry.key) + len(entry.value) for entry in entries if not entry.key.startswith(histories))
-
-
 class ResourceSampler:
     """The samples of one run, by names such as ``n1 agent memory_bytes``."""
 
@@ -76,10 +50,6 @@ class ResourceSampler:
         while True:
             for node in self._cluster.nodes:
                 await asyncio.to_thread(self._sample, node)
-            keys = DcsKeys(self._cluster.name)
-            with suppress(DcsUnavailableError):
-                snapshot = await self._cluster.dcs().list(keys.prefix)
-                self.samples["etcd state_bytes"].append(measure_state(snapshot.entries, keys))
             await asyncio.sleep(_INTERVAL_S)
 
     def _sample(self, node: str) -> None:

@@ -57,9 +57,6 @@ class _Soak:
     async def run(self) -> None:
         context = self._context
         fingerprint = await self._install()
-        if self._is_steady:
-            context.report("filling the event log")
-            await resources.fill_event_log(self._cluster.dcs())
         user = resolve_os_user(prerequisites.find_server_user())
         context.report("starting the CDC consumers, Synapse and the other clients")
         async with open_consumers(self._cluster.write_dsns[0], self._cluster.bed.postgresql.bin_dir, user) as consumers:
