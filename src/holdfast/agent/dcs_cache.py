@@ -79,6 +79,8 @@ class DcsCache:
         """True if ``policy`` is not the stored one, which may pause the cluster or forbid a promotion."""
         self.policy_copy: PolicyCopy | None = None
         """The newest policy that this node has accepted, as set by `PolicyCopier`."""
+        self.unreadable_copy_epoch: int | None = None
+        """If the copy on disk cannot be read, the last epoch in which it could reveal a restored DCS."""
         self.retention = NO_RETENTION_SETTING
         """The newest setting seen, so that restoring the DCS from a backup cannot replace it."""
         self.config_entry: DcsEntry | None = None
@@ -105,9 +107,12 @@ class DcsCache:
         """The reason why ``policy`` may not be the one that was set last."""
         if self.is_policy_unreadable:
             return ClusterStateProblem.POLICY_UNREADABLE
-        if self.policy_copy is None or self.cluster_state is None:
+        state = self.cluster_state
+        if state is None:
             return None
-        if self.policy_copy.supersedes(self.cluster_state, self.policy_revision, self.policy):
+        if self.unreadable_copy_epoch is not None and state.epoch <= self.unreadable_copy_epoch:
+            return ClusterStateProblem.POLICY_COPY_UNREADABLE
+        if self.policy_copy is not None and self.policy_copy.supersedes(state, self.policy_revision, self.policy):
             return ClusterStateProblem.POLICY_OUTDATED
         return None
 

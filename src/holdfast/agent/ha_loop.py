@@ -696,6 +696,12 @@ class Agent:
         return self.control.epoch
 
     @property
+    def promised_epoch(self) -> int:
+        """The epoch that is stored on disk, or 0 for a new node."""
+        persistent_state = self._state_store.current
+        return 0 if persistent_state is None else persistent_state.epoch
+
+    @property
     def policy(self) -> Policy:
         return self._dcs_cache.policy
 

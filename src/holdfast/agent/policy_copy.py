@@ -7,10 +7,10 @@ The copy also reveals a DCS that was restored with an earlier policy.
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import structlog
 from aiohttp import web
 
 from holdfast.agent.ha_loop import Agent
@@ -22,6 +22,8 @@ from holdfast.postgres.instance import Instance
 from holdfast.system import pacing
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import write_durably
+
+log = structlog.get_logger(__name__)
 
 
 class PolicyCopier:
@@ -35,9 +37,15 @@ class PolicyCopier:
         """A copy that is newer than the file, for example because the disk is full."""
 
     def load(self) -> None:
-        """Read the file, if there is a valid one. Call this before the agent acts on the DCS's policy."""
-        with suppress(OSError, StoredStateError):
-            self._agent.dcs_cache.policy_copy = PolicyCopy.from_json(self._path.read_bytes())
+        """Read the file, if there is one. Call this before the agent acts on the DCS's policy."""
+        cache = self._agent.dcs_cache
+        try:
+            cache.policy_copy = PolicyCopy.from_json(self._path.read_bytes())
+        except FileNotFoundError:
+            return
+        except (OSError, StoredStateError) as error:
+            log.error("policy_copy.unreadable", path=str(self._path), reason=str(error))
+            cache.unreadable_copy_epoch = self._agent.promised_epoch
 
     async def run(self) -> None:
         agent = self._agent

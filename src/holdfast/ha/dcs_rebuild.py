@@ -46,9 +46,13 @@ class PolicyCopy(JsonRecord):
         if (self.cluster_id, self.epoch) != (state.cluster_id, state.epoch) or self.revision <= revision:
             return False
         try:
-            return Policy.from_json(self.policy.encode()) != policy
-        except StoredStateError:  # written by another release, so a rebuild could not restore it
-            return False
+            return self.parse_policy() != policy
+        except StoredStateError:  # it is newer, and may differ
+            return True
+
+    def parse_policy(self) -> Policy:
+        """Return the policy. Raises `StoredStateError` if it is damaged or has a setting of a later release."""
+        return Policy.from_json(self.policy.encode())
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ class ClusterStateProblem(StrEnum):
     UNREADABLE = "the cluster state cannot be read"
     POLICY_UNREADABLE = "the policy cannot be read"
     POLICY_OUTDATED = "the policy is older than one that this node has seen before"
+    POLICY_COPY_UNREADABLE = "this node's copy of the policy cannot be read, so it cannot tell if etcd has lost changes"
     UNKNOWN_DATA_DIRECTORY = "there is a data directory, but neither agent state nor cluster state"
 
     @property
@@ -65,6 +66,8 @@ _HINTS = {
     ClusterStateProblem.POLICY_UNREADABLE: "upgrade Holdfast on this host, or reset the setting that the agent's log "
     "names; if the value is damaged, see docs/runbooks/dcs-loss.md",
     ClusterStateProblem.POLICY_OUTDATED: _STALE_DCS_HINT,
+    ClusterStateProblem.POLICY_COPY_UNREADABLE: "if `holdfast config policy show` is correct, remove policy.json from "
+    "node.state_dir and restart the agent; otherwise run `holdfast cluster dcs rebuild`",
     ClusterStateProblem.UNKNOWN_DATA_DIRECTORY: "correct dcs.endpoints, cluster.name, node.state_dir or "
     "postgres.data_dir; to create a new cluster, move postgres.data_dir away",
 }

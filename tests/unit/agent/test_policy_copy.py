@@ -13,6 +13,7 @@ import pytest
 from holdfast.agent import policy_copy
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
+from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsEntry
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH, PolicyCopy
@@ -32,6 +33,8 @@ COPY = PolicyCopy(STATE.epoch, 9, DEFAULT_POLICY.to_json().decode(), STATE.clust
     [
         pytest.param(COPY, 8, ASYNCHRONOUS, True, id="restored"),
         pytest.param(replace(COPY, policy=ASYNCHRONOUS.to_json().decode()), None, None, True, id="absent"),
+        pytest.param(replace(COPY, policy="{"), 8, DEFAULT_POLICY, True, id="unreadable-and-newer"),
+        pytest.param(replace(COPY, policy="{"), 9, DEFAULT_POLICY, False, id="unreadable-and-current"),
         pytest.param(COPY, 10, ASYNCHRONOUS, False, id="changed"),
         pytest.param(COPY, 8, DEFAULT_POLICY, False, id="same-values"),
         pytest.param(COPY, None, None, False, id="same-defaults"),
@@ -50,6 +53,28 @@ def test_restarted_agent_detects_a_lost_change_of_the_policy(
     if policy is not None and revision is not None:
         cache.update_policy(DcsEntry(keys.policy, policy.to_json(), revision))
     assert cache.policy_problem is (ClusterStateProblem.POLICY_OUTDATED if is_outdated else None)
+
+
+@pytest.mark.parametrize("can_be_opened", [True, False])
+def test_unreadable_copy_raises_an_alarm_until_the_next_epoch(tmp_path: Path, can_be_opened: bool) -> None:
+    path = tmp_path / POLICY_COPY_FILE
+    if can_be_opened:
+        path.touch()
+    else:
+        path.symlink_to(POLICY_COPY_FILE)
+    cache = DcsCache(Mock(), DcsKeys("main"), lambda: None)
+    policy_copy.PolicyCopier(Mock(dcs_cache=cache, promised_epoch=STATE.epoch), Mock(state_dir=tmp_path)).load()
+    cache.update_cluster_state(STATE, 1)
+    before = cache.policy_problem
+    cache.update_cluster_state(replace(STATE, epoch=STATE.epoch + 1, phase=EpochPhase.ELECTING), 2)
+    assert (before, cache.policy_problem) == (ClusterStateProblem.POLICY_COPY_UNREADABLE, None)
+
+
+def test_absent_copy_raises_no_alarm(tmp_path: Path) -> None:
+    cache = DcsCache(Mock(), DcsKeys("main"), lambda: None)
+    policy_copy.PolicyCopier(Mock(dcs_cache=cache, promised_epoch=STATE.epoch), Mock(state_dir=tmp_path)).load()
+    cache.update_cluster_state(STATE, 1)
+    assert cache.policy_problem is None
 
 
 async def test_policy_that_could_not_be_written_outlasts_the_loss_of_the_dcs(tmp_path: Path) -> None:

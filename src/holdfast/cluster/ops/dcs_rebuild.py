@@ -99,7 +99,9 @@ async def _fetch_policy_copies(cluster: ClusterClient, nodes: list[str]) -> tupl
     for node in nodes:
         try:
             chunks = [chunk async for chunk in cluster.agent_client(node).download(POLICY_COPY_PATH, POLICY_COPY_FILE)]
-            copies.append(PolicyCopy.from_json(b"".join(chunks)))
+            copy = PolicyCopy.from_json(b"".join(chunks))
+            copy.parse_policy()
+            copies.append(copy)
         except FileAbsentError:
             continue  # a new node, unless no other has a copy either
         except (HostEnvironmentError, IncompatibleVersionError, StoredStateError) as error:
@@ -118,7 +120,7 @@ async def _find_lost_policy(
     epoch = newest.epoch if existing is None else existing.epoch
     if stored is not None and (epoch, stored.revision) >= (newest.epoch, newest.revision):
         return None
-    return Policy.from_json(newest.policy.encode())
+    return newest.parse_policy()
 
 
 async def apply_rebuild(cluster: ClusterClient, proposal: RebuildProposal) -> None:

@@ -55,8 +55,9 @@ async def test_copy_that_cannot_be_opened_suspends_expiry(tmp_path: Path, stored
     assert await rebuild(tmp_path, stored=stored) == ((stored or DEFAULT_POLICY).with_changes(KEEP_ALL), True)
 
 
-async def test_damaged_copy_suspends_expiry(tmp_path: Path) -> None:
-    (tmp_path / POLICY_COPY_FILE).touch()
+@pytest.mark.parametrize("content", [b"", PolicyCopy(4, 9, "{").to_json()], ids=["file", "policy"])
+async def test_damaged_copy_suspends_expiry(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / POLICY_COPY_FILE).write_bytes(content)
     assert await rebuild(tmp_path) == (DEFAULT_POLICY.with_changes(KEEP_ALL), True)
 
 
