@@ -183,6 +183,8 @@ class ConfigWriter:
         """True while a primary's subscriptions are known to confirm only what the quorum has."""
         self.recycles_wal = True
         """False while free space is low, so that checkpoints return WAL segments to the file system."""
+        self.uses_syncfs = False
+        """True if the next start syncs whole file systems instead of each file, unless a parameter says otherwise."""
         self.is_dumping = False
         """True while pg_dump runs, whose snapshot the primary must not remove rows from."""
         self._trial_parameters: dict[str, str] | None = None
@@ -310,7 +312,9 @@ class ConfigWriter:
         }
         delays = dict.fromkeys(_STANDBY_DELAY_SETTINGS, "0") if runtime.cancel_conflicts else {}
         restricted = {"wal_level": "replica", "synchronous_commit": "on"}
-        return {**DEFAULTS, **self.tls.defaults, **restricted, **self._parameters, **_FIXED, **computed, **delays}
+        sync_method = {"recovery_init_sync_method": "syncfs"} if self.uses_syncfs else {}
+        defaults = {**DEFAULTS, **self.tls.defaults, **restricted, **sync_method}
+        return {**defaults, **self._parameters, **_FIXED, **computed, **delays}
 
     def build_pinned_options(self) -> list[str]:
         """Return postmaster options for the durability settings; they take precedence over ALTER SYSTEM."""

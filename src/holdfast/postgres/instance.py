@@ -42,6 +42,7 @@ from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import AgentAuthenticationError, ProbeRole, SuperuserSession
 from holdfast.postgres.standby_names_reload import ReloadTracker
 from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
+from holdfast.postgres.startup_sync import should_use_syncfs
 from holdfast.postgres.tablespaces import create_location, require_tablespaces
 from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
 from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
@@ -168,6 +169,7 @@ class Instance:
         await self.kill_orphans()
         await self._prepare_tablespaces()
         await self._remove_unreached_histories()
+        self.configuration.uses_syncfs = await asyncio.to_thread(should_use_syncfs, self.layout)
         runtime = RuntimeConfig()
         binaries = None if self.change_trial is None else await self.change_trial.prepare_start(standby=standby)
         options = self.configuration.build_pinned_options()

@@ -21,7 +21,7 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError,
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.incident.outcome.queries import read_next_xid
-from holdfast.postgres import process
+from holdfast.postgres import process, startup_sync
 from holdfast.postgres.config import BARRIER
 from holdfast.postgres.process import PidFile, Postmaster, find_server_processes, read_child_titles
 from holdfast.system.disk import DiskTimeoutError
@@ -66,6 +66,21 @@ async def test_kill_terminates_all_server_processes(lab: Lab) -> None:
     assert all(isinstance(r, psycopg.OperationalError) for r in results)
     await primary.kill()
     await standby.kill()
+
+
+@pytest.mark.parametrize("configured", [None, "fsync"])
+async def test_crash_recovery_of_many_files_uses_syncfs_by_default(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, configured: str | None
+) -> None:
+    monkeypatch.setattr(startup_sync, "is_syncfs_durable", lambda *_: True)
+    parameters = {"recovery_init_sync_method": configured} if configured else {}
+    primary = await lab.primary("a", parameters=PARAMETERS | parameters)
+    assert await lab.execute("a", "SHOW recovery_init_sync_method") == [("fsync",)]
+    await primary.kill()
+    monkeypatch.setattr(startup_sync, "MIN_SYNCFS_FILES", 100)
+    await primary.start(standby=False)
+    await lab.until(primary, lambda view: view.status is ServerStatus.PRIMARY)
+    assert await lab.execute("a", "SHOW recovery_init_sync_method") == [(configured or "syncfs",)]
 
 
 async def test_start_kills_orphans_of_frozen_postmaster(lab: Lab) -> None:

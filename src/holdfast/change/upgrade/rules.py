@@ -14,7 +14,7 @@ from holdfast.core.pgwire.scram import ScramSecret, derive_keys
 
 _HOST_SPECIFIC_PREFIXES: Final = ("ssl", "archive_")
 """Parameters that name the source's certificates, or would overwrite its external WAL archive."""
-_RUNTIME_PARAMETERS: Final = frozenset({"hot_standby_feedback", "wal_recycle"})
+_RUNTIME_PARAMETERS: Final = frozenset({"hot_standby_feedback", "recovery_init_sync_method", "wal_recycle"})
 """Parameters that the agent sets for a while."""
 _NODE_HBA_HEADING: Final = "\n# postgres.hba\n"
 
