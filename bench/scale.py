@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import math
 import shutil
 import statistics
@@ -174,6 +175,17 @@ async def crash(cluster: HostCluster, seed: int, *, diverge: bool) -> DrillResul
     return result
 
 
+async def run_hourly_checks(cluster: HostCluster) -> None:
+    """Run them now. Their first run would otherwise fall into the idle minute of a size that loads for four minutes."""
+
+    async def has_results() -> bool:
+        return json.loads((await cluster.holdfast("status", "--json")).stdout)["scheduled_age_s"] is not None
+
+    await cluster.holdfast("check")
+    if not await wait_until(has_results, TIMEOUT_S, interval_s=5):
+        raise HoldfastError(f"the hourly checks did not end within {TIMEOUT_S:g} s")
+
+
 async def measure_idle(cluster: HostCluster, seconds: float) -> dict[str, float]:
     """Wait for the primary's agent to start its collector, which would otherwise count only for the quick loads."""
     services = find_host_processes(cluster)
@@ -193,6 +205,7 @@ async def measure_cluster(cluster: HostCluster, options: argparse.Namespace) -> 
     login_ms = await time_logins_ms(cluster.write_dsns * 10)
     status_s = statistics.median([await time_s(run_status(cluster)) for _ in range(3)])
     report_progress(f"first login {first_login_ms:.0f} ms, login {login_ms:.0f} ms, status {status_s:.2f} s")
+    report_progress(f"the hourly checks took {await time_s(run_hourly_checks(cluster)):.0f} s")
     cpu = await measure_idle(cluster, options.seconds)
     report_progress("idle: " + ", ".join(f"{component} {percent:.1f} %" for component, percent in cpu.items()))
     crashes = [await crash(cluster, seed, diverge=False) for seed in range(1, options.rounds + 1)]
