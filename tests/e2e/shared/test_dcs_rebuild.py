@@ -8,6 +8,7 @@ import itertools
 import json
 import signal
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -15,6 +16,7 @@ import pytest
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, PolicyCopy
+from holdfast.ha.observation import ClusterStateProblem
 from holdfast.lab.drill.hosts.probes import wait_until
 from tests.e2e.shared.test_failover import wait_until_epoch_serves
 from tests.support.cli.runner import holdfast
@@ -116,6 +118,40 @@ async def test_rebuild_restores_the_policy(cluster: LocalCluster, loses_state: b
         assert await cluster.read_policy() == policy
     finally:
         await cluster.dcs().put(keys.policy, original.to_json())
+    await wait_until_healthy(cluster)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("remedy", ["removal", "rebuild"])
+async def test_damaged_copy_of_the_policy_raises_an_alarm(cluster: LocalCluster, remedy: str) -> None:
+    key = DcsKeys(cluster.name).policy
+    policy = await cluster.read_policy()
+    node = other_node(cluster, await current_leader(cluster))
+    revision = await cluster.dcs().put(key, policy.to_json())
+
+    def find_current_copies() -> list[Path]:
+        paths = cluster.layout.node(node).rglob(POLICY_COPY_FILE)
+        return [path for path in paths if PolicyCopy.from_json(path.read_bytes()).revision == revision]
+
+    async def is_alarmed() -> bool:
+        report = (await cluster.fetch_reports())[node]
+        return report is not None and report.alarm == ClusterStateProblem.POLICY_COPY_UNREADABLE.description
+
+    async def is_copied() -> bool:
+        return bool(find_current_copies())
+
+    assert await wait_until(is_copied, TIMEOUT_S, 0.2)
+    (path,) = find_current_copies()
+    path.write_bytes(b"")
+    await kill_process(cluster, node)
+    assert await wait_until(is_alarmed, TIMEOUT_S, 0.2)
+    if remedy == "removal":
+        path.unlink()
+        await kill_process(cluster, node)
+    else:
+        await rebuild_dcs(cluster, "--yes")
+        assert (await cluster.read_policy()).backup_retention_days > policy.backup_retention_days
+        await cluster.dcs().put(key, policy.to_json())
     await wait_until_healthy(cluster)
 
 
