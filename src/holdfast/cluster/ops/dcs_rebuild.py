@@ -99,9 +99,7 @@ async def _fetch_policy_copies(cluster: ClusterClient, nodes: list[str]) -> tupl
     for node in nodes:
         try:
             chunks = [chunk async for chunk in cluster.agent_client(node).download(POLICY_COPY_PATH, POLICY_COPY_FILE)]
-            copy = PolicyCopy.from_json(b"".join(chunks))
-            copy.parse_policy()
-            copies.append(copy)
+            copies.append(PolicyCopy.from_json(b"".join(chunks)))
         except FileAbsentError:
             continue  # a new node, unless no other has a copy either
         except (HostEnvironmentError, IncompatibleVersionError, StoredStateError) as error:

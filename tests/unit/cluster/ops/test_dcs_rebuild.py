@@ -12,6 +12,7 @@ from holdfast.api.service import build_file_route
 from holdfast.cluster.ops.dcs_rebuild import apply_rebuild, propose_rebuild
 from holdfast.core.config.policy import DEFAULT_POLICY, MAX_BACKUP_RETENTION_DAYS, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH, PolicyCopy
 from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
@@ -55,9 +56,15 @@ async def test_copy_that_cannot_be_opened_suspends_expiry(tmp_path: Path, stored
     assert await rebuild(tmp_path, stored=stored) == ((stored or DEFAULT_POLICY).with_changes(KEEP_ALL), True)
 
 
-@pytest.mark.parametrize("content", [b"", PolicyCopy(4, 9, "{").to_json()], ids=["file", "policy"])
-async def test_damaged_copy_suspends_expiry(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / POLICY_COPY_FILE).write_bytes(content)
+async def test_newest_copy_with_an_unknown_setting_is_refused(tmp_path: Path) -> None:
+    policy = POLICY.to_json().decode().replace("{", '{"later_setting": 1, ', 1)
+    (tmp_path / POLICY_COPY_FILE).write_bytes(PolicyCopy(4, 9, policy).to_json())
+    with pytest.raises(StoredStateError, match="later_setting"):
+        await rebuild(tmp_path)
+
+
+async def test_damaged_copy_suspends_expiry(tmp_path: Path) -> None:
+    (tmp_path / POLICY_COPY_FILE).touch()
     assert await rebuild(tmp_path) == (DEFAULT_POLICY.with_changes(KEEP_ALL), True)
 
 
