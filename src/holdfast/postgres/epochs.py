@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.lsn import Lsn, find_timeline_starts
 from holdfast.core.model.outcome import EpochStart
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import EMPTY_COMMIT, NO_LOCK_WAIT, OWNERSHIP_CHECKS, commit_with_fallback
@@ -94,5 +94,4 @@ async def _read_timeline_starts(instance: Instance, timeline: int) -> dict[int, 
         find = partial(read_history, instance.layout.wal_dir, timeline)
         stored = await instance.run_disk_io("history", find)
         history = stored or ()
-    timelines = [*(switch.timeline for switch in history), timeline]
-    return dict(zip(timelines, [Lsn(0), *(switch.switch_lsn for switch in history)], strict=True))
+    return find_timeline_starts(timeline, history)

@@ -64,6 +64,12 @@ class TimelineSwitch:
 TimelineHistory = tuple[TimelineSwitch, ...]
 
 
+def find_timeline_starts(timeline: int, history: TimelineHistory) -> dict[int, Lsn]:
+    """Return the LSN at which ``timeline`` and each of its ancestors in ``history`` began."""
+    timelines = [*(switch.timeline for switch in history), timeline]
+    return dict(zip(timelines, [Lsn(0), *(switch.switch_lsn for switch in history)], strict=True))
+
+
 def is_on_history(position: WalPosition, timeline: int, history: TimelineHistory) -> bool:
     """Return whether WAL that ends at ``position`` has not diverged from ``timeline`` with its ``history``."""
     if position.timeline == timeline:

@@ -16,6 +16,7 @@ from holdfast.core.model.cluster_state import ClusterState, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, IncompatibleVersionError
 from holdfast.core.model.lost_transactions import LostTransactionReport
+from holdfast.core.model.lsn import find_timeline_starts
 from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS
 from holdfast.incident.outcome import application_token_rules
 from holdfast.incident.outcome.commit_token_rules import TokenEvidence, decide_token, plan_token_scan
@@ -129,15 +130,20 @@ class OutcomeService:
     async def _resolve_tokens(self, first: _TokenRequest) -> None:
         """Check backends, then confirm, then scan, so that any commit of an exited backend is confirmed and seen.
 
-        The WAL of an earlier epoch no longer changes, so the same evidence serves later requests about it.
+        The WAL of an earlier epoch no longer changes, so the same evidence serves later requests about it. The barrier
+        has already confirmed that WAL (docs/internals/protocol.md), so the lookups after a failover need no commit.
         """
         current_epoch = await self._read_leader_epoch()
         pids = {lookup.pid for lookup in first.lookups if lookup.epoch == current_epoch}
-        running = await find_running_sessions(self._instance, pids) if pids else frozenset()
-        is_confirmed = await self._is_confirmed(current_epoch)
         history = await read_timeline_history(self._instance, current_epoch)
-        starts = {start.epoch: start.divergence_lsn for start in await read_epoch_starts(self._instance)}
-        end_lsn = await read_flush_lsn(self._instance)
+        starts = find_timeline_starts(current_epoch, history)
+        running: frozenset[int] = frozenset()
+        is_confirmed = True
+        end_lsn = starts[current_epoch]
+        if pids:
+            running = await find_running_sessions(self._instance, pids)
+            is_confirmed = await self._is_confirmed(current_epoch)
+            end_lsn = await read_flush_lsn(self._instance)
         ended_epochs = {lookup.epoch for lookup in first.lookups if lookup.epoch < current_epoch}
         requests = [request for request in self._token_requests if request is first or request.awaits(ended_epochs)]
         lookups = [lookup for request in requests for lookup in request.lookups]

@@ -146,3 +146,12 @@ async def test_requests_about_an_ended_epoch_share_a_scan(lab: Lab, monkeypatch:
     results = await asyncio.gather(*(outcomes.resolve_tokens([query]) for query in expected))
     assert [result.rule for (result,) in results] == list(expected.values())
     assert scanned_epochs == [1, 2]
+
+    # The barrier has confirmed the WAL of the ended epoch, but nothing confirms that of the current one.
+    await new.set_quorum(None)
+    agent.settings.timeouts = Timeouts(agent_statement_timeout_ms=200)
+    blocked = service.OutcomeService(agent, new.instance, list, Tokens())
+    (ended,) = await blocked.resolve_tokens([TokenQuery("cd-1-8", 1, start_lsn, 8)])
+    (current,) = await blocked.resolve_tokens([TokenQuery("gh-2-1", 2, start_lsn, 1)])
+    await blocked.close()
+    assert (ended.rule, current.rule) == ("token.committed", "token.unconfirmed")
