@@ -31,13 +31,13 @@ from holdfast.dcs.event_chain import PendingAppends, find_last_links, observe_cl
 from holdfast.dcs.hash_chain import get_head
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
-    APPENDS_PER_TRIM,
     MAX_EVENTS,
     DcsEntry,
     DcsLease,
     DcsSnapshot,
     LeaseExpiredError,
     WatchEvent,
+    is_trim_due,
 )
 
 _TRIM_BATCH = 60
@@ -170,7 +170,7 @@ class EtcdDcs:
         prefix = self._keys.proxy_events if event.source.startswith(PROXY_SOURCE_PREFIX) else self._keys.events
         async with self._append_lock:
             stored = await self._append(event, prefix + name)
-        if number % APPENDS_PER_TRIM == 0:
+        if is_trim_due(number):
             await self._trim_event_log(prefix)
         return stored
 

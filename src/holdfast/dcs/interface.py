@@ -19,6 +19,11 @@ MAX_EVENTS = 10_000
 APPENDS_PER_TRIM = 128
 
 
+def is_trim_due(append_number: int) -> bool:
+    """Return whether a process trims the event log after its n-th append. A command exits after its first."""
+    return append_number == 1 or append_number % APPENDS_PER_TRIM == 0
+
+
 @dataclass(frozen=True, slots=True)
 class DcsEntry:
     """A key's value and the revision at which it was last written (etcd: mod-revision)."""

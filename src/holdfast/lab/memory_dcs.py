@@ -23,7 +23,6 @@ from holdfast.dcs.event_chain import PendingAppends, find_last_links, observe_cl
 from holdfast.dcs.hash_chain import get_head
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
-    APPENDS_PER_TRIM,
     MAX_EVENTS,
     DcsEntry,
     DcsLease,
@@ -35,6 +34,7 @@ from holdfast.dcs.interface import (
     WatchDisconnected,
     WatchEvent,
     WatchResync,
+    is_trim_due,
 )
 
 
@@ -347,7 +347,7 @@ class MemoryDcs:
             key = f"{self._keys.events}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
             self.backend._write(key, stored.to_json(), None)
             self.backend._write(self._keys.event_head(event.source), get_head(stored).to_json(), None)
-            if number % APPENDS_PER_TRIM == 0:
+            if is_trim_due(number):
                 self._trim_event_log()
         await self._simulate_response()
         self._pending_appends.acknowledge(event)

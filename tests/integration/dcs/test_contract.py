@@ -327,6 +327,16 @@ async def test_event_log_is_bounded(harness: DcsHarness) -> None:
     assert [event.epoch for event in events] == list(range(184, 384))
 
 
+async def test_event_log_is_bounded_if_each_writer_appends_once(harness: DcsHarness, keys: DcsKeys) -> None:
+    dcs = harness.connect()  # keeps 200 entries
+    for i in range(200):
+        await dcs.append_event(Event(float(i), "n1", "test.event", i))
+    for i in range(200, 203):
+        await harness.connect().append_event(Event(float(i), "commands", "test.event", i))
+    assert [event.epoch for event in await dcs.read_events()] == list(range(3, 203))
+    assert all(chain.is_intact for chain in await read_chains(dcs, keys))
+
+
 async def read_chains(dcs: Dcs, keys: DcsKeys) -> tuple[ChainReport, ...]:
     stored = (await dcs.list(keys.event_log_prefix)).entries
     heads, bases = (

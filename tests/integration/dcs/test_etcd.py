@@ -20,7 +20,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError
 from holdfast.core.model.event import Event
 from holdfast.dcs.etcd import EtcdDcs
-from holdfast.dcs.interface import KeyDeleted, KeyPut, WatchDisconnected, WatchEvent, WatchResync
+from holdfast.dcs.interface import MAX_EVENTS, KeyDeleted, KeyPut, WatchDisconnected, WatchEvent, WatchResync
 from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
 from tests.support.dcs.harness import EtcdProcess, Watcher
 from tests.support.ports import free_port
@@ -383,3 +383,22 @@ async def test_non_etcd_endpoint_among_valid_ones_is_skipped(
     async with listener(respond_with(http("{}"))) as url:
         dcs = etcd_client(DcsSettings(endpoints=(url, shared_etcd.url)))
         assert await dcs.put(keys.cluster_state, b"1") > 0
+
+
+@pytest.mark.extended
+async def test_size_of_etcd_levels_off_once_the_event_log_is_full(own_etcd: EtcdProcess) -> None:
+    """Write the log three times over, with writers that exit early, as commands do."""
+    batch_size = 100
+    sizes_bytes = []
+    for number in range(1, 3 * MAX_EVENTS // batch_size + 1):
+        dcs = EtcdDcs(own_etcd.settings(), "main", Timeouts(dcs_request_timeout_ms=30_000))
+        try:
+            for _ in range(batch_size):
+                await dcs.append_event(Event(float(number), "commands", "test.event", 1, None, {"text": "x" * 350}))
+        finally:
+            await dcs.close()
+        await own_etcd.compact()
+        if number * batch_size % MAX_EVENTS == 0:
+            sizes_bytes.append(int((await own_etcd.post("/v3/maintenance/status", {}))["dbSize"]))
+    print("size of etcd after each pass, in bytes:", sizes_bytes)
+    assert sizes_bytes[-1] <= 1.1 * sizes_bytes[0]
