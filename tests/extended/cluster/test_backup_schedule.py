@@ -36,4 +36,4 @@ async def test_new_primary_repeats_an_interrupted_backup_and_a_standby_tests_it(
     await cluster.stop()
     listing = await run_json(cluster, "backup", "list")
     assert ([entry["state"] for entry in listing["backups"]], listing["incomplete"]) == (["verified"], [])
-    assert listing["backups"][0]["verification"]["duration_ms"] == summary.restore_duration_ms
+    assert listing["backups"][0]["verification"]["restore_ms"] == summary.restore_duration_ms
