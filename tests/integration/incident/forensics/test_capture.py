@@ -196,6 +196,27 @@ async def test_diagnostic_snapshot_completes_when_server_hangs(lab: Lab) -> None
     assert diagnostics["processes"]
 
 
+async def test_diagnostic_snapshot_does_not_wait_for_a_login(lab: Lab) -> None:
+    """The server may be fenced before the login times out."""
+    server = await lab.primary("a")
+    instance = server.instance
+    instance.timeouts = instance.timeouts.model_copy(update={"diagnostics_timeout_ms": 600_000})
+    await instance.get_session("slots").fetch("SELECT")
+    observer = await lab.connect("a")
+    last_view = "select from pg_stat_activity where query ~ 'pending_restart FROM' and pid <> pg_backend_pid()"
+    assert server.pid is not None
+    os.kill(server.pid, signal.SIGSTOP)
+    snapshot = asyncio.create_task(make_collector(server).record_diagnostic_snapshot("it hangs"))
+    try:
+        async with asyncio.timeout(30):
+            while await (await observer.execute(last_view)).fetchone() is None:  # noqa: ASYNC110  # polling
+                await asyncio.sleep(0.02)
+    finally:
+        os.kill(server.pid, signal.SIGCONT)
+        result = json.loads(json.dumps(await snapshot))
+    assert observer.info.backend_pid in [row["pid"] for row in result["server"]["activity"]]
+
+
 async def test_diagnostic_snapshot_shows_lock_queue_and_sequential_scan(lab: Lab) -> None:
     server = await lab.primary("a")
     await lab.execute("a", "create database shop")

@@ -22,6 +22,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.incident.forensics.redaction import redact_text
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system.tasks import cancel_and_wait
 
 _MAX_ROWS = 2000
 _MAX_TEXT_BYTES = 64 * 1024
@@ -87,24 +88,30 @@ def serialize_snapshot(snapshot: Mapping[str, JsonValue]) -> bytes:
 
 
 async def _collect_server_state(instance: Instance, deadline_s: float, *, secrets: bool) -> dict[str, JsonValue]:
-    """Query each view until the timeout, using an existing agent session if the server accepts no new connection."""
+    """Query each view until the timeout, in an existing agent session until a new one is ready.
+
+    A server that accepts no connections is about to be fenced, so its sessions may be gone when the login times out.
+    """
     result: dict[str, JsonValue] = {}
     expires_s = time.monotonic() + deadline_s
-    session = instance.new_session()
-    is_connected = await _is_responsive(session, deadline_s * 1000 * _LOGIN_TIME_FRACTION)
-    if not is_connected:
-        await session.close()
-        session = instance.get_session(_FALLBACK_SESSION)
+    login_timeout_ms = deadline_s * 1000 * _LOGIN_TIME_FRACTION
+    new_session = instance.new_session()
+    existing_session = instance.get_session(_FALLBACK_SESSION)
+    login = asyncio.create_task(_is_responsive(new_session, login_timeout_ms))
     try:
+        if not await _is_responsive(existing_session, login_timeout_ms):
+            await login
         for name, query in _VIEW_QUERIES.items():
             remaining_ms = (expires_s - time.monotonic()) * 1000
             if remaining_ms <= 0:
                 result[name] = {"skipped": "timeout"}
                 continue
+            session = new_session if login.done() and login.result() else existing_session
             result[name] = await _query_view(session, query, remaining_ms, secrets=secrets)
+        is_connected = await login
     finally:
-        if is_connected:
-            await session.close()
+        await cancel_and_wait(login)
+        await new_session.close()
     result["tables"] = await _collect_table_stats(instance, result["activity"], expires_s) if is_connected else {}
     return result
 
