@@ -219,29 +219,39 @@ SELECT format('process %s runs a statement that began before schema changes were
 """
 """Problem and fix for each statement for which the event triggers do not fire."""
 
-_OWN_ROLES: Final = f"'^(pg_.*|holdfast_replication|{NAME})$'"
+_OWN_ROLES: Final = f"'^(holdfast_replication|{NAME})$'"
+_PRIVILEGES: Final = f"""ARRAY(
+           SELECT DISTINCT ROW(grantee::regrole, privilege_type, is_grantable)::text COLLATE "C"
+             FROM aclexplode(acl) WHERE pg_get_userbyid(grantee) !~ {_OWN_ROLES} ORDER BY 1)"""
+# Before PostgreSQL 16, a membership has neither inherit_option nor set_option, and behaves as with the values below.
 SHARED_DEFINITIONS: Final = f"""
 SELECT format('role %I', rolname), ROW(rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication,
        rolbypassrls, rolconnlimit, rolvaliduntil, CASE WHEN rolname <> 'postgres' THEN rolpassword END)::text
-  FROM pg_authid WHERE rolname !~ {_OWN_ROLES}
+  FROM pg_authid WHERE rolname !~ {_OWN_ROLES} AND rolname !~ '^pg_'
 UNION ALL
-SELECT format('membership of %s in %s', member::regrole, roleid::regrole), bool_or(admin_option)::text
-  FROM pg_auth_members WHERE pg_get_userbyid(member) !~ {_OWN_ROLES} GROUP BY member, roleid
+SELECT format('membership of %s in %s', member::regrole, roleid::regrole), ROW(bool_or(admin_option),
+       bool_or(coalesce((to_jsonb(m) ->> 'inherit_option')::bool, rolinherit)),
+       bool_or(coalesce((to_jsonb(m) ->> 'set_option')::bool, true)))::text
+  FROM pg_auth_members m JOIN pg_authid r ON r.oid = member
+ WHERE rolname !~ {_OWN_ROLES} AND NOT (rolname ~ '^pg_' AND pg_get_userbyid(roleid) ~ '^pg_') GROUP BY member, roleid
 UNION ALL
-SELECT format('database %I', datname), ROW(datdba::regrole, datallowconn, datconnlimit, ARRAY(
-           SELECT DISTINCT (grantee::regrole || privilege_type) COLLATE "C"
-             FROM aclexplode(coalesce(datacl, acldefault('d', datdba)))
-            WHERE pg_get_userbyid(grantee) !~ {_OWN_ROLES} ORDER BY 1))::text
-  FROM pg_database WHERE datname <> 'template0'
+SELECT format('database %I', datname), ROW(datdba::regrole, datallowconn, datconnlimit, {_PRIVILEGES})::text
+  FROM pg_database, coalesce(datacl, acldefault('d', datdba)) AS acl WHERE datname <> 'template0'
 UNION ALL
 SELECT format('setting %s of %s in %s', lower(split_part(setting, '=', 1)), coalesce(rolname, 'all roles'),
               coalesce(datname, 'all databases')), substr(setting, strpos(setting, '='))
   FROM pg_db_role_setting LEFT JOIN pg_authid r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
        unnest(setconfig) AS setting WHERE coalesce(rolname, '') !~ {_OWN_ROLES}
 UNION ALL
-SELECT format('tablespace %I', spcname), spcowner::regrole::text FROM pg_tablespace
+SELECT format('tablespace %I', spcname), ROW(spcowner::regrole, {_PRIVILEGES})::text
+  FROM pg_tablespace, coalesce(spcacl, acldefault('t', spcowner)) AS acl
 """
 """Description and state of the objects for which no event trigger fires, in a form that all versions share."""
+PARAMETER_PRIVILEGES: Final = f"""
+SELECT format('privileges on parameter %s', parname), {_PRIVILEGES}::text
+  FROM (SELECT parname, paracl AS acl FROM pg_parameter_acl) AS parameters
+"""
+"""The same for a catalog that exists from PostgreSQL 15 on."""
 DEFINITIONS: Final = f"""
 SELECT format('relation %s', name), ROW(relkind, relowner::regrole, ARRAY(
            SELECT ROW(attname, format_type(atttypid, atttypmod))::text FROM pg_attribute

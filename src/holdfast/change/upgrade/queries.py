@@ -414,6 +414,8 @@ class ReplicatedDatabases:
     async def read_definitions(self, is_shared_only: bool) -> dict[str, str]:
         """Return a hash of each object that replication does not cover, by description."""
         rows = await self._shared.fetch(objects.SHARED_DEFINITIONS)
+        if await self._shared.fetch_value("SELECT to_regclass('pg_catalog.pg_parameter_acl')"):
+            rows += await self._shared.fetch(objects.PARAMETER_PRIVILEGES)
         for database, session in () if is_shared_only else self._sessions.items():
             rows += ((f"{name} in database {database}", v) for name, v in await session.fetch(objects.DEFINITIONS))
         return {name: hashlib.sha256(value.encode()).hexdigest()[:16] for name, value in rows}

@@ -34,6 +34,12 @@ pytestmark = [
     pytest.mark.skipif(len({found.major for found in VERSIONS}) < 2, reason="needs two major versions"),
 ]
 INSERT = "INSERT INTO events DEFAULT VALUES"
+ROLES = """
+CREATE ROLE admins; CREATE ROLE heir IN ROLE admins; CREATE ROLE other NOINHERIT IN ROLE admins;
+GRANT admins TO pg_monitor; GRANT CREATE ON DATABASE app TO pg_monitor, heir WITH GRANT OPTION;
+DO $$ BEGIN EXECUTE 'GRANT SET ON PARAMETER log_statement TO heir'; EXCEPTION WHEN syntax_error THEN NULL; END $$
+"""
+"""Privileges that must compare as equal after pg_upgrade, although the catalogs differ between versions."""
 
 
 class Killed(BaseException):
@@ -87,6 +93,7 @@ async def assert_only_writable(source: LocalCluster, active: LocalCluster, inact
 
 async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit(cluster: LocalCluster) -> None:
     await fetch(cluster.write_dsn, "CREATE TABLE events (id serial PRIMARY KEY)")
+    await fetch(await cluster.direct_dsn(await wait_for_primary(cluster)), ROLES)
     await run(cluster, "start", "--bin-dir", readable(VERSIONS[-1]).bin_dir)
     async with (
         await connect(cluster.write_dsn) as client,
@@ -114,11 +121,13 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
             trigger = "SELECT 1 FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions'"
             await wait_for(partial(fetch, dsn, trigger), "the agent to install its event trigger")
 
+        source_dsn = await cluster.direct_dsn(await wait_for_primary(cluster))
+        await fetch(source_dsn, "ALTER ROLE heir SUPERUSER; GRANT CREATE ON TABLESPACE pg_default TO heir")
+        assert "in: role heir; tablespace pg_default." in await run(cluster, "rollback", "--dry-run", status=1)
         await fetch(await target.direct_dsn(await wait_for_primary(target)), "CREATE ROLE newcomer")
         assert "role newcomer" in await run(cluster, "rollback", "--dry-run", status=1)
         assert "--lose-changes" in await run(cluster, "rollback", "--dry-run", "--force", status=1)
         await run(cluster, "rollback", "--dry-run", "--force", "--lose-changes")
-        source_dsn = await cluster.direct_dsn(await wait_for_primary(cluster))
         await fetch(source_dsn, "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")
         assert "--lose-slots" in await run(cluster, "finish", status=1)
         assert "the target serves the clients" in await run(cluster, "status")

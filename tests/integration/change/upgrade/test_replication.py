@@ -192,6 +192,33 @@ async def test_comparison_under_writes_reports_only_real_differences(lab: Lab, s
     ]
 
 
+async def test_comparison_reports_each_privilege_that_only_one_cluster_has(lab: Lab, stack: AsyncExitStack) -> None:
+    link = Link(*await asyncio.gather(start(lab, "a", stack), start(lab, "b", stack)))
+    await connect_both(lab, link)
+    for node in ("a", "b"):
+        await lab.execute(node, "CREATE ROLE admins; GRANT admins TO app; GRANT CREATE ON DATABASE postgres TO app")
+    membership = "membership of app in admins"
+    cases = [  # the first version, a statement for which no event trigger fires, and the difference
+        (14, "GRANT CREATE ON TABLESPACE pg_default TO app", "tablespace pg_default"),
+        (14, "GRANT CREATE ON DATABASE postgres TO app WITH GRANT OPTION", "database postgres"),
+        (14, "GRANT CREATE ON DATABASE postgres TO pg_monitor", "database postgres"),
+        (14, "GRANT admins TO pg_monitor", "membership of pg_monitor in admins"),
+        (15, "GRANT ALTER SYSTEM ON PARAMETER archive_command TO app", "privileges on parameter archive_command"),
+        (15, "GRANT SET ON PARAMETER archive_command TO app", "privileges on parameter archive_command"),
+        (16, "REVOKE INHERIT OPTION FOR admins FROM app", membership),
+        (16, "REVOKE SET OPTION FOR admins FROM app", membership),
+    ]
+    major = (await lab.connect("a")).info.server_version // 10_000
+    expected = {statement: [difference] for first_major, statement, difference in cases if first_major <= major}
+    found = {}
+    for statement in expected:
+        await lab.execute("b", statement)
+        found[statement] = await compare_definitions(link, is_shared_only=True)
+        await lab.execute("a", statement)
+        assert await compare_definitions(link) == []
+    assert found == expected
+
+
 async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, stack: AsyncExitStack) -> None:
     source = await start(lab, "a", stack)
     seen = [await source.read_large_object_versions()]
