@@ -268,8 +268,10 @@ def status(target: Path | None, as_json: bool) -> None:
 _lose_slots_option = click.option(
     "--lose-slots", is_flag=True, help="Lose the logical slots of CDC consumers, which stay in the inactive cluster."
 )
-_lose_large_objects_option = click.option(
-    "--lose-changes", is_flag=True, help="Lose the large objects that were written in the inactive cluster."
+_lose_inactive_changes_option = click.option(
+    "--lose-changes",
+    is_flag=True,
+    help="Lose the changes to roles, databases and large objects that only the inactive cluster has.",
 )
 
 
@@ -344,7 +346,7 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
 
 
 @major.command()
-@_lose_large_objects_option
+@_lose_inactive_changes_option
 @_lose_slots_option
 @_target_option
 @_dry_run_option
@@ -378,7 +380,7 @@ def finish(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: b
 
 
 @major.command()
-@_lose_large_objects_option
+@_lose_inactive_changes_option
 @_lose_slots_option
 @_target_option
 @_dry_run_option

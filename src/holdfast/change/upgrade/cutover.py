@@ -266,6 +266,7 @@ class _Switch:
         """Do everything that needs no hold, and wait until the lag is low."""
         await link.subscriber.create_slots()
         await self._check(link)
+        await link.publisher.record_shared_definitions()
         if self._large_objects is not None:  # `_transfer` confirms them
             await link.publisher.record_large_object_versions(self._large_objects)
         await gather_all(side.read_sequences() for side in (link.publisher, link.subscriber))  # fills the caches

@@ -38,6 +38,8 @@ SELECT {NAME}.write_fence(0);
 CREATE TABLE {NAME}.marker (number bigint PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
 INSERT INTO {NAME}.marker VALUES (0);
 CREATE TABLE {NAME}.undo (statement text PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
+-- Not a comment, which everyone could read: the hash of a role depends on its password.
+CREATE TABLE {NAME}.definitions (hashes jsonb) USING heap WITH (autovacuum_enabled = off);
 
 -- Privileges do not suffice, because members of pg_write_all_data may write to every table.
 CREATE FUNCTION {NAME}.require_superuser() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -51,6 +53,9 @@ CREATE TRIGGER protect BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {NAME}.m
     EXECUTE FUNCTION {NAME}.require_superuser();
 CREATE TRIGGER protect BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {NAME}.undo
     EXECUTE FUNCTION {NAME}.require_superuser();
+CREATE TRIGGER protect BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {NAME}.definitions
+    EXECUTE FUNCTION {NAME}.require_superuser();
+ALTER TABLE {NAME}.definitions ENABLE ALWAYS TRIGGER protect;
 ALTER TABLE {NAME}.marker ENABLE ALWAYS TRIGGER protect;
 ALTER TABLE {NAME}.undo ENABLE ALWAYS TRIGGER protect;
 CREATE PUBLICATION {NAME} FOR TABLE {NAME}.marker;

@@ -190,7 +190,7 @@ async def abort_upgrade(
 async def _check_inactive_cluster(upgrade: Upgrade, cluster: ClusterClient) -> None:
     """Raise if ``cluster``, which is about to be given up, may have been written to after a switch."""
     if (move := await read_move(upgrade.source)) is not None and move.generation and not move.is_final:
-        await replication.require_unchanged_large_objects(upgrade, cluster)
+        await replication.require_no_own_changes(upgrade, cluster)
 
 
 async def _check_target_slots(upgrade: Upgrade) -> None:

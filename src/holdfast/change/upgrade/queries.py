@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -419,6 +420,22 @@ class ReplicatedDatabases:
         for database, session in () if is_shared_only else self._sessions.items():
             rows += ((f"{name} in database {database}", v) for name, v in await session.fetch(objects.DEFINITIONS))
         return {name: hashlib.sha256(value.encode()).hexdigest()[:16] for name, value in rows}
+
+    async def record_shared_definitions(self) -> None:
+        """Store the hashes of the roles, databases and tablespaces with which the clients leave this cluster."""
+        hashes = await self.read_definitions(is_shared_only=True)
+        await self._shared.fetch(
+            f"WITH former AS (DELETE FROM {NAME}.definitions) INSERT INTO {NAME}.definitions VALUES (%s::jsonb)",
+            json.dumps(hashes),
+        )
+
+    async def read_changed_definitions(self) -> dict[str, str | None]:
+        """Return the hash of each object that has changed since `record_shared_definitions`, or None if dropped."""
+        recorded = await self._shared.fetch_value(f"SELECT (SELECT hashes FROM {NAME}.definitions)")
+        if recorded is None:  # the clients have never left this cluster
+            return {}
+        present = await self.read_definitions(is_shared_only=True)
+        return {name: present.get(name) for name, _ in present.items() ^ recorded.items()}
 
     async def read_large_object_versions(self) -> dict[str, str]:
         """Return a value for each database that changes when a large object is written in this cluster."""

@@ -170,21 +170,30 @@ async def require_no_consumer_slots(upgrade: Upgrade, cluster: ClusterClient) ->
         )
 
 
-async def require_unchanged_large_objects(upgrade: Upgrade, cluster: ClusterClient) -> None:
-    """Raise if a superuser, whom no fence stops, may have written a large object since the clients left ``cluster``."""
+async def require_no_own_changes(upgrade: Upgrade, cluster: ClusterClient) -> None:
+    """Raise if ``cluster`` may have a change that no fence stops, and that was made after the clients left it."""
     try:
         await cluster.discover()
         async with open_primary(cluster, upgrade.plan.databases) as primary:
             databases = await primary.list_changed_large_objects()
+            changed = await primary.read_changed_definitions()
     except HoldfastError as error:
         raise HoldfastError(
-            f"could not check {cluster.name} for large objects that were not replicated: {error}. "
+            f"could not check {cluster.name} for changes that were not replicated: {error}. "
             "Start that cluster, or use --lose-changes if it is lost"
         ) from error
+    problems = []
     if databases:
+        problems.append(f"large objects in database {format_names(databases)}")
+    if changed:
+        active = upgrade.target if cluster is upgrade.source else upgrade.source
+        async with open_primary(active, upgrade.plan.databases) as primary:
+            kept = await primary.read_definitions(is_shared_only=True)
+        problems += sorted(name for name, value in changed.items() if kept.get(name) != value)
+    if problems:
         raise HoldfastError(
-            f"large objects were written in the inactive cluster {cluster.name}, and are not replicated "
-            f"(database {format_names(databases)}). Copy those that you need, and then use --lose-changes"
+            f"the inactive cluster {cluster.name} has changes that were not replicated: {format_names(problems)}. "
+            "Repeat those that you need in the active cluster, and accept the loss of the others with --lose-changes"
         )
 
 

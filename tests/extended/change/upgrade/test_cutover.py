@@ -131,6 +131,10 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
         await fetch(source_dsn, "SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")
         assert "--lose-slots" in await run(cluster, "finish", status=1)
         assert "the target serves the clients" in await run(cluster, "status")
+        refusal = await run(cluster, "finish", "--lose-slots", status=1)
+        assert "not replicated: role heir; tablespace pg_default." in refusal
+        target_dsn = await target.direct_dsn(await wait_for_primary(target))
+        await fetch(target_dsn, "ALTER ROLE heir SUPERUSER; GRANT CREATE ON TABLESPACE pg_default TO heir")
         await run(cluster, "finish", "--lose-slots")
         await client.execute(b"ALTER TABLE events ADD note text")
         assert await fetch(cluster.write_dsn, "SELECT count(*) FROM events") == [(4,)]

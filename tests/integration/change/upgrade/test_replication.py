@@ -243,6 +243,25 @@ async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, s
     assert await source.list_changed_large_objects() == ["postgres"]
 
 
+async def test_changes_of_roles_and_databases_after_the_record_are_listed(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    await source.prepare()
+    await lab.execute("a", "CREATE ROLE early; CREATE ROLE kept")
+    assert await source.read_changed_definitions() == {}
+    await source.record_shared_definitions()
+    await lab.execute("a", "DROP ROLE early; ALTER ROLE app NOLOGIN; CREATE ROLE late")
+    changed = await source.read_changed_definitions()
+    assert {name: value is None for name, value in changed.items()} == {
+        "role early": True,
+        "role app": False,
+        "role late": False,
+    }
+    await source.record_shared_definitions()
+    assert await source.read_changed_definitions() == {}
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        await lab.execute("a", "SET ROLE kept; TABLE holdfast_upgrade.definitions")
+
+
 async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: AsyncExitStack) -> None:
     source = await start(lab, "a", stack)
     await lab.execute(
@@ -286,6 +305,7 @@ async def test_source_refuses_what_replication_would_lose(lab: Lab, stack: Async
     for statement in (
         "INSERT INTO holdfast_upgrade.undo VALUES ('GRANT postgres TO app')",
         "DELETE FROM holdfast_upgrade.undo",
+        "DELETE FROM holdfast_upgrade.definitions",
         "UPDATE holdfast_upgrade.marker SET number = 1000",
         "SELECT holdfast_upgrade.write_fence(1)",
         "SELECT holdfast_upgrade.settle(2, false)",

@@ -58,6 +58,7 @@ class Clusters:
         self.link.publisher.read_large_object_versions.return_value = {}
         self.inactive = AsyncMock()
         self.inactive.list_changed_large_objects.return_value = []
+        self.inactive.read_changed_definitions.return_value = {}
         monkeypatch.setattr(replication, "open_primary", lambda *_: nullcontext(self.inactive))
         self.sessions: list[str] = []
         monkeypatch.setattr(replication, "open_link", lambda *_: nullcontext(self.link))
@@ -235,6 +236,24 @@ async def test_cluster_that_may_have_a_later_large_object_is_not_given_up(
     with pytest.raises(HoldfastError, match=f" {clusters.new.name}.*--lose-changes"):
         await end()
     await end(lose_changes=True)
+
+
+async def test_definitions_are_lost_only_if_the_active_cluster_lacks_their_change(clusters: Clusters) -> None:
+    clusters.inactive.read_changed_definitions.return_value = {
+        "role altered in both": "2",
+        "role dropped in both": None,
+        "role altered": "2",
+        "role dropped": None,
+        "database created": "1",
+    }
+    clusters.inactive.read_definitions.return_value = {  # the same fake answers for the active cluster
+        "role altered in both": "2",
+        "role altered": "1",
+        "role dropped": "1",
+        "role of the active cluster": "1",
+    }
+    with pytest.raises(HoldfastError, match=r"replicated: database created; role altered; role dropped\. "):
+        await replication.require_no_own_changes(clusters.upgrade, clusters.source)
 
 
 async def test_slow_scan_of_large_objects_is_refused_before_the_hold(clusters: Clusters) -> None:
