@@ -292,7 +292,7 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
         ),
         click.option(
             "--lose-changes", is_flag=True,
-            help="Lose the changes that were not replicated: to roles, databases, definitions and large objects.",
+            help="Lose the changes that were not replicated: to roles, HBA rules, definitions and large objects.",
         ),
         _lose_slots_option, _target_option, _dry_run_option, cluster_options, json_option,
     )  # fmt: skip

@@ -13,7 +13,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.cluster_move import find_unready_proxies, list_pinned_sessions, read_move, wait_until_moved
 from holdfast.api.procedure.hold import HoldError, hold_clients
 from holdfast.api.requests import record_audit_event
-from holdfast.change.upgrade import fence, replication
+from holdfast.change.upgrade import fence, preflight, replication
 from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.queries import gather_all
 from holdfast.change.upgrade.replication import Link, format_names
@@ -56,7 +56,7 @@ class CutoverOptions:
     force: bool = False
     """True to accept a switch that might not be reversible, and the end of pinned sessions. Neither loses a commit."""
     lose_changes: bool = False
-    """True to accept the loss of changes that are not replicated: those of roles, definitions and large objects."""
+    """True to accept the loss of unreplicated changes: to roles, HBA rules, definitions and large objects."""
     lose_slots: bool = False
     """True to accept the loss of the logical slots of CDC consumers."""
     compares_rows: bool = False
@@ -218,6 +218,7 @@ class _Switch:
         if refusals := await link.publisher.find_untrusted_code():  # it is about to become the subscriber
             raise _NotReadyError(format_names([str(refusal) for refusal in refusals]))
         await self._compare_all_definitions(link)
+        await self._check_hba()
         await self._check_slots()
         if not self._options.force and (problems := await self._list_forcible_problems(link)):
             raise _NotReadyError(f"{'; '.join(problems)}. Correct that, or use --force to accept all of it")
@@ -234,6 +235,17 @@ class _Switch:
             raise _NotReadyError(
                 f"the clients would wait {scan_ms:.0f} ms for the check of the large objects, which is over half of "
                 "--max-stall. Raise that or, if no superuser writes large objects, use --lose-changes"
+            )
+
+    async def _check_hba(self) -> None:
+        """Raise if the switch would bring back an HBA rule that was removed, or drop one that was added."""
+        if self._options.lose_changes:
+            return
+        if differences := await preflight.compare_hba(self._upgrade.source, self._upgrade.target):
+            raise HoldfastError(
+                f"the HBA rules of the clusters differ: {format_names(differences)}. They are copied only once. Make "
+                "them equal with `holdfast config set --hba` and `holdfast config unset --hba`, or accept those of "
+                f"{self._new.name} with --lose-changes"
             )
 
     async def _check_large_objects(self, link: Link) -> None:

@@ -79,6 +79,17 @@ async def select_parameters(
     return rules.split_parameters(server, shared, defaults, MANAGED_SETTINGS.union(omitted))
 
 
+async def compare_hba(source: ClusterClient, target: ClusterClient) -> list[str]:
+    """See `rules.compare_hba`."""
+    source_hba = (await read_config(source)).config.hba
+    target_hba = (await read_config(target)).config.hba
+    if source_hba == target_hba:
+        return []
+    async with open_primary(source) as (_, worker):
+        server = await (await worker.open(CopySource, "postgres")).read_server()
+    return rules.compare_hba(source_hba, target_hba, rules.list_node_hba(server))
+
+
 async def check_source(
     source: ClusterClient,
     node: FirstNode,

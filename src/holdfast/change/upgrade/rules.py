@@ -146,6 +146,16 @@ def has_same_node_hba(server: ServerFacts, target_hba: Sequence[str]) -> bool:
     return list(source.values()) == list(split_records("\n".join(target_hba)).values())
 
 
+def compare_hba(source: Sequence[str], target: Sequence[str], node_hba: Sequence[str]) -> list[str]:
+    """Describe how the cluster-wide HBA rules differ. The target's may end with ``node_hba``, those of the source."""
+    complete = [*source, *node_hba]
+    if list(target) in (list(source), complete):
+        return []
+    differences = [f'only the source has "{rule}"' for rule in source if rule not in target]
+    differences += [f'only the target has "{rule}"' for rule in target if rule not in complete]
+    return differences or ["their order differs, or the target has only a part of the source's postgres.hba"]
+
+
 def check_authentication(
     server: ServerFacts, target_hba: Sequence[str], target_parameters: Mapping[str, object]
 ) -> Iterator[Refusal]:

@@ -16,6 +16,7 @@ from holdfast.api.cluster_move import read_move
 from holdfast.change.upgrade import cutover, fence
 from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.types import UpgradePlan
+from holdfast.cluster.ops.cluster_config import change_config, read_config
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.lab.drill.adoption.hosts import wait_for
 from holdfast.lab.drill.cdc.scenario import wait_for_primary
@@ -120,6 +121,14 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
             dsn = await side.direct_dsn(await wait_for_primary(side))
             trigger = "SELECT 1 FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions'"
             await wait_for(partial(fetch, dsn, trigger), "the agent to install its event trigger")
+
+        rule = "host all intruder all reject"
+        for side in (target, cluster):
+            base = await read_config(side)
+            await change_config(side, base, base.config.parameters, [*base.config.hba, rule])
+            if side is target:
+                assert f'only the target has "{rule}"' in await run(cluster, "rollback", "--dry-run", status=1)
+        await run(cluster, "rollback", "--dry-run")
 
         source_dsn = await cluster.direct_dsn(await wait_for_primary(cluster))
         await fetch(source_dsn, "ALTER ROLE heir SUPERUSER; GRANT CREATE ON TABLESPACE pg_default TO heir")

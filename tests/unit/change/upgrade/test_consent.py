@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast.change.upgrade import cutover, fence, operations, replication
+from holdfast.change.upgrade import cutover, fence, operations, preflight, replication, rules
 from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.cutover import CutoverOptions
 from holdfast.change.upgrade.objects import get_slot_name
@@ -25,7 +25,14 @@ from holdfast.lab.memory_dcs import MemoryDcs
 
 OWN_SLOT = SlotStatus(get_slot_name("app"), "app", "pgoutput", "streaming", None, Lsn(0), 0, 0, (), {})
 FEED = replace(OWN_SLOT, name="feed")
-OPTIONS = {"difference": "lose_changes", "slot": "lose_slots", "session": "force", "copy": "force", "path": "force"}
+OPTIONS = {
+    "difference": "lose_changes",
+    "hba": "lose_changes",
+    "slot": "lose_slots",
+    "session": "force",
+    "copy": "force",
+    "path": "force",
+}
 """The option that accepts each problem."""
 
 
@@ -61,6 +68,8 @@ class Clusters:
         self.inactive.read_changed_definitions.return_value = {}
         monkeypatch.setattr(replication, "open_primary", lambda *_: nullcontext(self.inactive))
         self.sessions: list[str] = []
+        self.hba_differences: list[str] = []
+        monkeypatch.setattr(preflight, "compare_hba", AsyncMock(return_value=self.hba_differences))
         monkeypatch.setattr(replication, "open_link", lambda *_: nullcontext(self.link))
         monkeypatch.setattr(cutover, "find_unready_proxies", AsyncMock(return_value=[]))
         monkeypatch.setattr(cutover, "list_pinned_sessions", AsyncMock(return_value=self.sessions))
@@ -74,6 +83,8 @@ class Clusters:
     def add(self, problem: str) -> None:
         if problem == "difference":
             self.link.publisher.read_definitions.return_value = {"large objects in database app": "1"}
+        elif problem == "hba":
+            self.hba_differences.append("their order differs")
         elif problem == "slot":
             set_slots(self.old, OWN_SLOT, FEED)
         elif problem == "session":
@@ -254,6 +265,29 @@ async def test_definitions_are_lost_only_if_the_active_cluster_lacks_their_chang
     }
     with pytest.raises(HoldfastError, match=r"replicated: database created; role altered; role dropped\. "):
         await replication.require_no_own_changes(clusters.upgrade, clusters.source)
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "expected"),
+    [
+        ("ab", "ab", None),
+        ("ab", "abmn", None),
+        ("a", "abmn", 'only the target has "b"'),
+        ("abc", "abmn", 'only the source has "c"'),
+        ("ab", "ba", "their order"),
+        ("abc", "abmnc", "their order"),
+        ("ab", "abm", "only a part"),
+    ],
+)
+def test_target_needs_the_hba_rules_of_the_source_in_their_order(
+    source: str, target: str, expected: str | None
+) -> None:
+    differences = rules.compare_hba(tuple(source), tuple(target), ("m", "n"))
+    if expected is None:
+        assert differences == []
+    else:
+        (difference,) = differences
+        assert expected in difference
 
 
 async def test_slow_scan_of_large_objects_is_refused_before_the_hold(clusters: Clusters) -> None:
