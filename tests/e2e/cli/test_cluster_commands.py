@@ -610,7 +610,8 @@ def test_crashing_node_is_reported_while_others_serve(running: Running) -> None:
     settings = running.cluster.layout.data_dir(broken) / "postgresql.conf"
     original = settings.read_text()
     settings.write_text(f"{original}\nno_such_setting = on\n")
-    fragments = f"{broken}: keeps exiting (exit status 2): ", "no_such_setting", "; see "
+    log = running.cluster.layout.agent_log(broken)
+    fragments = f"{broken}: keeps exiting (exit status 2): ", "no_such_setting", str(log)
     try:
         assert_refused(holdfast("up", "--dir", running.root), "the cluster is running without ", *fragments)
         running.write("without one node")

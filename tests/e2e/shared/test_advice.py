@@ -81,4 +81,5 @@ async def test_advise_lists_the_index_for_a_repeatedly_canceled_statement(cluste
         finally:
             await send_request(cluster, "/policy", {"classes": {"background": None}})
     (advice,) = [item for item in await advise(cluster) if item.code == Check.MISSING_INDEX and item.commands]
-    assert (advice.subject, advice.commands[0][:25]) == ("public.sold (i)", "holdfast check index migration ")
+    assert advice.subject == "public.sold (i)"
+    assert advice.commands[0].startswith("holdfast check index migration ")
