@@ -17,8 +17,8 @@ class EtcdMembers:
 
     def __init__(self, settings: DcsSettings, endpoints: tuple[str, ...] = ()) -> None:
         """``endpoints`` replace those in ``settings``."""
-        settings = settings.model_copy(update={"endpoints": endpoints or settings.endpoints})
-        self._gateway = EtcdGateway(settings, Timeouts())
+        self._settings = settings.model_copy(update={"endpoints": endpoints or settings.endpoints})
+        self._gateway = EtcdGateway(self._settings, Timeouts())
 
     async def read_status(self) -> EtcdRaftStatus:
         """Return the status of the endpoint that responds first."""
@@ -55,7 +55,16 @@ class EtcdMembers:
         await self._change("cluster/member/add", {"peerURLs": [peer_url]})
 
     async def promote(self, member: EtcdMember) -> None:
-        await self._change("cluster/member/promote", {"ID": member.id})
+        """Make a learner a voting member.
+
+        The request goes to the leader, because a follower forwards it without the credentials (etcd issue 20757).
+        """
+        leader_id = (await self.read_status()).leader_id
+        urls = next((other.client_urls for other in await self.list() if other.id == leader_id), ())
+        if not urls:
+            raise DcsUnavailableError("etcd has no leader")
+        async with aclosing(EtcdMembers(self._settings, urls)) as leader:
+            await leader._change("cluster/member/promote", {"ID": member.id})
 
     async def remove(self, member: EtcdMember) -> None:
         await self._change("cluster/member/remove", {"ID": member.id})

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
+from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,10 +22,13 @@ from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.etcd_gateway import EtcdGateway, GatewayStream
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.interface import WatchResync
+from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
 from holdfast.ha.dcs_members import rank_leaders
 from holdfast.lab.drill.hosts.probes import wait_until
+from tests.integration.dcs.test_access import enable_auth
 from tests.integration.dcs.test_etcd import MakeClient, Watching
 from tests.support.dcs.harness import EtcdProcess
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.live
 
@@ -57,6 +63,42 @@ async def test_primary_gives_the_leadership_to_a_running_member(three_members: l
             return await is_leader(three_members[3 - leaders[0]])
 
         assert await wait_until(has_moved, TIMEOUT_S)
+
+
+@pytest.mark.extended
+async def test_learner_is_promoted_by_a_client_that_knows_only_a_follower(
+    three_members: list[EtcdProcess], installation: EtcdInstallation, tmp_path: Path
+) -> None:
+    peer_url = f"http://127.0.0.1:{free_port()}"
+    follower, *_ = [member for member in three_members if not await is_leader(member)]
+    await enable_auth(follower)
+    password_file = tmp_path / "password"
+    password_file.write_text("secret of root")
+    password_file.chmod(0o600)
+    settings = DcsSettings(endpoints=(follower.url,), user="root", password_file=password_file)
+    async with aclosing(EtcdMembers(settings)) as client:
+
+        async def succeeds(change: Callable[[], Awaitable[None]]) -> bool:
+            with suppress(DcsUnavailableError):
+                await change()
+                return True
+            return False
+
+        peers = [f"{member.name}={member.peer_urls[0]}" for member in await client.list()]
+        assert await wait_until(lambda: succeeds(partial(client.add_learner, peer_url)), TIMEOUT_S)
+        arguments = (
+            "--name=learner",
+            f"--listen-peer-urls={peer_url}",
+            f"--initial-advertise-peer-urls={peer_url}",
+            f"--initial-cluster={','.join(peers)},learner={peer_url}",
+            "--initial-cluster-state=existing",
+        )
+        process = EtcdProcess(installation, tmp_path, extra=arguments)
+        three_members.append(process)  # the fixture stops it
+        process.spawn()
+        (learner,) = [member for member in await client.list() if member.is_learner]
+        assert await wait_until(lambda: succeeds(partial(client.promote, learner)), TIMEOUT_S)
+        assert not any(member.is_learner for member in await client.list())
 
 
 async def test_read_does_not_wait_for_a_frozen_member_after_an_election(
