@@ -17,6 +17,7 @@ from holdfast.agent.membership import delete_node_records
 from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentState, PersistentStateStore
+from holdfast.agent.proxy_tracker import find_last_contact_ms
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.capture import CaptureTrigger
 from holdfast.core.model.cluster_state import (
@@ -363,7 +364,7 @@ class ActionExecutor(Coordinator):
         replayed_lsn = o.server.replay_lsn or position.lsn
         last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
         receive_age_ms = 0 if last_receive_ms is None else max(0, monotonic_ms() - last_receive_ms)
-        self._last_contact_ms = monotonic_ms() - receive_age_ms
+        self._last_contact_ms = find_last_contact_ms(o, monotonic_ms() - receive_age_ms)
         ready_slots = await self.count_ready_slots() if self.count_ready_slots else 0
         participant = ElectionParticipant(
             o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified, ready_slots

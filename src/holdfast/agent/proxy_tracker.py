@@ -5,6 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from holdfast.core.model.topology import ProxyRecord
+from holdfast.ha.observation import Observation
+
+
+def find_last_contact_ms(o: Observation, last_receive_ms: int) -> int:
+    """Return a monotonic time at which the former primary's host still worked, as far as that is known.
+
+    ``last_receive_ms`` is only an upper bound. After a slow detection, it can be long after the loss of a proxy.
+    """
+    former = None if o.cluster_state is None else o.cluster_state.committed.leader
+    peer = None if former is None else o.peers.get(former.node)
+    if peer is None or peer.seen_primary_ms is None:
+        return last_receive_ms
+    return min(last_receive_ms, peer.seen_primary_ms)
 
 
 class ProxyTracker:

@@ -20,6 +20,7 @@ from holdfast.agent.observation_builder import Observer
 from holdfast.agent.peers import PeerMonitor
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateFile
 from holdfast.agent.probes import HttpPeerClient
+from holdfast.agent.proxy_tracker import find_last_contact_ms
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import (
     ApiSettings,
@@ -41,6 +42,7 @@ from holdfast.dcs.hlc import sort_causally
 from holdfast.dcs.interface import DcsEntry, KeyPut, WatchEvent, WatchResync
 from holdfast.ha import actions as a
 from holdfast.ha.candidate_selection import ChoiceReason
+from holdfast.ha.observation import PeerState
 from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from holdfast.postgres.server import Server
 from holdfast.system.disk import DiskExecutor
@@ -161,6 +163,13 @@ def settings(tmp_path: Path) -> NodeSettings:
         api=ApiSettings(port=6, token_file=secret),
         dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
     )
+
+
+@pytest.mark.parametrize(("seen_primary_ms", "expected_ms"), [(1000, 1000), (8000, 7000), (None, 7000)])
+def test_proxies_count_as_lost_since_the_primary_was_last_seen(seen_primary_ms: int | None, expected_ms: int) -> None:
+    peers = {"n1": PeerState(seen_primary_ms=seen_primary_ms), "n3": PeerState(seen_primary_ms=10)}
+    o = observation(cluster_state=make_state().open_epoch(), peers=peers)
+    assert find_last_contact_ms(o, last_receive_ms=7000) == expected_ms
 
 
 async def test_swap_fails_if_state_changed_since_decision(
