@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import venv
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -124,7 +125,10 @@ def install_ssh(bed: Bed) -> None:
 
 def _build_wheels(directory: Path) -> None:
     """Build Holdfast's wheel, uncompiled because PATH has no compiler, and download its locked dependencies."""
-    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
-    for requirements in (["-r", str(ROOT / "requirements.lock")], [f"pyrage=={version('pyrage')}"]):
-        subprocess.run([*pip, "download", "--no-deps", *requirements, "-d", directory], check=True)
-    subprocess.run([*pip, "wheel", "--no-deps", ROOT, "-w", directory], env={**os.environ, "PATH": "/none"}, check=True)
+    with tempfile.TemporaryDirectory() as environment:
+        venv.create(environment, symlinks=True, with_pip=True)  # the tests' environment has no pip if uv created it
+        pip = [f"{environment}/bin/pip", "--quiet", "--disable-pip-version-check"]
+        for requirements in (["-r", str(ROOT / "requirements.lock")], [f"pyrage=={version('pyrage')}"]):
+            subprocess.run([*pip, "download", "--no-deps", *requirements, "-d", directory], check=True)
+        without_compiler = {**os.environ, "PATH": "/none"}
+        subprocess.run([*pip, "wheel", "--no-deps", ROOT, "-w", directory], env=without_compiler, check=True)
