@@ -10,8 +10,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import venv
 import time
+import venv
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
