@@ -50,6 +50,7 @@ def check_incident_report(result: dict[str, Any], scratch: Path) -> None:
 
 
 @pytest.mark.live
+@pytest.mark.exclusive
 def test_host_loss_drill_loses_nothing_and_cleans_up(tmp_path: Path) -> None:
     result_file = tmp_path / "found.json"
     drill = start(tmp_path, "host-loss", "--seed", "3", "--output", str(result_file))
@@ -79,6 +80,7 @@ def test_host_loss_drill_loses_nothing_and_cleans_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.live
+@pytest.mark.exclusive
 def test_asynchronous_crash_drill_reports_and_restores_lost_rows(tmp_path: Path) -> None:
     result_file = tmp_path / "found.json"
     drill = start(tmp_path, "asynchronous-crash", "--seed", "4", "--output", str(result_file))
@@ -98,6 +100,7 @@ def test_asynchronous_crash_drill_reports_and_restores_lost_rows(tmp_path: Path)
 
 
 @pytest.mark.live
+@pytest.mark.exclusive
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "name",
@@ -121,6 +124,7 @@ def test_operational_drill_passes(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.live
+@pytest.mark.exclusive
 @pytest.mark.timeout(900)
 def test_majority_loss_drill_passes(tmp_path: Path) -> None:
     drill = start(tmp_path, "majority-loss")
