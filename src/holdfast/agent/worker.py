@@ -95,6 +95,8 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.read_large_object_versions,
         ReplicatedDatabases.record_large_object_versions,
         ReplicatedDatabases.list_changed_large_objects,
+        ReplicatedDatabases.record_shared_definitions,
+        ReplicatedDatabases.read_changed_definitions,
         ReplicatedDatabases.stop_at_next_marker,
         ReplicatedDatabases.take_publisher_snapshot,
         ReplicatedDatabases.take_subscriber_snapshot,
