@@ -91,7 +91,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.write_sequences,
         ReplicatedDatabases.skip_to,
         ReplicatedDatabases.read_definitions,
-        ReplicatedDatabases.list_unprepared_tables,
+        ReplicatedDatabases.list_unreplicated,
         ReplicatedDatabases.read_large_object_versions,
         ReplicatedDatabases.record_large_object_versions,
         ReplicatedDatabases.list_changed_large_objects,

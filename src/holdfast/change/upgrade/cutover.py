@@ -244,8 +244,8 @@ class _Switch:
         if differences := await preflight.compare_hba(self._upgrade.source, self._upgrade.target):
             raise HoldfastError(
                 f"the HBA rules of the clusters differ: {format_names(differences)}. They are copied only once. Make "
-                "them equal with `holdfast config set --hba` and `holdfast config unset --hba`, or accept those of "
-                f"{self._new.name} with --lose-changes"
+                "them equal with `holdfast config set --hba` and `holdfast config unset --hba`, or in agent.toml, or "
+                f"accept those of {self._new.name} with --lose-changes"
             )
 
     async def _check_large_objects(self, link: Link) -> None:

@@ -268,6 +268,17 @@ SELECT 'large objects', ROW((SELECT sum(hashtextextended(ROW(oid, lomowner::regr
        FROM pg_largeobject_metadata), sum(hashtextextended(ROW(loid, pageno, data)::text, 0)))::text FROM pg_largeobject
 """
 """The same for the objects of one database, which a superuser can change in spite of the event triggers."""
+TEMPLATE_DEFINITIONS: Final = f"""
+{DEFINITIONS}
+UNION ALL
+SELECT format('extension %I', extname), '' FROM pg_extension
+UNION ALL
+SELECT pg_describe_object(classid, objid, 0), '' FROM pg_depend d JOIN pg_namespace n ON n.oid = refobjid
+ WHERE refclassid = 'pg_namespace'::regclass AND classid NOT IN ('pg_class'::regclass, 'pg_extension'::regclass)
+   AND nspname !~ '^(pg_|(information_schema|holdfast)$)'
+   AND NOT EXISTS (SELECT FROM pg_depend e WHERE (e.classid, e.objid, e.deptype) = (d.classid, d.objid, 'e'))
+"""
+"""The same for a template database, in which no event trigger rejects DDL. Other objects are compared by name."""
 LARGE_OBJECT_VERSIONS: Final = """
 SELECT ROW(count(*), sum(xmin::text::bigint))::text
   FROM (SELECT xmin FROM pg_largeobject UNION ALL SELECT xmin FROM pg_largeobject_metadata) AS versions

@@ -83,11 +83,13 @@ async def compare_hba(source: ClusterClient, target: ClusterClient) -> list[str]
     """See `rules.compare_hba`."""
     source_hba = (await read_config(source)).config.hba
     target_hba = (await read_config(target)).config.hba
-    if source_hba == target_hba:
-        return []
-    async with open_primary(source) as (_, worker):
+    return rules.compare_hba(source_hba, target_hba, await _read_node_hba(source), await _read_node_hba(target))
+
+
+async def _read_node_hba(cluster: ClusterClient) -> tuple[str, ...]:
+    async with open_primary(cluster) as (_, worker):
         server = await (await worker.open(CopySource, "postgres")).read_server()
-    return rules.compare_hba(source_hba, target_hba, rules.list_node_hba(server))
+    return rules.list_node_hba(server)
 
 
 async def check_source(

@@ -48,6 +48,7 @@ _EXACT_FORMATS: Final = ("extra_float_digits = 3", "datestyle = ISO", "intervals
 """Rows are sent as text. A subscriber requests these formats itself only from PostgreSQL 15 on."""
 _SEQUENCES_PER_STATEMENT: Final = 200
 """Each takes a lock, and the lock table is limited."""
+_BEGIN_SNAPSHOT: Final = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 _WRITE_MARKER: Final = f"UPDATE {NAME}.marker SET number = number + 1 RETURNING number"
 _READ_MARKER: Final = f"SELECT number FROM {NAME}.marker"
 _DIGEST: Final = "ARRAY[count(*), sum(hashtextextended(ROW(t.*)::text, 0))]::text[]"
@@ -65,6 +66,11 @@ _ALL_DATABASES: Final = (
     "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> 'template1'"
 )
 """A connection limit of -2 marks a database whose DROP was interrupted."""
+_OTHER_DATABASES: Final = (
+    "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> ALL (%s) "
+    "AND (datistemplate OR datname = 'template1') = %s ORDER BY 1"
+)
+"""The databases outside a list that are templates, or those that are not."""
 _RUN_AS_OWNER: Final = """
 SELECT ', run_as_owner' FROM pg_class JOIN pg_roles r ON r.oid = relowner
  WHERE relrowsecurity AND relforcerowsecurity AND relpersistence = 'p' AND NOT (rolsuper OR rolbypassrls)
@@ -172,6 +178,24 @@ class _Session:
         names = ", ".join(name for (name,) in await self.fetch(query, relation)) or "a prepared or a past transaction"
         subject = "writes are in progress" if relation == f"{NAME}.marker" else f"table {relation} is in use"
         return PostgresError(f"database {self.database}: {subject} by {names}. End long transactions and try again")
+
+
+async def _digest_tables(session: _Session, snapshot: _Session, only: list[str] | None) -> dict[str, tuple[int, str]]:
+    """Hash the tables in the read-only transaction of ``snapshot``, with functions that ``session`` creates."""
+    reader = OwnerReader(await session.connect())
+    digests = {}
+    await snapshot.fetch("SAVEPOINT unlocked")
+    try:
+        for table, oid, schema, name in await snapshot.fetch(objects.TABLES):
+            if only is None or table in only:
+                call = await reader.bind(oid, (schema, name), f"SELECT {_DIGEST} FROM ONLY {table} t")
+                count, total = await snapshot.fetch_value(call)
+                await snapshot.fetch("ROLLBACK TO unlocked")  # also undoes any SET by the owner's code
+                digests[table] = int(count), str(total)
+    except psycopg.Error as error:
+        raise PostgresError(f"database {session.database}: {format_error(error)}") from error
+    await session.fetch("DISCARD TEMP")
+    return digests
 
 
 class ReplicatedDatabases:
@@ -419,7 +443,23 @@ class ReplicatedDatabases:
             rows += await self._shared.fetch(objects.PARAMETER_PRIVILEGES)
         for database, session in () if is_shared_only else self._sessions.items():
             rows += ((f"{name} in database {database}", v) for name, v in await session.fetch(objects.DEFINITIONS))
+        templates = [] if is_shared_only else await self._shared.fetch(_OTHER_DATABASES, list(self._sessions), True)
+        for (database,) in templates:
+            rows += ((f"{name} in database {database}", v) for name, v in await self._read_template(database))
         return {name: hashlib.sha256(value.encode()).hexdigest()[:16] for name, value in rows}
+
+    async def _read_template(self, database: str) -> Rows:
+        """Describe the objects and rows of a template database, which was copied but is not replicated."""
+        session = _Session(self._dsn, database)
+        snapshot = _Session(self._dsn, database)
+        try:
+            rows = await session.fetch(objects.TEMPLATE_DEFINITIONS)
+            await snapshot.fetch(_BEGIN_SNAPSHOT)
+            digests = await _digest_tables(session, snapshot, None)
+        finally:  # these connections would block CREATE DATABASE
+            await session.close()
+            await snapshot.close()
+        return rows + [(f"rows of {table}", repr(digest)) for table, digest in digests.items()]
 
     async def record_shared_definitions(self) -> None:
         """Store the hashes of the roles, databases and tablespaces with which the clients leave this cluster."""
@@ -452,9 +492,12 @@ class ReplicatedDatabases:
         changed = await self._for_each(lambda session: session.fetch_value(query))
         return [database for database, is_changed in changed.items() if is_changed]
 
-    async def list_unprepared_tables(self) -> list[str]:
+    async def list_unreplicated(self) -> list[str]:
+        """Describe the tables and databases that were created after the replication began, except templates."""
         found = await self._for_each(lambda session: session.fetch(objects.UNPREPARED_TABLES))
-        return [f"{row[0]} in database {database}" for database, rows in found.items() for row in rows]
+        tables = [f"table {row[0]} in database {database}" for database, rows in found.items() for row in rows]
+        databases = await self._shared.fetch(_OTHER_DATABASES, list(self._sessions), False)
+        return [*tables, *(f"database {name}" for (name,) in databases)]
 
     async def stop_at_next_marker(self, database: str) -> None:
         """Make the subscription wait before its next marker, until `take_subscriber_snapshot`."""
@@ -485,26 +528,12 @@ class ReplicatedDatabases:
         return is_waiting and applied == marker - 1
 
     async def _take_snapshot(self, database: str) -> int:
-        begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
-        return int(await self._snapshots[database].fetch_value(f"{begin}; {_READ_MARKER}"))
+        return int(await self._snapshots[database].fetch_value(f"{_BEGIN_SNAPSHOT}; {_READ_MARKER}"))
 
     async def digest_tables(self, database: str, only: list[str] | None) -> dict[str, tuple[int, str]]:
         """Return the row count and an order-independent hash of the tables in the snapshot, and release it."""
-        session = self._snapshots[database]
-        reader = OwnerReader(await self._sessions[database].connect())  # the snapshot's transaction is read-only
-        digests = {}
-        await session.fetch("SAVEPOINT unlocked")
-        try:
-            for table, oid, schema, name in await session.fetch(objects.TABLES):
-                if only is None or table in only:
-                    call = await reader.bind(oid, (schema, name), f"SELECT {_DIGEST} FROM ONLY {table} t")
-                    count, total = await session.fetch_value(call)
-                    await session.fetch("ROLLBACK TO unlocked")  # also undoes any SET by the owner's code
-                    digests[table] = int(count), str(total)
-        except psycopg.Error as error:
-            raise PostgresError(f"database {database}: {format_error(error)}") from error
-        await self._sessions[database].fetch("DISCARD TEMP")
-        await session.close()
+        digests = await _digest_tables(self._sessions[database], self._snapshots[database], only)
+        await self._snapshots[database].close()
         return digests
 
     async def remove(self, keeps_fence: bool) -> None:

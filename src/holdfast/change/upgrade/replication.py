@@ -229,8 +229,8 @@ async def compare_definitions(link: Link, *, is_shared_only: bool = False) -> li
     """Describe the objects that replication does not cover and that differ between the clusters."""
     first, second = await gather_all(s.read_definitions(is_shared_only) for s in (link.publisher, link.subscriber))
     differences = sorted({name for name, _ in first.items() ^ second.items()})
-    tables = [] if is_shared_only else await link.publisher.list_unprepared_tables()
-    return [*differences, *(f"table {table}, which is not replicated" for table in tables)]
+    unreplicated = [] if is_shared_only else await link.publisher.list_unreplicated()
+    return [*differences, *(f"{name}, which is not replicated" for name in unreplicated)]
 
 
 async def compare_rows(upgrade: Upgrade) -> None:

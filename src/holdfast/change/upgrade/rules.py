@@ -142,15 +142,26 @@ def list_node_hba(server: ServerFacts) -> tuple[str, ...]:
 
 def has_same_node_hba(server: ServerFacts, target_hba: Sequence[str]) -> bool:
     """Return whether ``postgres.hba`` is the same on both sides, apart from comments and white space."""
-    source = split_records("\n".join(list_node_hba(server)))
-    return list(source.values()) == list(split_records("\n".join(target_hba)).values())
+    return _parse_hba(list_node_hba(server)) == _parse_hba(target_hba)
 
 
-def compare_hba(source: Sequence[str], target: Sequence[str], node_hba: Sequence[str]) -> list[str]:
-    """Describe how the cluster-wide HBA rules differ. The target's may end with ``node_hba``, those of the source."""
-    complete = [*source, *node_hba]
-    if list(target) in (list(source), complete):
+def _parse_hba(lines: Sequence[str]) -> list[object]:
+    return list(split_records("\n".join(lines)).values())
+
+
+def compare_hba(
+    source: Sequence[str], target: Sequence[str], source_node: Sequence[str], target_node: Sequence[str]
+) -> list[str]:
+    """Describe how the HBA rules differ, given the cluster-wide ones and each primary's ``postgres.hba``.
+
+    The target must have the source's ``postgres.hba`` as its own, or at the end of its cluster-wide rules.
+    """
+    complete = [*source, *source_node]
+    if list(target) == complete:
         return []
+    if list(target) == list(source):
+        is_same = _parse_hba(source_node) == _parse_hba(target_node)
+        return [] if is_same else ["postgres.hba differs between the primaries"]
     differences = [f'only the source has "{rule}"' for rule in source if rule not in target]
     differences += [f'only the target has "{rule}"' for rule in target if rule not in complete]
     return differences or ["their order differs, or the target has only a part of the source's postgres.hba"]

@@ -219,6 +219,27 @@ async def test_comparison_reports_each_privilege_that_only_one_cluster_has(lab: 
     assert found == expected
 
 
+async def test_databases_that_are_not_replicated_are_compared_or_reported(lab: Lab, stack: AsyncExitStack) -> None:
+    link = Link(*await asyncio.gather(start(lab, "a", stack), start(lab, "b", stack)))
+    await connect_both(lab, link)
+
+    async def change_template(name: str, statement: str) -> None:
+        async with await lab.connect(name, dbname="template1") as session:
+            await session.execute(statement.encode())
+
+    for statement, differences in {
+        "CREATE TABLE seed (n int)": ["relation public.seed", "rows of public.seed"],
+        "INSERT INTO seed VALUES (1)": ["rows of public.seed"],
+        "CREATE FUNCTION one() RETURNS int RETURN 1": ["function public.one()"],
+    }.items():
+        await change_template("a", statement)
+        assert await compare_definitions(link) == [f"{name} in database template1" for name in differences]
+        await change_template("b", statement)
+    for name in "ab":
+        await lab.execute(name, "CREATE DATABASE later")
+    assert await compare_definitions(link) == ["database later, which is not replicated"]
+
+
 async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, stack: AsyncExitStack) -> None:
     source = await start(lab, "a", stack)
     seen = [await source.read_large_object_versions()]

@@ -59,7 +59,7 @@ class Clusters:
         self.upgrade = Upgrade(UpgradePlan("", 15, 18, ("app",), ""), self.source, self.target, print)
         self.link = SimpleNamespace(publisher=AsyncMock(), subscriber=AsyncMock())
         self.link.publisher.find_untrusted_code.return_value = []
-        self.link.publisher.list_unprepared_tables.return_value = []
+        self.link.publisher.list_unreplicated.return_value = []
         self.link.publisher.read_definitions.return_value = {}
         self.link.subscriber.read_definitions.return_value = {}
         self.link.publisher.read_large_object_versions.return_value = {}
@@ -282,12 +282,21 @@ async def test_definitions_are_lost_only_if_the_active_cluster_lacks_their_chang
 def test_target_needs_the_hba_rules_of_the_source_in_their_order(
     source: str, target: str, expected: str | None
 ) -> None:
-    differences = rules.compare_hba(tuple(source), tuple(target), ("m", "n"))
+    differences = rules.compare_hba(tuple(source), tuple(target), ("m", "n"), ("m", "n"))
     if expected is None:
         assert differences == []
     else:
         (difference,) = differences
         assert expected in difference
+
+
+def test_target_needs_the_node_hba_of_the_source_in_one_of_two_places() -> None:
+    wide = "host all all all scram-sha-256"
+    narrow = "host all all 10.0.0.0/8 scram-sha-256"
+    assert rules.compare_hba([], [], [narrow], [wide]) == ["postgres.hba differs between the primaries"]
+    assert rules.compare_hba([], [], [narrow], [narrow.replace(" ", "  ")]) == []
+    assert rules.compare_hba([], [narrow], [narrow], []) == []
+    assert rules.compare_hba([], [wide], [narrow], []) == [f'only the target has "{wide}"']
 
 
 async def test_slow_scan_of_large_objects_is_refused_before_the_hold(clusters: Clusters) -> None:
