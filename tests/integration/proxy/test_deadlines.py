@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Any
 
 import psycopg
@@ -120,6 +121,9 @@ async def test_timeout_applies_to_read_routed_to_standby(pair: Pair) -> None:
     async with await pair.cluster.connect(application_name="reports", options=AUTO) as session:
         await wait_for_standby_read(pair, session)
         await limit(pair, statement_timeout_ms=2000)
+        catalog = pair.proxy.endpoints[EndpointKind.WRITE].databases.get_catalog("app", "standby n2")
+        catalog.due_s = math.inf  # a catalog check would time out first, and send the read to the primary
+        catalog.budget_available_s = math.inf
         readers = "select pid from pg_stat_activity where application_name = 'reports'"
 
         async def read_for_ever() -> None:
