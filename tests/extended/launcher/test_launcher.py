@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ast
+import importlib.util
 import json
 import shutil
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -18,17 +20,16 @@ from tests.support.launcher.fixtures import REPOSITORY, Clone
 def skip_without(installer: str) -> None:
     if installer == "uv" and not shutil.which("uv"):
         pytest.skip("uv is not on PATH")
-    module = {"venv": "ensurepip", "pip": "pip"}.get(installer)
-    if (
-        module
-        and subprocess.run([sys.executable, "-c", f"import {module}"], capture_output=True, check=False).returncode
-    ):
-        pytest.skip(f"this Python has no {module}")
+    if installer != "uv" and importlib.util.find_spec("ensurepip") is None:
+        pytest.skip("this Python has no ensurepip")
 
 
 @pytest.mark.parametrize("installer", ["uv", "venv", "pip"])
-def test_each_installer_creates_environment_once(clone: Clone, installer: str) -> None:
+def test_each_installer_creates_environment_once(clone: Clone, installer: str, tmp_path: Path) -> None:
     skip_without(installer)
+    if installer == "pip":  # the tests' environment has no pip if uv created it
+        venv.create(tmp_path / "external", symlinks=True, with_pip=True)
+        (clone.machine.bin / "pip3").symlink_to(tmp_path / "external/bin/pip3")
     first = clone.run("demo", "--seed", "7", HOLDFAST_INSTALLER=installer)
     assert first.invocation["argv"] == ["demo", "--seed", "7"]
     assert "creating the environment" in first.errors
