@@ -25,7 +25,6 @@ class PythonSuite(ClientSuite):
         return paths.cache / f"{self.name}-{self.version}-env" / "bin" / "python"
 
     def prepare(self, paths: SuitePaths) -> None:
-        self.fetch_source(paths)
         python = self.python(paths)
         ready = python.parent.parent / "ready"
         if not ready.exists():
@@ -33,6 +32,7 @@ class PythonSuite(ClientSuite):
             run([sys.executable, "-m", "venv", str(python.parent.parent)], paths.cache)
             run([str(python), "-m", "pip", "install", "--quiet", *self.packages], paths.cache)
             ready.touch()
+        self.fetch_source(paths)
 
     def run(self, paths: SuitePaths, server: SuiteTarget, arguments: list[str]) -> SuiteResults:
         directory = self.fetch_source(paths)
@@ -142,7 +142,8 @@ class Django(PythonSuite):
         directory = paths.cache / f"{self.name}-{self.version}"
         if not directory.exists():
             pip_args = ["--no-deps", "--no-binary", ":all:", f"Django=={self.version}"]
-            run([sys.executable, "-m", "pip", "download", "--quiet", *pip_args, "-d", str(paths.cache)], paths.cache)
+            pip = [str(self.python(paths)), "-m", "pip"]
+            run([*pip, "download", "--quiet", *pip_args, "-d", str(paths.cache)], paths.cache)
             shutil.unpack_archive(paths.cache / f"django-{self.version}.tar.gz", paths.cache, filter="data")
         return directory
 
