@@ -178,6 +178,7 @@ async def test_newest_event_is_found_behind_rewrites_rollbacks_and_newer_backups
     first = await source.back_up()
     await rescuer.run("CREATE TABLE old AS SELECT 1 AS n", "ALTER TABLE old RENAME TO u", "VACUUM FULL u")
     await rescuer.run("INSERT INTO u VALUES (2)", "TRUNCATE u; INSERT INTO u VALUES (3)", "VACUUM FULL pg_class")
+    await source.wait_until_after(first)
     time_ms = time.time() * 1000
     await rescuer.run("ALTER TABLE u ALTER n TYPE bigint", "INSERT INTO u VALUES (4)")
     await rescuer.run("BEGIN; SAVEPOINT s; DROP TABLE u; RELEASE s; CREATE TABLE u (n int); COMMIT")
@@ -322,7 +323,7 @@ async def test_tables_and_objects_that_cascaded_are_named(rescuer: Rescuer) -> N
     await create_fixture_database(dsn)
     async with await connect(dsn, {"search_path": "public"}, dbname=FIXTURE_DATABASE) as primary:
         await primary.execute("CREATE UNLOGGED TABLE notes (line int REFERENCES order_lines_low ON DELETE CASCADE)")
-        await source.back_up()
+        await source.wait_until_after(await source.back_up())
         time_ms = time.time() * 1000
         await primary.execute("TRUNCATE customers CASCADE; ALTER TABLE documents ALTER id TYPE bigint")
         await primary.execute("DROP TABLE orders CASCADE")

@@ -125,7 +125,7 @@ async def test_damage_before_the_newest_backup_is_found_and_avoided_by_a_restore
 async def test_each_kind_of_target_before_a_damaged_segment_is_restored(lab: Lab) -> None:
     source = await Source.start(lab)
     backup = await source.back_up()
-    await source.query(f"SELECT pg_sleep_until(to_timestamp({backup.finished_ms / 1000}))")  # it is rounded up
+    await source.wait_until_after(backup)
     xid = await source.insert(1)
     await source.query("SELECT pg_create_restore_point('before')")
     moment = await source.query("SELECT clock_timestamp()")

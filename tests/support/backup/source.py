@@ -71,6 +71,10 @@ class Source:
         await self.repository.add_backup(backup)
         return backup
 
+    async def wait_until_after(self, backup: BackupRecord) -> None:
+        """Wait until the recorded end of ``backup``, which is rounded up to a second, has passed."""
+        await self.query(f"SELECT pg_sleep_until(to_timestamp({backup.finished_ms / 1000}))")
+
     async def archive(self) -> None:
         now_ms, size = math.ceil(time.time() * 1000), self.segment_bytes
         last = parse_segment_number(await self.query("SELECT pg_walfile_name(pg_switch_wal() - 1)"), size)
