@@ -138,6 +138,8 @@ async def test_tokens_of_a_discarded_higher_epoch_are_resolved_without_waiting(p
         await reader.execute("set holdfast.wait_for = '5:0/1'")
         with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="not in the history"):
             await fetch(reader, PORT)
+        assert reader.closed
+    async with await pair.cluster.connect(read=True) as reader:
         await reader.execute("set holdfast.wait_for = '1:0/1'")
         assert await fetch(reader, PORT) == pair.n2.port
     tracker = pair.proxy.endpoints[EndpointKind.WRITE].commit_tracker
