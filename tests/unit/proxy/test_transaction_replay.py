@@ -268,6 +268,18 @@ async def test_cancel_request_while_held_ends_the_replay(requests: list[str], sq
         assert (harness.results, harness.sent_after_crash) == ({result: 1}, b"")
 
 
+@both_pool_modes
+async def test_block_is_failed_if_only_the_parse_of_its_begin_was_sent_before_a_failed_replay(pooling: str) -> None:
+    async with ReplayHarness(pooling) as harness:
+        harness.start(parsed(b"", b"begin"))
+        await harness.crash()
+        harness.cancel()
+        await harness.promote()
+        harness.start(executed(b"") + m.SYNC_MESSAGE)
+        await harness.settle()
+        assert harness.sink.written.endswith(m.ready_for_query(m.IN_FAILED_TRANSACTION))
+
+
 async def test_cancel_request_of_an_idle_client_is_ignored() -> None:
     async with ReplayHarness() as harness:
         await harness.run("begin", INSERT)

@@ -140,6 +140,8 @@ class Interruption:
     """The fatal error that the server has sent, if any."""
     loss: ConnectionLoss
     pending: tuple[PendingResponse, ...]
+    texts: dict[bytes, bytes]
+    """The statements' SQL by name, with that of unanswered Parse messages, which the session forgets for a replay."""
     portals: Portals
     batch: bytes
     was_idle_in_transaction: bool
@@ -270,6 +272,7 @@ def describe_loss(
         server_error,
         loss,
         pending=tuple(queue.pending()),
+        texts=dict(session.requests.texts),
         portals=dict(session.requests.portals),
         batch=session.attempt.sent or b"",
         was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,

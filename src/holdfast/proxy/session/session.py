@@ -1478,7 +1478,7 @@ class Session(FastPath):
             self._unreported_loss = None
         if loss.awaits_sync:
             report = build_loss_error(loss, interruption.reason, interruption.outcome)
-            self._rejected_batch = RejectedBatch(report, loss.status, self.requests.texts, interruption.portals)
+            self._rejected_batch = RejectedBatch(report, loss.status, interruption.texts, interruption.portals)
         if any(response.state is ResponseState.PARSE and response.name == b"" for response in interruption.pending):
             self.state.remove_prepared(b"")  # a later Bind must not run the previous text
         self.replace_prepared(self.state.prepared, self.state.shapes)
