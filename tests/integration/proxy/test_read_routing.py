@@ -355,6 +355,18 @@ async def test_lagging_standby_is_excluded_and_readmitted(pair: Pair) -> None:
         assert status["standbys"][0]["exclusions"] == 1
 
 
+async def test_lagging_standby_serves_the_read_only_port_while_the_primary_is_down(pair: Pair) -> None:
+    await pair.cluster.dcs.put(DcsKeys("main").policy, Policy(max_read_lag_ms=300).to_json())
+    async with await pair.cluster.connect(read=True) as reader:
+        assert await fetch(reader, SERVER_PORT) == pair.n2.port
+        await until(lambda: bool(pair.proxy.replicas._members) and get_replica(pair).lag_state.is_eligible)
+        await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
+        await asyncio.to_thread(pair.n1.query, "update ledger set balance = 9", "app")
+        await until(lambda: not get_replica(pair).lag_state.is_eligible)
+        await asyncio.to_thread(pair.n1.kill)
+        assert await fetch(reader, SERVER_PORT) == pair.n2.port
+
+
 @pytest.mark.parametrize("bytes_written", [10, 20_000])
 @pytest.mark.extended
 async def test_unflushed_wal_of_open_transaction_does_not_exclude_standby(pair: Pair, bytes_written: int) -> None:

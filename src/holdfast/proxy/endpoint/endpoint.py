@@ -141,7 +141,7 @@ class Endpoint:
     _ldap_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_DIRECTORY_LOGINS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
-    _full_standbys: set[str] = field(default_factory=set)
+    _full_nodes: set[str] = field(default_factory=set)
     _last_connect_error: str = ""
     _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
     _last_login_parameters: dict[str, str] | None = None
@@ -242,19 +242,20 @@ class Endpoint:
             return False
         is_paused = self.users.get_credentials({"user": server.user, "database": server.database}).is_paused
         primary = None if target.is_primary else self._get_primary()
-        can_use_primary = primary is not None and not is_paused(primary.node)
-        standbys = (standby for standby in self.routing.list_standbys() if standby.node not in self._full_standbys)
-        return can_use_primary or any(self._is_healthy(standby) and not is_paused(standby.node) for standby in standbys)
+        candidates = [standby for standby in self.routing.list_standbys() if self._is_healthy(standby)]
+        if primary is not None and self.breakers.is_closed(primary):
+            candidates.append(primary)
+        return any(other.node not in self._full_nodes and not is_paused(other.node) for other in candidates)
 
-    def _mark_standby_full(self, node: str) -> None:
+    def _mark_full(self, node: str) -> None:
         """Let sessions stay on their fallback server for a while. They would otherwise try to leave it endlessly."""
 
         def expire() -> None:
-            self._full_standbys.discard(node)
+            self._full_nodes.discard(node)
             self.replicas.on_change()
 
-        if node not in self._full_standbys:
-            self._full_standbys.add(node)
+        if node not in self._full_nodes:
+            self._full_nodes.add(node)
             asyncio.get_running_loop().call_later(ProxyTimeouts.reclaim_timeout_ms / 1000, expire)
 
     def _is_healthy(self, target: ServerTarget) -> bool:
@@ -650,7 +651,7 @@ class Endpoint:
                 limit_errors[parameters["user"]] = unavailable.report.text
                 if not target.is_primary:  # the caller does not see the error if another server accepts
                     self._request_release(unavailable, requester.pool)
-                    self._mark_standby_full(target.node)
+                self._mark_full(target.node)
                 raise
             limit_errors.pop(parameters["user"], None)
             return None
