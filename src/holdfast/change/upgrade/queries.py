@@ -492,12 +492,13 @@ class ReplicatedDatabases:
         changed = await self._for_each(lambda session: session.fetch_value(query))
         return [database for database, is_changed in changed.items() if is_changed]
 
-    async def list_unreplicated(self) -> list[str]:
-        """Describe the tables and databases that were created after the replication began, except templates."""
+    async def list_unprepared_tables(self) -> list[str]:
         found = await self._for_each(lambda session: session.fetch(objects.UNPREPARED_TABLES))
-        tables = [f"table {row[0]} in database {database}" for database, rows in found.items() for row in rows]
-        databases = await self._shared.fetch(_OTHER_DATABASES, list(self._sessions), False)
-        return [*tables, *(f"database {name}" for (name,) in databases)]
+        return [f"{row[0]} in database {database}" for database, rows in found.items() for row in rows]
+
+    async def list_unreplicated_databases(self) -> list[str]:
+        """Return the databases that were created after the replication began, except templates."""
+        return [name for (name,) in await self._shared.fetch(_OTHER_DATABASES, list(self._sessions), False)]
 
     async def stop_at_next_marker(self, database: str) -> None:
         """Make the subscription wait before its next marker, until `take_subscriber_snapshot`."""

@@ -229,7 +229,10 @@ async def compare_definitions(link: Link, *, is_shared_only: bool = False) -> li
     """Describe the objects that replication does not cover and that differ between the clusters."""
     first, second = await gather_all(s.read_definitions(is_shared_only) for s in (link.publisher, link.subscriber))
     differences = sorted({name for name, _ in first.items() ^ second.items()})
-    unreplicated = [] if is_shared_only else await link.publisher.list_unreplicated()
+    if is_shared_only:
+        return differences
+    unreplicated = [f"table {name}" for name in await link.publisher.list_unprepared_tables()]
+    unreplicated += [f"database {name}" for name in await link.publisher.list_unreplicated_databases()]
     return [*differences, *(f"{name}, which is not replicated" for name in unreplicated)]
 
 

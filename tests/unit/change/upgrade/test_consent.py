@@ -59,7 +59,8 @@ class Clusters:
         self.upgrade = Upgrade(UpgradePlan("", 15, 18, ("app",), ""), self.source, self.target, print)
         self.link = SimpleNamespace(publisher=AsyncMock(), subscriber=AsyncMock())
         self.link.publisher.find_untrusted_code.return_value = []
-        self.link.publisher.list_unreplicated.return_value = []
+        self.link.publisher.list_unprepared_tables.return_value = []
+        self.link.publisher.list_unreplicated_databases.return_value = []
         self.link.publisher.read_definitions.return_value = {}
         self.link.subscriber.read_definitions.return_value = {}
         self.link.publisher.read_large_object_versions.return_value = {}
