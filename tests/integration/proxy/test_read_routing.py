@@ -355,7 +355,8 @@ async def test_lagging_standby_is_excluded_and_readmitted(pair: Pair) -> None:
         assert status["standbys"][0]["exclusions"] == 1
 
 
-async def test_lagging_standby_serves_the_read_only_port_while_the_primary_is_down(pair: Pair) -> None:
+@pytest.mark.parametrize("state", ["down", "shutting down"])
+async def test_lagging_standby_serves_the_read_only_port_without_the_primary(pair: Pair, state: str) -> None:
     await pair.cluster.dcs.put(DcsKeys("main").policy, Policy(max_read_lag_ms=300).to_json())
     async with await pair.cluster.connect(read=True) as reader:
         assert await fetch(reader, SERVER_PORT) == pair.n2.port
@@ -363,8 +364,12 @@ async def test_lagging_standby_serves_the_read_only_port_while_the_primary_is_do
         await asyncio.to_thread(pair.n2.query, "select pg_wal_replay_pause()")
         await asyncio.to_thread(pair.n1.query, "update ledger set balance = 9", "app")
         await until(lambda: not get_replica(pair).lag_state.is_eligible)
-        await asyncio.to_thread(pair.n1.kill)
-        assert await fetch(reader, SERVER_PORT) == pair.n2.port
+        with pair.n1.session("app"):  # a smart shutdown waits for it, and rejects logins meanwhile
+            if state == "down":
+                await asyncio.to_thread(pair.n1.kill)
+            else:
+                await asyncio.to_thread(pair.n1.begin_smart_shutdown)
+            assert await asyncio.wait_for(fetch(reader, SERVER_PORT), 60) == pair.n2.port
 
 
 @pytest.mark.parametrize("bytes_written", [10, 20_000])

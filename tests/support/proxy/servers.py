@@ -132,6 +132,15 @@ class Server:
         self.query("checkpoint")
         self.query("checkpoint")
 
+    def begin_smart_shutdown(self) -> None:
+        """Make the server reject logins. It runs until its sessions have ended."""
+        assert self.process is not None
+        self.process.send_signal(signal.SIGTERM)
+        deadline = time.monotonic() + 60
+        while "stopping" not in (self.data / "postmaster.pid").read_text():
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+
     def stop(self) -> None:
         """Perform a fast shutdown."""
         assert self.process is not None

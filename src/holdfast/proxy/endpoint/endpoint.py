@@ -141,7 +141,7 @@ class Endpoint:
     _ldap_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_DIRECTORY_LOGINS_MAX))
     _login_timeouts: LoginTimeouts = field(init=False)
     _round_robin_index: int = 0
-    _full_nodes: set[str] = field(default_factory=set)
+    _unavailable_nodes: set[str] = field(default_factory=set)
     _last_connect_error: str = ""
     _login_errors: dict[tuple[str, str], str] = field(default_factory=dict)
     _last_login_parameters: dict[str, str] | None = None
@@ -245,17 +245,17 @@ class Endpoint:
         candidates = [standby for standby in self.routing.list_standbys() if self._is_healthy(standby)]
         if primary is not None and self.breakers.is_closed(primary):
             candidates.append(primary)
-        return any(other.node not in self._full_nodes and not is_paused(other.node) for other in candidates)
+        return any(other.node not in self._unavailable_nodes and not is_paused(other.node) for other in candidates)
 
-    def _mark_full(self, node: str) -> None:
+    def _mark_unavailable(self, node: str) -> None:
         """Let sessions stay on their fallback server for a while. They would otherwise try to leave it endlessly."""
 
         def expire() -> None:
-            self._full_nodes.discard(node)
+            self._unavailable_nodes.discard(node)
             self.replicas.on_change()
 
-        if node not in self._full_nodes:
-            self._full_nodes.add(node)
+        if self.kind is EndpointKind.READ and node not in self._unavailable_nodes:
+            self._unavailable_nodes.add(node)
             asyncio.get_running_loop().call_later(ProxyTimeouts.reclaim_timeout_ms / 1000, expire)
 
     def _is_healthy(self, target: ServerTarget) -> bool:
@@ -647,11 +647,11 @@ class Endpoint:
         except ServerUnavailableError as unavailable:
             self.report_outcome(target, unavailable.outcome)
             self._record_connect_failure(target, unavailable)
+            self._mark_unavailable(target.node)  # its circuit breaker stays closed if it has responded
             if isinstance(unavailable, ServerFullError):
                 limit_errors[parameters["user"]] = unavailable.report.text
                 if not target.is_primary:  # the caller does not see the error if another server accepts
                     self._request_release(unavailable, requester.pool)
-                self._mark_full(target.node)
                 raise
             limit_errors.pop(parameters["user"], None)
             return None
