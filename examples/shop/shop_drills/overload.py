@@ -61,11 +61,15 @@ async def _pool_recovery(trial: Trial) -> None:
     shop = trial.shop
     ended = asyncio.Event()
     commits_s: list[float] = []
+
+    async def are_pools_in_use() -> bool:
+        return bool(trial.acknowledged and commits_s)
+
     trial.start(_record_commits(trial, commits_s))
     orders = trial.load(lambda _: trial.checkout(timeout_s=30), 2 * trial.factor, 120, until=ended)
     views = trial.load(lambda number: _browse(trial, number), 2 * trial.factor, 120, until=ended)
     await asyncio.sleep(2)
-    trial.confirm(trial.acknowledged and commits_s, "the pools were in use before the faults")
+    await wait_for(are_pools_in_use, "the first checkout and commit")
     start_s = time.monotonic()
     await shop.primary(other_than=await shop.kill_primary())
     await asyncio.sleep(2)
