@@ -92,6 +92,7 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ReplicatedDatabases.skip_to,
         ReplicatedDatabases.read_definitions,
         ReplicatedDatabases.list_unprepared_tables,
+        ReplicatedDatabases.record_template_versions,
         ReplicatedDatabases.list_unreplicated_databases,
         ReplicatedDatabases.read_large_object_versions,
         ReplicatedDatabases.record_large_object_versions,

@@ -18,12 +18,12 @@ from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL
 
 log = structlog.get_logger(__name__)
 
-_NAME: Final = "holdfast_subscriptions"
-_FUNCTION: Final = f"pg_catalog.{_NAME}()"
+TRIGGER_NAME: Final = "holdfast_subscriptions"
+_FUNCTION: Final = f"pg_catalog.{TRIGGER_NAME}()"
 # pg_dump and pg_upgrade omit the members of plpgsql, but not the grants that default privileges would add to them.
 _INSTALL: Final = f"""
 DO $install$ BEGIN
-IF EXISTS (SELECT FROM pg_event_trigger WHERE evtname = '{_NAME}') THEN
+IF EXISTS (SELECT FROM pg_event_trigger WHERE evtname = '{TRIGGER_NAME}') THEN
     RETURN;
 END IF;
 CREATE FUNCTION {_FUNCTION} RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -35,11 +35,11 @@ END $$;
 UPDATE pg_proc SET proacl = NULL WHERE oid = to_regprocedure('{_FUNCTION}');
 DELETE FROM pg_shdepend USING pg_database d WHERE d.oid = dbid AND datname = current_database()
    AND classid = 'pg_proc'::regclass AND objid = to_regprocedure('{_FUNCTION}') AND deptype = 'a';
-CREATE EVENT TRIGGER {_NAME} ON ddl_command_end WHEN TAG IN ('CREATE SUBSCRIPTION', 'ALTER SUBSCRIPTION')
+CREATE EVENT TRIGGER {TRIGGER_NAME} ON ddl_command_end WHEN TAG IN ('CREATE SUBSCRIPTION', 'ALTER SUBSCRIPTION')
     EXECUTE FUNCTION {_FUNCTION};
-ALTER EVENT TRIGGER {_NAME} ENABLE ALWAYS;
+ALTER EVENT TRIGGER {TRIGGER_NAME} ENABLE ALWAYS;
 ALTER EXTENSION plpgsql ADD FUNCTION {_FUNCTION};
-ALTER EXTENSION plpgsql ADD EVENT TRIGGER {_NAME};
+ALTER EXTENSION plpgsql ADD EVENT TRIGGER {TRIGGER_NAME};
 END $install$
 """
 # A connection limit of -2 marks a database whose removal was interrupted.

@@ -217,24 +217,31 @@ class _Switch:
             raise _NotReadyError(format_names(problems))
         if refusals := await link.publisher.find_untrusted_code():  # it is about to become the subscriber
             raise _NotReadyError(format_names([str(refusal) for refusal in refusals]))
-        await self._compare_all_definitions(link)
         await self._check_hba()
+        await self._compare_all_definitions(link)
         await self._check_slots()
         if not self._options.force and (problems := await self._list_forcible_problems(link)):
             raise _NotReadyError(f"{'; '.join(problems)}. Correct that, or use --force to accept all of it")
 
     async def _compare_all_definitions(self, link: Link) -> None:
-        """Make the full comparison, which is too slow for the hold, and prepare `_check_large_objects`."""
+        """Make the full comparison, which is too slow for the hold, and prepare `_check_unfenced`."""
         if self._options.lose_changes:
             return
         began_s = time.monotonic()
         self._large_objects = await link.publisher.read_large_object_versions()
+        unreplicated = await link.publisher.list_unreplicated_databases()
         scan_ms = (time.monotonic() - began_s) * 1000
         await self._check_definitions(link, is_shared_only=False)
+        if unreplicated:  # last, because its remedy would also accept all other differences
+            raise HoldfastError(
+                f"cluster {self._old.name} has databases that are not replicated, and that were created or changed "
+                f"during the upgrade: {format_names(unreplicated)}. Drop what was added, or copy the changes to "
+                f"{self._new.name} and use --lose-changes"
+            )
         if scan_ms > self._options.max_stall_ms / 2:
             raise _NotReadyError(
-                f"the clients would wait {scan_ms:.0f} ms for the check of the large objects, which is over half of "
-                "--max-stall. Raise that or, if no superuser writes large objects, use --lose-changes"
+                f"the clients would wait {scan_ms:.0f} ms for the check of the large objects and templates, which is "
+                "over half of --max-stall. Raise that or, if neither is written to, use --lose-changes"
             )
 
     async def _check_hba(self) -> None:
@@ -248,10 +255,14 @@ class _Switch:
                 f"accept those of {self._new.name} with --lose-changes"
             )
 
-    async def _check_large_objects(self, link: Link) -> None:
-        """Raise if a superuser, whom nothing stops, has written a large object since the full comparison."""
-        if self._large_objects is not None and self._large_objects != await link.publisher.read_large_object_versions():
+    async def _check_unfenced(self, link: Link) -> None:
+        """Raise if a large object or a template, which have no fence, has changed since the full comparison."""
+        if self._options.lose_changes:
+            return
+        if self._large_objects != await link.publisher.read_large_object_versions():
             raise _NotReadyError(f"large objects of {self._old.name} have changed since the clusters were compared")
+        if names := await link.publisher.list_unreplicated_databases():
+            raise _NotReadyError(f"database {format_names(names)} has changed since the clusters were compared")
 
     async def _list_forcible_problems(self, link: Link) -> list[str]:
         """Describe everything that ``force`` would accept, so that the operator sees it all before giving it."""
@@ -294,7 +305,7 @@ class _Switch:
             await link.publisher.wait_for_writers(self._wait_ms)
         sequences = await link.publisher.read_sequences()
         await self._check_definitions(link, is_shared_only=True)
-        await self._check_large_objects(link)
+        await self._check_unfenced(link)
         if behind := await link.subscriber.wait_for_markers(markers, (deadline_s - time.monotonic()) * 1000):
             raise _NotReadyError(f"the replication of {', '.join(behind)} did not catch up in time")
         position = await link.subscriber.write_sequences(generation, sequences)

@@ -39,7 +39,8 @@ CREATE TABLE {NAME}.marker (number bigint PRIMARY KEY) USING heap WITH (autovacu
 INSERT INTO {NAME}.marker VALUES (0);
 CREATE TABLE {NAME}.undo (statement text PRIMARY KEY) USING heap WITH (autovacuum_enabled = off);
 -- Not a comment, which everyone could read: the hash of a role depends on its password.
-CREATE TABLE {NAME}.definitions (hashes jsonb) USING heap WITH (autovacuum_enabled = off);
+CREATE TABLE {NAME}.definitions (hashes jsonb, templates jsonb) USING heap WITH (autovacuum_enabled = off);
+INSERT INTO {NAME}.definitions DEFAULT VALUES;
 
 -- Privileges do not suffice, because members of pg_write_all_data may write to every table.
 CREATE FUNCTION {NAME}.require_superuser() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -268,22 +269,40 @@ SELECT 'large objects', ROW((SELECT sum(hashtextextended(ROW(oid, lomowner::regr
        FROM pg_largeobject_metadata), sum(hashtextextended(ROW(loid, pageno, data)::text, 0)))::text FROM pg_largeobject
 """
 """The same for the objects of one database, which a superuser can change in spite of the event triggers."""
-TEMPLATE_DEFINITIONS: Final = f"""
-{DEFINITIONS}
-UNION ALL
-SELECT format('extension %I', extname), '' FROM pg_extension
-UNION ALL
-SELECT pg_describe_object(classid, objid, 0), '' FROM pg_depend d JOIN pg_namespace n ON n.oid = refobjid
- WHERE refclassid = 'pg_namespace'::regclass AND classid NOT IN ('pg_class'::regclass, 'pg_extension'::regclass)
-   AND nspname !~ '^(pg_|(information_schema|holdfast)$)'
-   AND NOT EXISTS (SELECT FROM pg_depend e WHERE (e.classid, e.objid, e.deptype) = (d.classid, d.objid, 'e'))
+CATALOGS: Final = """
+SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND relkind = 'r' AND NOT relisshared
+   AND relname NOT IN ('pg_statistic', 'pg_statistic_ext_data')
 """
-"""The same for a template database, in which no event trigger rejects DDL. Other objects are compared by name."""
+"""The catalogs that define the objects of one database."""
+SEQUENCE_VERSION: Final = """
+SELECT seqrelid, last_value + log_cnt::numeric * seqincrement, is_called
+  FROM {} s JOIN pg_sequence ON seqrelid = s.tableoid
+"""
+"""The position of a sequence as logged in WAL, which a copy starts from and a failover does not change."""
+_MAINTAINED_COLUMNS: Final = (
+    "{relfilenode, relpages, reltuples, relallvisible, relallfrozen, relfrozenxid, relminmxid, relhasindex, "
+    "relhasrules, relhastriggers, relhassubclass}"
+)
+"""The columns of ``pg_class`` that VACUUM, ANALYZE and REINDEX change."""
 LARGE_OBJECT_VERSIONS: Final = """
 SELECT ROW(count(*), sum(xmin::text::bigint))::text
   FROM (SELECT xmin FROM pg_largeobject UNION ALL SELECT xmin FROM pg_largeobject_metadata) AS versions
 """
 """A value that changes with every committed write of a large object. It is much cheaper than a hash of the data."""
+
+
+def build_catalog_version(catalog: str, own_trigger: str) -> str:
+    """Return a query for one row that changes with each write to ``catalog``, apart from routine maintenance.
+
+    It omits the transaction in which an agent has installed the event trigger ``own_trigger``.
+    """
+    version = "xmin::text::bigint"
+    condition = f"xmin IS DISTINCT FROM (SELECT xmin FROM pg_event_trigger WHERE evtname = '{own_trigger}')"
+    if catalog == "pg_class":
+        version = f"hashtextextended((to_jsonb(c) - '{_MAINTAINED_COLUMNS}'::text[])::text, 0)"
+    elif catalog == "pg_namespace":
+        condition = "nspname !~ '^pg_(toast_)?temp_'"  # these outlive their sessions
+    return f"SELECT '{catalog}', count(*), sum({version}) FROM {catalog} c WHERE {condition}"
 
 
 def get_slot_name(database: str) -> str:

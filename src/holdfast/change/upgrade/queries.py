@@ -26,6 +26,7 @@ from holdfast.postgres.as_owner import OwnerReader
 from holdfast.postgres.inventory import read_database_inventory
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
+from holdfast.postgres.subscription_trigger import TRIGGER_NAME
 
 T = TypeVar("T")
 Rows = list[tuple[Any, ...]]
@@ -66,11 +67,11 @@ _ALL_DATABASES: Final = (
     "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> 'template1'"
 )
 """A connection limit of -2 marks a database whose DROP was interrupted."""
-_OTHER_DATABASES: Final = (
-    "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 AND datname <> ALL (%s) "
-    "AND (datistemplate OR datname = 'template1') = %s ORDER BY 1"
-)
-"""The databases outside a list that are templates, or those that are not."""
+_OTHER_DATABASES: Final = """
+SELECT datname, datallowconn AND (datistemplate OR datname = 'template1') FROM pg_database
+ WHERE datconnlimit <> -2 AND datname <> 'template0' AND datname <> ALL (%s) ORDER BY 1
+"""
+"""Each database outside a list, and whether it is a template that can be read."""
 _RUN_AS_OWNER: Final = """
 SELECT ', run_as_owner' FROM pg_class JOIN pg_roles r ON r.oid = relowner
  WHERE relrowsecurity AND relforcerowsecurity AND relpersistence = 'p' AND NOT (rolsuper OR rolbypassrls)
@@ -244,6 +245,10 @@ class ReplicatedDatabases:
                     elif not isinstance(cause, psycopg.errors.SyntaxError):  # a table without columns
                         raise
             refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
+        for database in await self._list_templates():
+            async with self._open_template(database) as session:
+                found = list(check_objects(await read_database_inventory(session.fetch)))
+            refusals += (Refusal(f"in database {database}, {problem}", fix) for problem, fix in found)
         return refusals
 
     async def find_untrusted_code(self) -> list[Refusal]:
@@ -261,6 +266,11 @@ class ReplicatedDatabases:
             formats = "".join(f"; ALTER ROLE {NAME} SET {setting}" for setting in _EXACT_FORMATS)
             await self._shared.fetch(f"CREATE ROLE {NAME} LOGIN REPLICATION{formats}")
         await self._for_each(_prepare_database)
+
+    async def record_template_versions(self) -> None:
+        """Store the state in which the templates are copied, for `list_unreplicated_databases`."""
+        versions = {name: await self._read_template_version(name) for name in await self._list_templates()}
+        await self._shared.fetch(f"UPDATE {NAME}.definitions SET templates = %s::jsonb", json.dumps(versions))
 
     async def create_slots(self) -> Lsn:
         """Create the missing or invalidated slots, which waits for the transactions in progress.
@@ -443,31 +453,12 @@ class ReplicatedDatabases:
             rows += await self._shared.fetch(objects.PARAMETER_PRIVILEGES)
         for database, session in () if is_shared_only else self._sessions.items():
             rows += ((f"{name} in database {database}", v) for name, v in await session.fetch(objects.DEFINITIONS))
-        templates = [] if is_shared_only else await self._shared.fetch(_OTHER_DATABASES, list(self._sessions), True)
-        for (database,) in templates:
-            rows += ((f"{name} in database {database}", v) for name, v in await self._read_template(database))
-        return {name: hashlib.sha256(value.encode()).hexdigest()[:16] for name, value in rows}
-
-    async def _read_template(self, database: str) -> Rows:
-        """Describe the objects and rows of a template database, which was copied but is not replicated."""
-        session = _Session(self._dsn, database)
-        snapshot = _Session(self._dsn, database)
-        try:
-            rows = await session.fetch(objects.TEMPLATE_DEFINITIONS)
-            await snapshot.fetch(_BEGIN_SNAPSHOT)
-            digests = await _digest_tables(session, snapshot, None)
-        finally:  # these connections would block CREATE DATABASE
-            await session.close()
-            await snapshot.close()
-        return rows + [(f"rows of {table}", repr(digest)) for table, digest in digests.items()]
+        return {name: _hash(value) for name, value in rows}
 
     async def record_shared_definitions(self) -> None:
         """Store the hashes of the roles, databases and tablespaces with which the clients leave this cluster."""
         hashes = await self.read_definitions(is_shared_only=True)
-        await self._shared.fetch(
-            f"WITH former AS (DELETE FROM {NAME}.definitions) INSERT INTO {NAME}.definitions VALUES (%s::jsonb)",
-            json.dumps(hashes),
-        )
+        await self._shared.fetch(f"UPDATE {NAME}.definitions SET hashes = %s::jsonb", json.dumps(hashes))
 
     async def read_changed_definitions(self) -> dict[str, str | None]:
         """Return the hash of each object that has changed since `record_shared_definitions`, or None if dropped."""
@@ -497,8 +488,42 @@ class ReplicatedDatabases:
         return [f"{row[0]} in database {database}" for database, rows in found.items() for row in rows]
 
     async def list_unreplicated_databases(self) -> list[str]:
-        """Return the databases that were created after the replication began, except templates."""
-        return [name for (name,) in await self._shared.fetch(_OTHER_DATABASES, list(self._sessions), False)]
+        """Return the databases outside the replication, except templates that still have their recorded version."""
+        recorded = await self._shared.fetch_value(f"SELECT templates FROM {NAME}.definitions") or {}
+        changed = []
+        for name, is_template in await self._list_other_databases():
+            is_recorded = is_template and name in recorded
+            if not is_recorded or recorded[name] != await self._read_template_version(name):
+                changed.append(name)
+        return changed
+
+    async def _list_other_databases(self) -> Rows:
+        return await self._shared.fetch(_OTHER_DATABASES, list(self._sessions))
+
+    async def _list_templates(self) -> list[str]:
+        return [name for name, is_template in await self._list_other_databases() if is_template]
+
+    async def _read_template_version(self, database: str) -> str:
+        """Return a hash of all catalogs, sequences and tables. It is comparable only within one cluster."""
+        async with self._open_template(database) as session, self._open_template(database) as snapshot:
+            catalogs = await session.fetch(objects.CATALOGS)
+            queries = (objects.build_catalog_version(catalog, TRIGGER_NAME) for (catalog,) in catalogs)
+            rows = await session.fetch(" UNION ALL ".join(queries))
+            for (sequence,) in await session.fetch(objects.SEQUENCES):
+                rows += await session.fetch(objects.SEQUENCE_VERSION.format(sequence))
+            if await session.fetch(objects.TABLES):  # usually there is none, and clients may be waiting
+                await snapshot.fetch(_BEGIN_SNAPSHOT)
+                rows += (await _digest_tables(session, snapshot, None)).items()
+        return _hash(" ".join(sorted(map(repr, rows))))
+
+    @asynccontextmanager
+    async def _open_template(self, database: str) -> AsyncIterator[_Session]:
+        """Yield a session that is not kept, because it blocks CREATE DATABASE."""
+        session = _Session(self._dsn, database)
+        try:
+            yield session
+        finally:
+            await session.close()
 
     async def stop_at_next_marker(self, database: str) -> None:
         """Make the subscription wait before its next marker, until `take_subscriber_snapshot`."""
@@ -605,6 +630,10 @@ async def _require(session: _Session, condition: str) -> None:
 
 def _build_origin_advance(position: Lsn) -> str:
     return f"SELECT pg_replication_origin_advance('pg_' || oid, '{position}') FROM {SUBSCRIPTION}"
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def _split(items: list[T]) -> list[list[T]]:

@@ -94,12 +94,14 @@ async def create_slots(upgrade: Upgrade) -> None:
         upgrade.report("waiting for the transactions in progress to end")
         await source.create_slots()
         await _prepare(source)  # one of these transactions may have created a table
+        await source.record_template_versions()
 
 
 async def fence_copy(upgrade: Upgrade, dsn: str) -> None:
     """Close the fence of the upgraded copy, whose superuser connects with ``dsn``, before it becomes a cluster."""
     async with ReplicatedDatabases.open(dsn, *upgrade.plan.databases) as copy:
         await copy.prepare()
+        await copy.record_template_versions()
         await copy.settle(0, is_active=False)
 
 
@@ -177,12 +179,13 @@ async def require_no_own_changes(upgrade: Upgrade, cluster: ClusterClient) -> No
         async with open_primary(cluster, upgrade.plan.databases) as primary:
             databases = await primary.list_changed_large_objects()
             changed = await primary.read_changed_definitions()
+            unreplicated = await primary.list_unreplicated_databases()
     except HoldfastError as error:
         raise HoldfastError(
             f"could not check {cluster.name} for changes that were not replicated: {error}. "
             "Start that cluster, or use --lose-changes if it is lost"
         ) from error
-    problems = []
+    problems = [f"contents of database {name}" for name in unreplicated]
     if databases:
         problems.append(f"large objects in database {format_names(databases)}")
     if changed:
@@ -229,11 +232,8 @@ async def compare_definitions(link: Link, *, is_shared_only: bool = False) -> li
     """Describe the objects that replication does not cover and that differ between the clusters."""
     first, second = await gather_all(s.read_definitions(is_shared_only) for s in (link.publisher, link.subscriber))
     differences = sorted({name for name, _ in first.items() ^ second.items()})
-    if is_shared_only:
-        return differences
-    unreplicated = [f"table {name}" for name in await link.publisher.list_unprepared_tables()]
-    unreplicated += [f"database {name}" for name in await link.publisher.list_unreplicated_databases()]
-    return [*differences, *(f"{name}, which is not replicated" for name in unreplicated)]
+    tables = [] if is_shared_only else await link.publisher.list_unprepared_tables()
+    return [*differences, *(f"table {table}, which is not replicated" for table in tables)]
 
 
 async def compare_rows(upgrade: Upgrade) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from holdfast.api.cluster_move import read_move
 from holdfast.change.upgrade import cutover, fence
@@ -62,6 +63,11 @@ async def run(cluster: LocalCluster, *arguments: object, status: int = 0) -> str
     return done.stdout + done.stderr
 
 
+async def change_template(cluster: LocalCluster, statement: str) -> None:
+    dsn = await cluster.direct_dsn(await wait_for_primary(cluster))
+    await fetch(make_conninfo(dsn, dbname="template1"), statement)
+
+
 async def interrupt(upgrade: Upgrade, new: LocalCluster, function: str) -> None:
     """Run a switch up to its call of a function in `fence`."""
     begin_switch = fence.begin_switch
@@ -95,6 +101,7 @@ async def assert_only_writable(source: LocalCluster, active: LocalCluster, inact
 async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit(cluster: LocalCluster) -> None:
     await fetch(cluster.write_dsn, "CREATE TABLE events (id serial PRIMARY KEY)")
     await fetch(await cluster.direct_dsn(await wait_for_primary(cluster)), ROLES)
+    await change_template(cluster, "CREATE TABLE seed (id serial PRIMARY KEY); INSERT INTO seed DEFAULT VALUES")
     await run(cluster, "start", "--bin-dir", readable(VERSIONS[-1]).bin_dir)
     async with (
         await connect(cluster.write_dsn) as client,
@@ -128,6 +135,9 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
             await change_config(side, base, base.config.parameters, [*base.config.hba, rule])
             if side is target:
                 assert f'only the target has "{rule}"' in await run(cluster, "rollback", "--dry-run", status=1)
+        await change_template(target, "INSERT INTO seed VALUES (0)")
+        assert "during the upgrade: template1." in await run(cluster, "rollback", "--dry-run", status=1)
+        await change_template(target, "DELETE FROM seed WHERE id = 0")
         await run(cluster, "rollback", "--dry-run")
 
         source_dsn = await cluster.direct_dsn(await wait_for_primary(cluster))

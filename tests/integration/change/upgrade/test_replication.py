@@ -219,25 +219,50 @@ async def test_comparison_reports_each_privilege_that_only_one_cluster_has(lab: 
     assert found == expected
 
 
-async def test_databases_that_are_not_replicated_are_compared_or_reported(lab: Lab, stack: AsyncExitStack) -> None:
-    link = Link(*await asyncio.gather(start(lab, "a", stack), start(lab, "b", stack)))
-    await connect_both(lab, link)
+async def change_template(lab: Lab, statement: str) -> None:
+    async with await lab.connect("a", dbname="template1") as session:
+        await session.execute(statement.encode())
 
-    async def change_template(name: str, statement: str) -> None:
-        async with await lab.connect(name, dbname="template1") as session:
-            await session.execute(statement.encode())
 
-    for statement, differences in {
-        "CREATE TABLE seed (n int)": ["relation public.seed", "rows of public.seed"],
-        "INSERT INTO seed VALUES (1)": ["rows of public.seed"],
-        "CREATE FUNCTION one() RETURNS int RETURN 1": ["function public.one()"],
-    }.items():
-        await change_template("a", statement)
-        assert await compare_definitions(link) == [f"{name} in database template1" for name in differences]
-        await change_template("b", statement)
-    for name in "ab":
-        await lab.execute(name, "CREATE DATABASE later")
-    assert await compare_definitions(link) == ["database later, which is not replicated"]
+async def test_each_change_outside_the_replicated_databases_is_reported(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    await source.prepare()
+    for statement in (
+        "CREATE TABLE seed (n serial); CREATE FUNCTION one() RETURNS int RETURN 1",
+        "INSERT INTO seed VALUES (1)",
+        "SELECT nextval('seed_n_seq')",
+        "CREATE OR REPLACE FUNCTION one() RETURNS int RETURN 2",
+        "REVOKE USAGE ON SCHEMA public FROM PUBLIC",
+        "GRANT SELECT ON seed TO app",
+        "SELECT lo_create(0)",
+        "ALTER TABLE seed SET UNLOGGED",
+    ):
+        await source.record_template_versions()
+        assert await source.list_unreplicated_databases() == []
+        await change_template(lab, statement)
+        assert await source.list_unreplicated_databases() == ["template1"], statement
+    assert "in database template1, relation public.seed is unlogged" in str(await source.find_refusals())
+    await lab.execute("a", "CREATE DATABASE closed ALLOW_CONNECTIONS false")
+    await lab.execute("a", "CREATE DATABASE later IS_TEMPLATE true")
+    assert await source.list_unreplicated_databases() == ["closed", "later", "template1"]
+
+
+async def test_maintenance_does_not_count_as_a_change_of_a_template(lab: Lab, stack: AsyncExitStack) -> None:
+    server = await lab.primary("a")
+    await change_template(lab, "CREATE TABLE seed (n serial PRIMARY KEY); INSERT INTO seed DEFAULT VALUES")
+    dsn = server.instance.build_superuser_conninfo()
+    source = await stack.enter_async_context(ReplicatedDatabases.open(dsn, "postgres"))
+    await source.prepare()
+    await source.record_template_versions()
+    assert await TriggerInstaller(server.instance).install()
+    for statement in (
+        "VACUUM (FREEZE, ANALYZE)",
+        "VACUUM FULL",
+        "REINDEX DATABASE template1",
+        "CREATE TABLE mistake (note text); COMMIT; DROP TABLE mistake",
+    ):
+        await change_template(lab, statement)
+        assert await source.list_unreplicated_databases() == [], statement
 
 
 async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, stack: AsyncExitStack) -> None:

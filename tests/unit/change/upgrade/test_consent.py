@@ -67,6 +67,7 @@ class Clusters:
         self.inactive = AsyncMock()
         self.inactive.list_changed_large_objects.return_value = []
         self.inactive.read_changed_definitions.return_value = {}
+        self.inactive.list_unreplicated_databases.return_value = []
         monkeypatch.setattr(replication, "open_primary", lambda *_: nullcontext(self.inactive))
         self.sessions: list[str] = []
         self.hba_differences: list[str] = []
@@ -248,6 +249,29 @@ async def test_cluster_that_may_have_a_later_large_object_is_not_given_up(
     with pytest.raises(HoldfastError, match=f" {clusters.new.name}.*--lose-changes"):
         await end()
     await end(lose_changes=True)
+
+
+async def test_changed_template_prevents_the_switch_during_and_before_the_hold(
+    clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(timeout_ms: int) -> None:
+        clusters.link.publisher.list_unreplicated_databases.return_value = ["template1"]
+
+    await clusters.activate("next")
+    clusters.link.publisher.wait_for_writers.side_effect = commit
+    monkeypatch.setattr(replication, "catch_up", AsyncMock(return_value=0))
+    monkeypatch.setattr(cutover, "hold_clients", lambda *_, **__: nullcontext(Mock(started_at_s=0)))
+    with pytest.raises(HoldfastError, match="database template1 has changed"):
+        await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions(timeout_s=0))
+    with pytest.raises(HoldfastError, match=r"during the upgrade: template1.*--lose-changes"):
+        await clusters.check(force=True)
+    await clusters.check(lose_changes=True)
+
+
+async def test_cluster_with_a_changed_template_is_not_given_up(clusters: Clusters) -> None:
+    clusters.inactive.list_unreplicated_databases.return_value = ["template1"]
+    with pytest.raises(HoldfastError, match="contents of database template1"):
+        await replication.require_no_own_changes(clusters.upgrade, clusters.source)
 
 
 async def test_definitions_are_lost_only_if_the_active_cluster_lacks_their_change(clusters: Clusters) -> None:
