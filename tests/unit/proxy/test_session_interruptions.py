@@ -8,6 +8,8 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
+from holdfast.proxy.session.session import _CANCEL_ERROR
+from holdfast.proxy.session.throttling import ThrottleCancellation
 from tests.support.proxy.replay_harness import ReplayHarness
 from tests.unit.proxy.test_commit_tracking import executed
 from tests.unit.proxy.test_transaction_replay import COMMITTED, INSERT, both_pool_modes, extended, sqlstates
@@ -95,3 +97,24 @@ async def test_cancel_reaches_a_statement_that_waits_for_a_description() -> None
         await harness.settle()
         assert sqlstates(bytes(harness.sink.written)) == ["57014"]
         assert b"INSERT 0 1" in await harness.run(INSERT)
+
+
+async def test_cancel_that_has_failed_the_block_is_reported_although_the_server_is_lost() -> None:
+    async with ReplayHarness() as harness:
+        backend = harness.backends[0]
+        harness.session.may_use_fast_path = False
+        await harness.run("begin", INSERT)
+        harness.session.rejection = _CANCEL_ERROR  # as after a cancel request during a wait
+        harness.start(INSERT)
+        assert b"RAISE EXCEPTION" in backend.sink.written
+        backend.pending[:] = m.error("57014", "canceled").encode() + m.ready_for_query(m.IN_FAILED_TRANSACTION)
+        backend.pending += SHUTDOWN.encode()
+        await harness.settle()
+        assert sqlstates(bytes(harness.sink.written)) == ["57014"]
+
+
+@pytest.mark.parametrize("tag", [b"BEGIN\0", b"START TRANSACTION\0"])
+def test_throttle_recognizes_its_cancellation_after_the_start_of_a_block(tag: bytes) -> None:
+    cancellation = ThrottleCancellation(is_deadlock=False)
+    cancellation.feed(m.message(m.COMMAND_COMPLETE, tag) + m.error("57014", "canceled").encode())
+    assert cancellation.is_confirmed

@@ -1377,7 +1377,10 @@ class Session(FastPath):
         interruption = describe_loss(self, server, reason, server_error, commit_unconfirmed=commit_unconfirmed)
         self.activity.clear()
         if interruption.has_lost_work:  # the waiting message passes through the stages again
-            self.rejection = None
+            # The cancellation may already have failed the block, which the client learns only from this error.
+            has_failed = self.response_queue.status == m.IN_FAILED_TRANSACTION and not interruption.loss.responses
+            if not (has_failed and self.rejection is _CANCEL_ERROR):
+                self.rejection = None
             self._cancel_wait()
         # The permits of a session that has lost nothing belong to its waiting statement.
         self._detach(DetachReason.LOST if self._wait_task is None else DetachReason.REPLACED, interruption.loss.status)

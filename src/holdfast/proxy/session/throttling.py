@@ -34,7 +34,10 @@ from holdfast.proxy.throttle.throttle import PRIMARY, Prediction, get_server_nam
 _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
 _WITHHELD_BYTES_MAX: Final = 32 << 20
 """More than the socket buffers can hold, so a statement that sends this much after the signal was not cancelled."""
-_BEGIN_COMPLETE: Final = m.message(m.COMMAND_COMPLETE, b"BEGIN\0")
+_BEGIN_COMPLETE: Final = (
+    m.message(m.COMMAND_COMPLETE, b"BEGIN\0"),
+    m.message(m.COMMAND_COMPLETE, b"START TRANSACTION\0"),
+)
 _FLUSH: Final = m.message(m.FLUSH)
 _QUERY_CANCELED: Final = "57014"
 _MIN_WRITE_S: Final = 0.001
@@ -67,7 +70,7 @@ class ThrottleCancellation:
         try:
             buffer, frames = self._decoder.feed(data)
             for kind, start, end in frames:
-                if self.is_confirmed is None and kind in _ENDS_STATEMENT and buffer[start:end] != _BEGIN_COMPLETE:
+                if self.is_confirmed is None and kind in _ENDS_STATEMENT and buffer[start:end] not in _BEGIN_COMPLETE:
                     report = m.read_error_report(buffer[start + HEADER_BYTES : end]) if kind == m.ERROR else None
                     self.is_confirmed = report is not None and report.sqlstate == _QUERY_CANCELED
         except ProtocolViolationError:
