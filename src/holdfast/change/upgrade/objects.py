@@ -169,7 +169,7 @@ _HAS_NO_KEY: Final = "pg_get_replica_identity_index(c.oid) IS NULL"
 _HAS_NO_IDENTITY: Final = f"CASE relkind WHEN 'r' THEN relreplident <> 'f' AND {_HAS_NO_KEY} END"
 
 TABLES: Final = f"SELECT name, oid, nspname, relname FROM {_RELATIONS} WHERE relkind = 'r' ORDER BY relowner, name"
-SEQUENCES: Final = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'S'"
+SEQUENCES: Final = f"SELECT name, oid, nspname, relname FROM {_RELATIONS} WHERE relkind = 'S'"
 KEYLESS_TABLES: Final = f"""
 SELECT name FROM {_RELATIONS} WHERE CASE relkind WHEN 'r' THEN {_HAS_NO_KEY} END
    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate AND relreplident = 'f')
@@ -275,7 +275,7 @@ SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND
 """
 """The catalogs that define the objects of one database."""
 SEQUENCE_VERSION: Final = """
-SELECT seqrelid, last_value + log_cnt::numeric * seqincrement, is_called
+SELECT ARRAY[seqrelid::text, (last_value + log_cnt::numeric * seqincrement)::text, is_called::text]
   FROM {} s JOIN pg_sequence ON seqrelid = s.tableoid
 """
 """The position of a sequence as logged in WAL, which a copy starts from and a failover does not change."""

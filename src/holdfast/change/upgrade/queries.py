@@ -22,7 +22,7 @@ from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
-from holdfast.postgres.as_owner import OwnerReader
+from holdfast.postgres.as_owner import OwnerReader, fetch_bound
 from holdfast.postgres.inventory import read_database_inventory
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
@@ -197,6 +197,21 @@ async def _digest_tables(session: _Session, snapshot: _Session, only: list[str] 
         raise PostgresError(f"database {session.database}: {format_error(error)}") from error
     await session.fetch("DISCARD TEMP")
     return digests
+
+
+async def _read_sequence_versions(session: _Session) -> Rows:
+    """Read each sequence of a template as its owner, who could replace it with a view at any time."""
+    connection = await session.connect()
+    reader = OwnerReader(connection)
+    rows: Rows = []
+    try:
+        for sequence, oid, schema, name in await session.fetch(objects.SEQUENCES):
+            call = await reader.bind(oid, (schema, name), objects.SEQUENCE_VERSION.format(sequence))
+            rows.append((sequence, await fetch_bound(connection, call)))
+    except psycopg.Error as error:
+        raise PostgresError(f"database {session.database}: {format_error(error)}") from error
+    await session.fetch("DISCARD TEMP")
+    return rows
 
 
 class ReplicatedDatabases:
@@ -410,7 +425,7 @@ class ReplicatedDatabases:
 
     async def _list_sequences(self, session: _Session) -> list[str]:
         if session.database not in self._sequences:
-            self._sequences[session.database] = [name for (name,) in await session.fetch(objects.SEQUENCES)]
+            self._sequences[session.database] = [name for name, *_ in await session.fetch(objects.SEQUENCES)]
         return self._sequences[session.database]
 
     async def write_sequences(self, generation: int, states: SequenceStates) -> Lsn:
@@ -509,8 +524,7 @@ class ReplicatedDatabases:
             catalogs = await session.fetch(objects.CATALOGS)
             queries = (objects.build_catalog_version(catalog, TRIGGER_NAME) for (catalog,) in catalogs)
             rows = await session.fetch(" UNION ALL ".join(queries))
-            for (sequence,) in await session.fetch(objects.SEQUENCES):
-                rows += await session.fetch(objects.SEQUENCE_VERSION.format(sequence))
+            rows += await _read_sequence_versions(session)
             if await session.fetch(objects.TABLES):  # usually there is none, and clients may be waiting
                 await snapshot.fetch(_BEGIN_SNAPSHOT)
                 rows += (await _digest_tables(session, snapshot, None)).items()
