@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import psycopg
 
+from holdfast.api.proxy_status import query_proxies
 from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
@@ -168,6 +169,20 @@ class RegionContext:
 
         await self.wait_for(f"region {standby.name} to replay {lsn} of timeline {state.epoch}", has_followed)
         return at_ms
+
+    async def wait_for_local_reads(self, cluster: HostCluster) -> None:
+        """Wait until no proxy of a standby region excludes one of the region's nodes from reads for its lag."""
+
+        async def are_all_eligible() -> bool:
+            for response in await query_proxies(cluster):
+                if response.status is None:
+                    return False
+                standbys = response.status["reads"]["standbys"]
+                if {standby["node"] for standby in standbys if standby["eligible"]} != set(cluster.nodes):
+                    return False
+            return True
+
+        await self.wait_for(f"the proxies of region {cluster.name} to read from its nodes", are_all_eligible)
 
     async def wait_for_writes(self, cluster: HostCluster, since_ms: float) -> float:
         """Let the load run until a region has acknowledged writes for a while, and return the time of the first."""

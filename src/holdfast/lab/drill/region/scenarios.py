@@ -94,8 +94,12 @@ async def _partition_regions(context: RegionContext) -> None:
     healed_ms = load.now_ms()
     context.expect(after.relay and after.region == before.region, "the partition changed the standby region's role")
     context.link.set_connected(True)
-    context.expectation.may_lose = home.name, await context.wait_until_replicated(home, remote)
+    await context.wait_until_replicated(home, remote)
     context.record("catch_up_ms", load.now_ms() - healed_ms)
+    # While the standbys lag, the proxies read from the other region's primary, whose last commits will be lost.
+    await context.wait_for_local_reads(remote)
+    context.record("local_reads_ms", load.now_ms() - healed_ms)
+    context.expectation.may_lose = home.name, await context.wait_until_replicated(home, remote)
     await _force_promotion(context)
 
 
