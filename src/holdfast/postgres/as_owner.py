@@ -2,6 +2,9 @@
 
 Any query on a table can run its owner's code: the planner evaluates constant parts of index expressions. ``SET ROLE``
 does not contain that code, which could reset the role. A ``SECURITY DEFINER`` function does.
+
+Temporary objects are not private. Members of ``pg_read_all_data`` and ``pg_write_all_data`` may use every schema, so
+their sessions can read such a view, call such a function, and alter it if they own it. They cannot replace its body.
 """
 
 from __future__ import annotations
@@ -32,25 +35,47 @@ SELECT r.rolname, has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_pri
  WHERE c.oid = %s::oid
 """
 """The role that reads a table, and whether it can see all rows by itself."""
-_DIRECT_FUNCTION_SQL = """
-CREATE FUNCTION pg_temp.{name}(name text, expected oid, query text) RETURNS SETOF text[]
-LANGUAGE plpgsql SECURITY DEFINER AS $$
+_IS_SUPERUSER_SESSION = "(SELECT rolsuper FROM pg_roles WHERE rolname = session_user)"
+_DIRECT_QUERY_SQL = """
+CREATE FUNCTION pg_temp.{name}_query(name text, expected oid, query text) RETURNS SETOF text[]
+LANGUAGE plpgsql SET search_path FROM CURRENT SET standard_conforming_strings FROM CURRENT
+SET row_security FROM CURRENT AS $$
 BEGIN
     IF to_regclass(name)::oid IS DISTINCT FROM expected THEN
         RAISE 'table % was renamed or dropped', name;
     END IF;
     RETURN QUERY EXECUTE query;
-END $$
+END $$;
 """
 # The view supplies the superuser's access to the rows; functions still run as the caller. The function's body is
-# parsed at creation, because on a standby the role cannot look up names in the temporary schema.
-_VIEW_FUNCTION_SQL = """
-CREATE TEMPORARY VIEW {name} (result) AS {query};
-GRANT SELECT ON pg_temp.{name} TO {role};
-CREATE FUNCTION pg_temp.{name}() RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
-BEGIN ATOMIC SELECT result FROM pg_temp.{name}; END
+# parsed at creation, because on a standby the role cannot look up names in the temporary schema. The SET clause also
+# prevents inlining, which would plan the query before the check below.
+_VIEW_QUERY_SQL = f"""
+CREATE TEMPORARY VIEW {{name}} (result) WITH (security_barrier) AS
+SELECT * FROM ({{query}}) AS hidden WHERE {_IS_SUPERUSER_SESSION};
+GRANT SELECT ON pg_temp.{{name}} TO {{role}};
+CREATE FUNCTION pg_temp.{{name}}_query() RETURNS SETOF text[] LANGUAGE sql SET search_path FROM CURRENT
+BEGIN ATOMIC SELECT result FROM pg_temp.{{name}}; END;
 """
-_CHANGE_OWNER_SQL = "; REVOKE ALL ON FUNCTION pg_temp.{name} FROM PUBLIC; ALTER FUNCTION pg_temp.{name} OWNER TO {role}"
+# The role owns only the outer function, whose body does not depend on any setting. Without SET ROLE, the current user
+# differs from the session's only while that function is still SECURITY DEFINER.
+_OWNER_FUNCTION_SQL = f"""
+CREATE FUNCTION pg_temp.{{name}}_check() RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+BEGIN
+    IF current_user = session_user OR current_setting('role') <> 'none' OR NOT {_IS_SUPERUSER_SESSION} THEN
+        RAISE insufficient_privilege USING MESSAGE = 'function {{name}} was altered or called by another session';
+    END IF;
+END $$;
+GRANT EXECUTE ON FUNCTION pg_temp.{{name}}_check, pg_temp.{{name}}_query TO {{role}};
+CREATE FUNCTION pg_temp.{{name}}({{parameters}}) RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
+BEGIN ATOMIC SELECT pg_temp.{{name}}_check(); SELECT * FROM pg_temp.{{name}}_query({{arguments}}); END;
+REVOKE ALL ON FUNCTION pg_temp.{{name}} FROM PUBLIC;
+ALTER FUNCTION pg_temp.{{name}} OWNER TO {{role}}
+"""
+_DROP_SQL = """
+DROP FUNCTION IF EXISTS pg_temp.{name}, pg_temp.{name}_check, pg_temp.{name}_query;
+DROP VIEW IF EXISTS pg_temp.{name}
+"""
 
 
 def build_text_expression(expression: str) -> str:
@@ -110,10 +135,10 @@ class OwnerReader:
             if role != self._role:
                 await self._switch_role(role)
             if sees_all_rows:
-                self._direct_function = self._direct_function or await self._create_function(_DIRECT_FUNCTION_SQL)
+                self._direct_function = self._direct_function or await self._create_function()
                 return OwnerFunction(f"{self._schema}.{self._direct_function}", takes_query=True)
             await self.drop_views(keep=_MAX_VIEWS)
-            self._views[query] = await self._create_function(_VIEW_FUNCTION_SQL, query)
+            self._views[query] = await self._create_function(query)
             cursor = await self._primary.execute(f"SELECT to_regclass({regclass})::oid = {oid:d}::oid".encode())
             if await cursor.fetchone() != (True,):
                 await self.drop_views()
@@ -124,21 +149,28 @@ class OwnerReader:
         """Drop all but the newest ``keep`` views. While a view exists, its table cannot be dropped without CASCADE."""
         while len(self._views) > keep:
             name = self._views.pop(next(iter(self._views)))
-            drop = f"DROP FUNCTION IF EXISTS pg_temp.{name}; DROP VIEW IF EXISTS pg_temp.{name}"
-            await self._primary.execute(drop.encode())
+            await self._primary.execute(_DROP_SQL.format(name=name).encode())
 
     async def _switch_role(self, role: str) -> None:
         """Drop the previous role's functions, which default privileges might allow the next role to call."""
         await self.drop_views()
         if self._direct_function is not None:
-            await self._primary.execute(f"DROP FUNCTION IF EXISTS pg_temp.{self._direct_function}".encode())
+            await self._primary.execute(_DROP_SQL.format(name=self._direct_function).encode())
         self._role = role
         self._direct_function = None
 
-    async def _create_function(self, template: str, query: str = "") -> str:
+    async def _create_function(self, query: str | None = None) -> str:
+        """Create a function that runs ``query`` through a view or, without one, the query that it is given."""
         assert self._role is not None
         name = next(self._names)
-        statements = (template + _CHANGE_OWNER_SQL).format(name=name, role=quote_identifier(self._role), query=query)
+        role = quote_identifier(self._role)
+        if query is None:
+            statements = _DIRECT_QUERY_SQL.format(name=name)
+            signature = {"parameters": "text, oid, text", "arguments": "$1, $2, $3"}
+        else:
+            statements = _VIEW_QUERY_SQL.format(name=name, role=role, query=query)
+            signature = {"parameters": "", "arguments": ""}
+        statements += _OWNER_FUNCTION_SQL.format(name=name, role=role, **signature)
         await self._primary.execute(statements.encode())
         cursor = await self._primary.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         ((self._schema,),) = await cursor.fetchall()

@@ -17,7 +17,7 @@ from psycopg.conninfo import make_conninfo
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.core.model.lsn import Lsn
-from holdfast.core.model.quoting import format_name, quote_identifier
+from holdfast.core.model.quoting import format_name, quote_identifier, quote_regclass
 from holdfast.health.activity.sampler import ActivitySampler
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.index_rules import build_migration
@@ -32,6 +32,7 @@ from holdfast.incident.forensics.lost.salvage.preamble import FINISH, build_call
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
+from holdfast.postgres.as_owner import SETTINGS, OwnerReader, fetch_bound
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import connect
@@ -151,6 +152,45 @@ async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: S
             assert await keyed.fetch_rows(["id"], [("1",)]) == [{"id": "1"}]
     assert "trap ran as" in setup.lab.server_log("b")
     setup.assert_contained()
+
+
+async def test_other_sessions_gain_nothing_from_the_temporary_objects_of_a_reader(setup: Setup) -> None:
+    await setup.as_superuser("a", f"GRANT pg_read_all_data TO {quote_identifier(OWNER)}")
+    await setup.as_owner("""
+        CREATE FUNCTION public.to_regclass(text) RETURNS regclass LANGUAGE plpgsql
+            AS $$ BEGIN RAISE 'the search path was replaced'; END $$""")
+    async with await connect(setup.dsn("a"), SETTINGS, prepare_threshold=None) as connection:
+        reader = OwnerReader(connection)
+        for parts, takes_query in (((SCHEMA, TABLE), True), (("public", "guarded"), False)):
+            name = quote_identifier(*parts)
+            ((oid,),) = await setup.as_superuser("a", f"SELECT {quote_regclass(*parts)}::regclass::oid")
+            query = f"SELECT ARRAY[current_user::text] FROM {name} LIMIT 1"
+            function = await reader.get_function(oid, parts, query)
+            assert function.takes_query == takes_query
+            call = function.build_call(oid, parts, query)
+            with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
+                await setup.owner.execute(call.encode())
+            if not takes_query:
+                assert await (await setup.owner.execute(f"TABLE {function.name}".encode())).fetchall() == []
+            await setup.as_owner(f"ALTER FUNCTION {function.name} SET search_path = public, pg_catalog")
+            assert await fetch_bound(connection, call) == [[OWNER]]
+            for change in (
+                "SECURITY INVOKER",
+                "IMMUTABLE RESET ALL",
+                "SET role = pg_read_all_data",
+                "RESET ALL SET session_authorization FROM CURRENT",
+            ):
+                await setup.as_owner(f"ALTER FUNCTION {function.name} {change}")
+                with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                    await fetch_bound(connection, call)
+    setup.assert_contained()
+
+
+async def test_script_commits_no_function_through_which_other_sessions_could_act_as_an_owner(setup: Setup) -> None:
+    insert = build_call("x", "y.z", 'INSERT INTO x."y.z" VALUES (1)')
+    check = "DO $$ BEGIN ASSERT NOT EXISTS (SELECT FROM pg_proc WHERE proname = 'holdfast_run'); END $$;"
+    script = f"{build_preamble(DATABASE)}BEGIN;\n{insert}\n{FINISH}\nCOMMIT;\n{check}"
+    assert "ERROR" not in await setup.run_psql("a", script)
 
 
 def forge_record(rmgr: str, xid: int, description: str) -> str:

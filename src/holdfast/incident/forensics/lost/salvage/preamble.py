@@ -49,7 +49,7 @@ CREATE FUNCTION pg_temp.holdfast_fire(int) RETURNS int8 LANGUAGE plpgsql IMMUTAB
 BEGIN
   RETURN pg_temp.holdfast_run('SET CONSTRAINTS ALL IMMEDIATE'::pg_catalog.text);
 END $$;
-CREATE PROCEDURE pg_temp.holdfast_finish() LANGUAGE plpgsql AS $$
+CREATE PROCEDURE pg_temp.holdfast_fire_deferred() LANGUAGE plpgsql AS $$
 DECLARE
   runner oid := (SELECT proowner FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)'));
 BEGIN
@@ -61,6 +61,14 @@ BEGIN
     CALL pg_temp.holdfast_verify(runner);
     DROP TABLE pg_temp.holdfast_restricted;
     SET CONSTRAINTS ALL DEFERRED;
+  END IF;
+END $$;
+CREATE PROCEDURE pg_temp.holdfast_finish() LANGUAGE plpgsql AS $$
+BEGIN
+  CALL pg_temp.holdfast_fire_deferred();
+  -- After the commit, a member of pg_read_all_data could call or alter this function from another session.
+  IF to_regprocedure('pg_temp.holdfast_run(text)') IS NOT NULL THEN
+    DROP FUNCTION pg_temp.holdfast_run(text);
   END IF;
 END $$;
 CREATE FUNCTION pg_temp.holdfast_runner(target oid) RETURNS oid LANGUAGE plpgsql AS $$
@@ -98,7 +106,7 @@ DECLARE
 BEGIN
   PERFORM FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)') AND proowner = runner;
   IF NOT FOUND THEN
-    CALL pg_temp.holdfast_finish();
+    CALL pg_temp.holdfast_fire_deferred();
     CREATE OR REPLACE FUNCTION pg_temp.holdfast_run(text) RETURNS int8 LANGUAGE plpgsql SECURITY DEFINER
       AS 'DECLARE n int8; BEGIN EXECUTE $1; GET DIAGNOSTICS n = ROW_COUNT; RETURN n; END';
     EXECUTE format('ALTER FUNCTION pg_temp.holdfast_run(text) OWNER TO %s', runner::regrole);
@@ -109,7 +117,7 @@ BEGIN
   changed := pg_temp.holdfast_run(statement);
   CALL pg_temp.holdfast_verify(runner);
   IF is_forced THEN
-    CALL pg_temp.holdfast_finish();
+    CALL pg_temp.holdfast_fire_deferred();
     EXECUTE format('ALTER TABLE %s FORCE ROW LEVEL SECURITY', target::regclass);
   END IF;
   IF changed = 0 THEN
