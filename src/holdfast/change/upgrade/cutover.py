@@ -238,6 +238,12 @@ class _Switch:
                 f"during the upgrade: {format_names(unreplicated)}. Drop what was added, or copy the changes to "
                 f"{self._new.name} and use --lose-changes"
             )
+        if changed := await link.subscriber.list_unreplicated_databases():
+            raise HoldfastError(
+                f"cluster {self._new.name} may lack data of {self._old.name}, because databases that are not "
+                f"replicated were changed in it during the upgrade: {format_names(changed)}. Drop what was added, or "
+                "restore what was removed and use --lose-changes"
+            )
         if scan_ms > self._options.max_stall_ms / 2:
             raise _NotReadyError(
                 f"the clients would wait {scan_ms:.0f} ms for the check of the large objects and templates, which is "

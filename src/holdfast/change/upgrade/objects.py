@@ -274,11 +274,14 @@ SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND
    AND relname NOT IN ('pg_statistic', 'pg_statistic_ext_data')
 """
 """The catalogs that define the objects of one database."""
-SEQUENCE_VERSION: Final = """
-SELECT ARRAY[seqrelid::text, (last_value + log_cnt::numeric * seqincrement)::text, is_called::text]
-  FROM {} s JOIN pg_sequence ON seqrelid = s.tableoid
+STORED_RELATIONS: Final = f"""
+SELECT name, oid, nspname, relname, relkind = 'S' FROM {_RELATIONS}
+ WHERE relkind IN ('r', 'm', 'S') AND relispopulated ORDER BY relowner
 """
-"""The position of a sequence as logged in WAL, which a copy starts from and a failover does not change."""
+"""The relations that have rows of their own, and whether each is a sequence."""
+SEQUENCE_VERSION: Final = "SELECT ARRAY[last_value::text, is_called::text] FROM {}"
+TABLE_VERSION: Final = "SELECT ARRAY[count(*), sum(hashtextextended(xmin::text, 0))]::text[] FROM ONLY {}"
+"""Also changes if a row is deleted and inserted again, since the copy may have been made in between."""
 _MAINTAINED_COLUMNS: Final = (
     "{relfilenode, relpages, reltuples, relallvisible, relallfrozen, relfrozenxid, relminmxid, relhasindex, "
     "relhasrules, relhastriggers, relhassubclass}"

@@ -22,7 +22,7 @@ from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
-from holdfast.postgres.as_owner import OwnerReader, fetch_bound
+from holdfast.postgres.as_owner import OwnerReader
 from holdfast.postgres.inventory import read_database_inventory
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
@@ -199,18 +199,24 @@ async def _digest_tables(session: _Session, snapshot: _Session, only: list[str] 
     return digests
 
 
-async def _read_sequence_versions(session: _Session) -> Rows:
-    """Read each sequence of a template as its owner, who could replace it with a view at any time."""
-    connection = await session.connect()
-    reader = OwnerReader(connection)
+async def _read_relation_versions(session: _Session) -> Rows:
+    """Read each relation of a template as its owner, who could replace it with a view at any time.
+
+    The reader's functions are never committed. After a crash they would remain, and count as a change.
+    """
+    reader = OwnerReader(await session.connect())
     rows: Rows = []
+    await session.fetch(f"BEGIN; SET LOCAL lock_timeout = {_TIMEOUTS.lock_wait_ms}")
     try:
-        for sequence, oid, schema, name in await session.fetch(objects.SEQUENCES):
-            call = await reader.bind(oid, (schema, name), objects.SEQUENCE_VERSION.format(sequence))
-            rows.append((sequence, await fetch_bound(connection, call)))
+        for relation, oid, schema, name, is_sequence in await session.fetch(objects.STORED_RELATIONS):
+            query = objects.SEQUENCE_VERSION if is_sequence else objects.TABLE_VERSION
+            call = await reader.bind(oid, (schema, name), query.format(relation))
+            version = await session.fetch(f"SAVEPOINT unchanged; SET TRANSACTION READ ONLY; {call}")
+            await session.fetch("ROLLBACK TO unchanged; RELEASE unchanged")  # also undoes any SET by the owner's code
+            rows.append((relation, version))
     except psycopg.Error as error:
         raise PostgresError(f"database {session.database}: {format_error(error)}") from error
-    await session.fetch("DISCARD TEMP")
+    await session.fetch("ROLLBACK")
     return rows
 
 
@@ -519,15 +525,12 @@ class ReplicatedDatabases:
         return [name for name, is_template in await self._list_other_databases() if is_template]
 
     async def _read_template_version(self, database: str) -> str:
-        """Return a hash of all catalogs, sequences and tables. It is comparable only within one cluster."""
-        async with self._open_template(database) as session, self._open_template(database) as snapshot:
+        """Return a hash of all catalogs and relations. It is comparable only within one cluster."""
+        async with self._open_template(database) as session:
             catalogs = await session.fetch(objects.CATALOGS)
             queries = (objects.build_catalog_version(catalog, TRIGGER_NAME) for (catalog,) in catalogs)
             rows = await session.fetch(" UNION ALL ".join(queries))
-            rows += await _read_sequence_versions(session)
-            if await session.fetch(objects.TABLES):  # usually there is none, and clients may be waiting
-                await snapshot.fetch(_BEGIN_SNAPSHOT)
-                rows += (await _digest_tables(session, snapshot, None)).items()
+            rows += await _read_relation_versions(session)
         return _hash(" ".join(sorted(map(repr, rows))))
 
     @asynccontextmanager

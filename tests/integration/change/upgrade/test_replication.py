@@ -230,7 +230,12 @@ async def test_each_change_outside_the_replicated_databases_is_reported(lab: Lab
     for statement in (
         "CREATE TABLE seed (n serial); CREATE FUNCTION one() RETURNS int RETURN 1",
         "INSERT INTO seed VALUES (1)",
+        "DELETE FROM seed; INSERT INTO seed VALUES (1)",
         "SELECT nextval('seed_n_seq')",
+        "SELECT nextval('seed_n_seq')",  # this one writes no WAL
+        "CREATE MATERIALIZED VIEW sample AS SELECT random() WITH NO DATA",
+        "REFRESH MATERIALIZED VIEW sample",
+        "REFRESH MATERIALIZED VIEW sample",
         "CREATE OR REPLACE FUNCTION one() RETURNS int RETURN 2",
         "REVOKE USAGE ON SCHEMA public FROM PUBLIC",
         "GRANT SELECT ON seed TO app",
@@ -263,6 +268,17 @@ async def test_maintenance_does_not_count_as_a_change_of_a_template(lab: Lab, st
     ):
         await change_template(lab, statement)
         assert await source.list_unreplicated_databases() == [], statement
+
+
+async def test_scan_of_a_template_commits_nothing_that_a_crash_could_leave(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    await source.prepare()
+    await change_template(lab, "CREATE TABLE seed (n serial)")
+    await source.record_template_versions()
+    async with await lab.connect("a", dbname="template1") as session:
+        # A temporary schema remains after the first commit of an object in it.
+        cursor = await session.execute("SELECT nspname FROM pg_namespace WHERE nspname ~ '^pg_temp_'")
+        assert await cursor.fetchall() == []
 
 
 async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, stack: AsyncExitStack) -> None:

@@ -61,6 +61,7 @@ class Clusters:
         self.link.publisher.find_untrusted_code.return_value = []
         self.link.publisher.list_unprepared_tables.return_value = []
         self.link.publisher.list_unreplicated_databases.return_value = []
+        self.link.subscriber.list_unreplicated_databases.return_value = []
         self.link.publisher.read_definitions.return_value = {}
         self.link.subscriber.read_definitions.return_value = {}
         self.link.publisher.read_large_object_versions.return_value = {}
@@ -264,6 +265,14 @@ async def test_changed_template_prevents_the_switch_during_and_before_the_hold(
     with pytest.raises(HoldfastError, match="database template1 has changed"):
         await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions(timeout_s=0))
     with pytest.raises(HoldfastError, match=r"during the upgrade: template1.*--lose-changes"):
+        await clusters.check(force=True)
+    await clusters.check(lose_changes=True)
+
+
+async def test_changed_template_of_the_destination_prevents_the_switch(clusters: Clusters) -> None:
+    await clusters.activate("next")
+    clusters.link.subscriber.list_unreplicated_databases.return_value = ["template1"]
+    with pytest.raises(HoldfastError, match=rf"cluster {clusters.new.name} may lack data.*template1"):
         await clusters.check(force=True)
     await clusters.check(lose_changes=True)
 
