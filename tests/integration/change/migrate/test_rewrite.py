@@ -152,7 +152,9 @@ async def test_abort_removes_the_shadow_table_which_no_other_role_can_use(db: Da
     db.query("CREATE ROLE loader LOGIN IN ROLE pg_read_all_data, pg_write_all_data", "postgres")
     ((schema,),) = db.query("SELECT nspname FROM pg_namespace WHERE nspname ~ 'holdfast'")
     assert db.query(f"DELETE FROM {schema}.t RETURNING id", "loader") == []
-    assert db.query(f"TABLE {schema}.holdfast_rows", "loader") == []
+    for command in ("TABLE", "EXPLAIN TABLE"):  # planning alone could reveal statistics
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="view holdfast_rows"):
+            db.query(f"{command} {schema}.holdfast_rows", "loader")
     await db.abort()
     assert db.dump() == before
 

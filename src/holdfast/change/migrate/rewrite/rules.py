@@ -44,14 +44,24 @@ class Transfer:
     def build_view(self, role: str) -> str:
         """Return the view of the converted rows. It binds the file's expressions while its search path applies.
 
-        It is not updatable, and empty for other roles, such as a member of ``pg_read_all_data``.
+        It is not updatable, and fails for other roles, such as a member of ``pg_read_all_data``. The check is declared
+        immutable so that it runs before the planner shows the table's statistics to that role's operators. A security
+        barrier would prevent index scans on some types of key.
         """
         keys = (f"{name} AS {alias}" for name, alias in zip(self._key, self.log_key, strict=True))
         values = (f"({value}) AS {quote_identifier(name)}" for name, value in self._values.items())
         return f"""
+            CREATE FUNCTION {self._schema}.holdfast_require(pg_catalog.name) RETURNS boolean LANGUAGE plpgsql
+            IMMUTABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+                IF current_user <> $1 THEN
+                    RAISE insufficient_privilege USING MESSAGE = 'permission denied for view holdfast_rows';
+                END IF;
+                RETURN true;
+            END $$;
             CREATE VIEW {self._rows} AS SELECT {", ".join((*keys, *values))}
             FROM ONLY {self._table.sql}, (SELECT) AS holdfast_none
-            WHERE current_user OPERATOR(pg_catalog.=) {quote_literal(role)}"""
+            WHERE {self._schema}.holdfast_require({quote_literal(role)})
+              AND current_user OPERATOR(pg_catalog.=) {quote_literal(role)}"""
 
     def build_log(self) -> str:
         """Return the statements that create the change log and its functions.
