@@ -238,16 +238,22 @@ class _Switch:
                 f"during the upgrade: {format_names(unreplicated)}. Drop what was added, or copy the changes to "
                 f"{self._new.name} and use --lose-changes"
             )
+        await self._check_new_templates(link)
+        if scan_ms > self._options.max_stall_ms / 2:
+            raise _NotReadyError(
+                f"the clients would wait {scan_ms:.0f} ms for the check of the large objects and templates, which is "
+                "over half of --max-stall. Raise that or, if neither is written to, use --lose-changes"
+            )
+
+    async def _check_new_templates(self, link: Link) -> None:
+        """Raise if a template has changed in the cluster that is about to become active."""
+        if self._options.lose_changes:
+            return
         if changed := await link.subscriber.list_unreplicated_databases():
             raise HoldfastError(
                 f"cluster {self._new.name} may lack data of {self._old.name}, because databases that are not "
                 f"replicated were changed in it during the upgrade: {format_names(changed)}. Drop what was added, or "
                 "restore what was removed and use --lose-changes"
-            )
-        if scan_ms > self._options.max_stall_ms / 2:
-            raise _NotReadyError(
-                f"the clients would wait {scan_ms:.0f} ms for the check of the large objects and templates, which is "
-                "over half of --max-stall. Raise that or, if neither is written to, use --lose-changes"
             )
 
     async def _check_hba(self) -> None:
@@ -303,6 +309,7 @@ class _Switch:
             if time.monotonic() > self._deadline_s:
                 raise _NotReadyError(f"the replication lag is {lag_ms:.0f} ms, but may be at most {self._wait_ms} ms")
         await self._check_slots()  # the wait can take minutes
+        await self._check_new_templates(link)
 
     async def _transfer(self, link: Link, generation: int, deadline_s: float) -> None:
         """Fence the old cluster, and make the new one its equal. The clients are waiting."""
