@@ -5,20 +5,25 @@ does not contain that code, which could reset the role. A ``SECURITY DEFINER`` f
 
 Temporary objects are not private. Members of ``pg_read_all_data`` and ``pg_write_all_data`` may use every schema, so
 their sessions can read such a view, call such a function, and alter it if they own it. They cannot replace its body.
+Their code can also run in another superuser's session, such as autovacuum. Each function therefore needs a token.
 """
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import re
+import secrets
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import psycopg
+from psycopg.pq import TransactionStatus
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
+from holdfast.core.model.session_options import RESULT_PARAMETERS
 from holdfast.postgres.session import SUPERUSER_SETTINGS
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
@@ -35,11 +40,12 @@ SELECT r.rolname, has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_pri
  WHERE c.oid = %s::oid
 """
 """The role that reads a table, and whether it can see all rows by itself."""
-_IS_SUPERUSER_SESSION = "(SELECT rolsuper FROM pg_roles WHERE rolname = session_user)"
-_DIRECT_QUERY_SQL = """
-CREATE FUNCTION pg_temp.{name}_query(name text, expected oid, query text) RETURNS SETOF text[]
-LANGUAGE plpgsql SET search_path FROM CURRENT SET standard_conforming_strings FROM CURRENT
-SET row_security FROM CURRENT AS $$
+_CALLER_SETTING: Final = "holdfast.reader_token"
+_TOKEN_HASH: Final = f"encode(sha256(convert_to(current_setting('{_CALLER_SETTING}', true), 'UTF8')), 'hex')"
+_FIXED_SETTINGS: Final = " ".join(f"SET {name} FROM CURRENT" for name in RESULT_PARAMETERS)
+_DIRECT_QUERY_SQL = f"""
+CREATE FUNCTION pg_temp.{{name}}_query(name text, expected oid, query text) RETURNS SETOF text[]
+LANGUAGE plpgsql {_FIXED_SETTINGS} AS $$
 BEGIN
     IF to_regclass(name)::oid IS DISTINCT FROM expected THEN
         RAISE 'table % was renamed or dropped', name;
@@ -51,31 +57,33 @@ END $$;
 # parsed at creation, because on a standby the role cannot look up names in the temporary schema. The SET clause also
 # prevents inlining, which would plan the query before the check below.
 _VIEW_QUERY_SQL = f"""
-CREATE TEMPORARY VIEW {{name}} (result) WITH (security_barrier) AS
-SELECT * FROM ({{query}}) AS hidden WHERE {_IS_SUPERUSER_SESSION};
+CREATE OR REPLACE TEMPORARY VIEW {{name}} (result) WITH (security_barrier) AS
+SELECT result COLLATE "C" FROM ({{query}}) AS hidden (result) WHERE {_TOKEN_HASH} = '{{token_hash}}';
 GRANT SELECT ON pg_temp.{{name}} TO {{role}};
-CREATE FUNCTION pg_temp.{{name}}_query() RETURNS SETOF text[] LANGUAGE sql SET search_path FROM CURRENT
+CREATE OR REPLACE FUNCTION pg_temp.{{name}}_query() RETURNS SETOF text[] LANGUAGE sql {_FIXED_SETTINGS}
 BEGIN ATOMIC SELECT result FROM pg_temp.{{name}}; END;
 """
 # The role owns only the outer function, whose body does not depend on any setting. Without SET ROLE, the current user
 # differs from the session's only while that function is still SECURITY DEFINER.
 _OWNER_FUNCTION_SQL = f"""
-CREATE FUNCTION pg_temp.{{name}}_check() RETURNS void LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+CREATE OR REPLACE FUNCTION pg_temp.holdfast_check_caller(token_hash text) RETURNS void
+LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
 BEGIN
-    IF current_user = session_user OR current_setting('role') <> 'none' OR NOT {_IS_SUPERUSER_SESSION} THEN
-        RAISE insufficient_privilege USING MESSAGE = 'function {{name}} was altered or called by another session';
+    IF current_user = session_user OR current_setting('role') <> 'none'
+       OR {_TOKEN_HASH} IS DISTINCT FROM token_hash THEN
+        RAISE insufficient_privilege USING MESSAGE = 'the reader function was altered or called by another session';
     END IF;
 END $$;
-GRANT EXECUTE ON FUNCTION pg_temp.{{name}}_check, pg_temp.{{name}}_query TO {{role}};
-CREATE FUNCTION pg_temp.{{name}}({{parameters}}) RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
-BEGIN ATOMIC SELECT pg_temp.{{name}}_check(); SELECT * FROM pg_temp.{{name}}_query({{arguments}}); END;
+GRANT EXECUTE ON FUNCTION pg_temp.holdfast_check_caller, pg_temp.{{name}}_query TO PUBLIC;
+CREATE OR REPLACE FUNCTION pg_temp.{{name}}({{parameters}}) RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
+BEGIN ATOMIC
+    SELECT pg_temp.holdfast_check_caller('{{token_hash}}');
+    SELECT * FROM pg_temp.{{name}}_query({{arguments}});
+END;
 REVOKE ALL ON FUNCTION pg_temp.{{name}} FROM PUBLIC;
 ALTER FUNCTION pg_temp.{{name}} OWNER TO {{role}}
 """
-_DROP_SQL = """
-DROP FUNCTION IF EXISTS pg_temp.{name}, pg_temp.{name}_check, pg_temp.{name}_query;
-DROP VIEW IF EXISTS pg_temp.{name}
-"""
+_DROP_SQL = "DROP FUNCTION IF EXISTS {name}, {name}_query; DROP VIEW IF EXISTS {name}"
 
 
 def build_text_expression(expression: str) -> str:
@@ -84,20 +92,29 @@ def build_text_expression(expression: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class OwnerCall:
+    """A statement that calls an `OwnerFunction`, and that function's token."""
+
+    statement: str
+    token: str = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
 class OwnerFunction:
     """A function that `OwnerReader` has created. Unless it ``takes_query``, it runs one fixed query."""
 
     name: str
     takes_query: bool
+    token: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"pg_temp_[0-9]+\.holdfast_read_[0-9]+", self.name):  # it may come from a request
             raise ValueError(f"{self.name!r} is not a reader function")
 
-    def build_call(self, oid: int, name_parts: tuple[str, str], query: str) -> str:
-        """Return the statement for `fetch_bound`, given the arguments that `OwnerReader.get_function` received."""
+    def build_call(self, oid: int, name_parts: tuple[str, str], query: str) -> OwnerCall:
+        """Return the call for `fetch_bound`, given the arguments that `OwnerReader.get_function` received."""
         arguments = f"{quote_regclass(*name_parts)}::text, {oid:d}::oid, {quote_literal(query)}::text"
-        return f"SELECT * FROM {self.name}({arguments if self.takes_query else ''})"
+        return OwnerCall(f"SELECT * FROM {self.name}({arguments if self.takes_query else ''})", self.token)
 
 
 class OwnerReader:
@@ -110,13 +127,12 @@ class OwnerReader:
         self._primary = primary
         self._names = (f"holdfast_read_{number}" for number in itertools.count())
         self._role: str | None = None
-        self._direct_function: str | None = None
-        self._views: dict[str, str] = {}
-        """Names of a view and its function, by query."""
-        self._schema = ""
+        self._direct_function: OwnerFunction | None = None
+        self._views: dict[str, OwnerFunction] = {}
+        """The functions that read a view of the same name, by query."""
 
-    async def bind(self, oid: int, name_parts: tuple[str, str], query: str) -> str:
-        """Return the statement for `fetch_bound` that runs ``query``. See `get_function`."""
+    async def bind(self, oid: int, name_parts: tuple[str, str], query: str) -> OwnerCall:
+        """Return the call for `fetch_bound` that runs ``query``. See `get_function`."""
         return (await self.get_function(oid, name_parts, query)).build_call(oid, name_parts, query)
 
     async def get_function(self, oid: int, name_parts: tuple[str, str], query: str) -> OwnerFunction:
@@ -136,54 +152,72 @@ class OwnerReader:
                 await self._switch_role(role)
             if sees_all_rows:
                 self._direct_function = self._direct_function or await self._create_function()
-                return OwnerFunction(f"{self._schema}.{self._direct_function}", takes_query=True)
-            await self.drop_views(keep=_MAX_VIEWS)
+                return self._direct_function
             self._views[query] = await self._create_function(query)
             cursor = await self._primary.execute(f"SELECT to_regclass({regclass})::oid = {oid:d}::oid".encode())
             if await cursor.fetchone() != (True,):
                 await self.drop_views()
                 raise PostgresError(f"table {name} was renamed or dropped")
-        return OwnerFunction(f"{self._schema}.{self._views[query]}", takes_query=False)
+        return self._views[query]
 
-    async def drop_views(self, keep: int = 0) -> None:
-        """Drop all but the newest ``keep`` views. While a view exists, its table cannot be dropped without CASCADE."""
-        while len(self._views) > keep:
-            name = self._views.pop(next(iter(self._views)))
-            await self._primary.execute(_DROP_SQL.format(name=name).encode())
+    async def drop_views(self) -> None:
+        """Drop the views and their functions. While a view exists, its table cannot be dropped without CASCADE."""
+        while self._views:
+            _, function = self._views.popitem()
+            await self._primary.execute(_DROP_SQL.format(name=function.name).encode())
 
     async def _switch_role(self, role: str) -> None:
         """Drop the previous role's functions, which default privileges might allow the next role to call."""
         await self.drop_views()
         if self._direct_function is not None:
-            await self._primary.execute(_DROP_SQL.format(name=self._direct_function).encode())
+            await self._primary.execute(_DROP_SQL.format(name=self._direct_function.name).encode())
         self._role = role
         self._direct_function = None
 
-    async def _create_function(self, query: str | None = None) -> str:
+    def _allocate_view_name(self) -> str:
+        """Reuse the oldest name if there are many, because PostgreSQL 18 keeps the memory of dropped functions."""
+        if len(self._views) <= _MAX_VIEWS:
+            return next(self._names)
+        oldest = self._views.pop(next(iter(self._views)))
+        return oldest.name.partition(".")[2]
+
+    async def _create_function(self, query: str | None = None) -> OwnerFunction:
         """Create a function that runs ``query`` through a view or, without one, the query that it is given."""
         assert self._role is not None
-        name = next(self._names)
+        name = next(self._names) if query is None else self._allocate_view_name()
         role = quote_identifier(self._role)
+        token = secrets.token_hex(16)
+        token_hash = hashlib.sha256(token.encode()).hexdigest()
         if query is None:
             statements = _DIRECT_QUERY_SQL.format(name=name)
             signature = {"parameters": "text, oid, text", "arguments": "$1, $2, $3"}
         else:
-            statements = _VIEW_QUERY_SQL.format(name=name, role=role, query=query)
+            statements = _VIEW_QUERY_SQL.format(name=name, role=role, token_hash=token_hash, query=query)
             signature = {"parameters": "", "arguments": ""}
-        statements += _OWNER_FUNCTION_SQL.format(name=name, role=role, **signature)
+        statements += _OWNER_FUNCTION_SQL.format(name=name, role=role, token_hash=token_hash, **signature)
         await self._primary.execute(statements.encode())
         cursor = await self._primary.execute("SELECT pg_my_temp_schema()::regnamespace::text")
-        ((self._schema,),) = await cursor.fetchall()
-        return name
+        ((schema,),) = await cursor.fetchall()
+        return OwnerFunction(f"{schema}.{name}", takes_query=query is None, token=token)
 
 
-async def fetch_bound(connection: Connection, statement: str) -> list[list[str | None]]:
-    """Run a statement from `OwnerReader.bind`, and roll back whatever user code changed. Raises psycopg.Error."""
+async def fetch_bound(connection: Connection, call: OwnerCall) -> list[list[str | None]]:
+    """Run a call from `OwnerReader.bind`, and roll back whatever user code changed. Raises psycopg.Error.
+
+    An open transaction continues.
+    """
+    if connection.info.transaction_status is TransactionStatus.IDLE:
+        await connection.execute("BEGIN READ ONLY")
+        rollback = "ROLLBACK"
+    else:
+        await connection.execute("SAVEPOINT holdfast_read; SET TRANSACTION READ ONLY")
+        rollback = "ROLLBACK TO holdfast_read; RELEASE holdfast_read"
     try:
-        cursor = await connection.execute(f"BEGIN READ ONLY; {statement}; ROLLBACK".encode())
+        # Unlike a literal, a parameter does not appear in pg_stat_activity.
+        await connection.execute("SELECT set_config(%s, %s, true)", (_CALLER_SETTING, call.token))
+        cursor = await connection.execute(f"{call.statement}; {rollback}".encode())
     except psycopg.Error:
         if not connection.closed:
-            await connection.execute("ROLLBACK")
+            await connection.execute(rollback.encode())
         raise
-    cursor.nextset()
     return [values for (values,) in await cursor.fetchall()]

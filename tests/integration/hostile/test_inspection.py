@@ -164,16 +164,20 @@ async def test_other_sessions_gain_nothing_from_the_temporary_objects_of_a_reade
         for parts, takes_query in (((SCHEMA, TABLE), True), (("public", "guarded"), False)):
             name = quote_identifier(*parts)
             ((oid,),) = await setup.as_superuser("a", f"SELECT {quote_regclass(*parts)}::regclass::oid")
-            query = f"SELECT ARRAY[current_user::text] FROM {name} LIMIT 1"
+            query = f"SELECT ARRAY[current_user::text, 1234.5::float8::text] FROM {name} LIMIT 1"
             function = await reader.get_function(oid, parts, query)
             assert function.takes_query == takes_query
             call = function.build_call(oid, parts, query)
             with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
-                await setup.owner.execute(call.encode())
+                await setup.owner.execute(call.statement.encode())
+            # Autovacuum runs a user's code in such a session.
+            with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
+                await setup.as_superuser("a", call.statement)
             if not takes_query:
                 assert await (await setup.owner.execute(f"TABLE {function.name}".encode())).fetchall() == []
             await setup.as_owner(f"ALTER FUNCTION {function.name} SET search_path = public, pg_catalog")
-            assert await fetch_bound(connection, call) == [[OWNER]]
+            await setup.as_owner(f"ALTER FUNCTION {function.name} SET extra_float_digits = -14")
+            assert await fetch_bound(connection, call) == [[OWNER, "1234.5"]]
             for change in (
                 "SECURITY INVOKER",
                 "IMMUTABLE RESET ALL",
@@ -186,9 +190,27 @@ async def test_other_sessions_gain_nothing_from_the_temporary_objects_of_a_reade
     setup.assert_contained()
 
 
+async def test_reader_reuses_its_views_for_many_queries(setup: Setup) -> None:
+    ((oid,),) = await setup.as_superuser("a", "SELECT 'public.guarded'::regclass::oid")
+    async with await connect(setup.dsn("a"), SETTINGS, prepare_threshold=None) as connection:
+        reader = OwnerReader(connection)
+        statements = set()
+        for number in range(50):
+            collation = 'COLLATE "C"' if number % 2 else ""
+            query = f"SELECT ARRAY['{number}'::text {collation}] FROM public.guarded"
+            call = await reader.bind(oid, ("public", "guarded"), query)
+            assert await fetch_bound(connection, call) == [[str(number)]]
+            statements.add(call.statement)
+        assert len(statements) < 40
+        await reader.drop_views()
+        assert await setup.as_superuser("a", "SELECT FROM pg_class WHERE relpersistence = 't'") == []
+
+
 async def test_script_commits_no_function_through_which_other_sessions_could_act_as_an_owner(setup: Setup) -> None:
     insert = build_call("x", "y.z", 'INSERT INTO x."y.z" VALUES (1)')
-    check = "DO $$ BEGIN ASSERT NOT EXISTS (SELECT FROM pg_proc WHERE proname = 'holdfast_run'); END $$;"
+    check = """DO $$ BEGIN
+        ASSERT (SELECT NOT prosecdef AND proowner = 'postgres'::regrole FROM pg_proc WHERE proname = 'holdfast_run');
+    END $$;"""
     script = f"{build_preamble(DATABASE)}BEGIN;\n{insert}\n{FINISH}\nCOMMIT;\n{check}"
     assert "ERROR" not in await setup.run_psql("a", script)
 

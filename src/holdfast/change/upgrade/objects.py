@@ -276,7 +276,7 @@ SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND
 """The catalogs that define the objects of one database."""
 STORED_RELATIONS: Final = f"""
 SELECT name, oid, nspname, relname, relkind = 'S' FROM {_RELATIONS}
- WHERE relkind IN ('r', 'm', 'S') AND relispopulated ORDER BY relowner
+ WHERE relkind IN ('r', 'm', 'S') AND relispopulated
 """
 """The relations that have rows of their own, and whether each is a sequence."""
 SEQUENCE_VERSION: Final = "SELECT ARRAY[last_value::text, is_called::text] FROM {}"

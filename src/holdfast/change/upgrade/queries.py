@@ -22,7 +22,7 @@ from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
-from holdfast.postgres.as_owner import OwnerReader
+from holdfast.postgres.as_owner import OwnerReader, fetch_bound
 from holdfast.postgres.inventory import read_database_inventory
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
@@ -185,14 +185,12 @@ async def _digest_tables(session: _Session, snapshot: _Session, only: list[str] 
     """Hash the tables in the read-only transaction of ``snapshot``, with functions that ``session`` creates."""
     reader = OwnerReader(await session.connect())
     digests = {}
-    await snapshot.fetch("SAVEPOINT unlocked")
     try:
         for table, oid, schema, name in await snapshot.fetch(objects.TABLES):
             if only is None or table in only:
                 call = await reader.bind(oid, (schema, name), f"SELECT {_DIGEST} FROM ONLY {table} t")
-                count, total = await snapshot.fetch_value(call)
-                await snapshot.fetch("ROLLBACK TO unlocked")  # also undoes any SET by the owner's code
-                digests[table] = int(count), str(total)
+                ((count, total),) = await fetch_bound(await snapshot.connect(), call)
+                digests[table] = int(str(count)), str(total)
     except psycopg.Error as error:
         raise PostgresError(f"database {session.database}: {format_error(error)}") from error
     await session.fetch("DISCARD TEMP")
@@ -204,19 +202,17 @@ async def _read_relation_versions(session: _Session) -> Rows:
 
     The reader's functions are never committed. After a crash they would remain, and count as a change.
     """
-    reader = OwnerReader(await session.connect())
+    connection = await session.connect()
     rows: Rows = []
-    await session.fetch(f"BEGIN; SET LOCAL lock_timeout = {_TIMEOUTS.lock_wait_ms}")
     try:
         for relation, oid, schema, name, is_sequence in await session.fetch(objects.STORED_RELATIONS):
             query = objects.SEQUENCE_VERSION if is_sequence else objects.TABLE_VERSION
-            call = await reader.bind(oid, (schema, name), query.format(relation))
-            version = await session.fetch(f"SAVEPOINT unchanged; SET TRANSACTION READ ONLY; {call}")
-            await session.fetch("ROLLBACK TO unchanged; RELEASE unchanged")  # also undoes any SET by the owner's code
-            rows.append((relation, version))
+            await session.fetch(f"BEGIN; SET LOCAL lock_timeout = {_TIMEOUTS.lock_wait_ms}")
+            call = await OwnerReader(connection).bind(oid, (schema, name), query.format(relation))
+            rows.append((relation, await fetch_bound(connection, call)))
+            await session.fetch("ROLLBACK")
     except psycopg.Error as error:
         raise PostgresError(f"database {session.database}: {format_error(error)}") from error
-    await session.fetch("ROLLBACK")
     return rows
 
 

@@ -17,12 +17,32 @@ TRANSACTION_TIMEOUT_MAJOR: Final = 17
 
 ALLOW_DDL: Final = "holdfast_upgrade.allow_ddl"
 """Needed for DDL during a major upgrade. It is off in sessions that create users' objects, which would be lost."""
-_PARAMETERS: Final[Mapping[str, str]] = {
-    # Identity and name resolution
-    "role": "none",
+RESULT_PARAMETERS: Final[Mapping[str, str]] = {
     "search_path": SAFE_SEARCH_PATH,
     "row_security": "off",  # fail rather than run a policy or omit rows
+    # Syntax
+    "standard_conforming_strings": "on",
+    "backslash_quote": "safe_encoding",
+    "array_nulls": "on",
+    "transform_null_equals": "off",
+    "quote_all_identifiers": "off",
+    "xmloption": "content",
+    # Output formats
+    "datestyle": "ISO,MDY",
+    "intervalstyle": "postgres",
+    "timezone": "UTC",
+    "extra_float_digits": "1",
+    "bytea_output": "hex",
+    "xmlbinary": "base64",
+    "lc_monetary": "C",
+}
+"""The parameters on which the meaning of a query and the text of its values depend."""
+_PARAMETERS: Final[Mapping[str, str]] = {
+    "role": "none",
+    **RESULT_PARAMETERS,
     "local_preload_libraries": "",
+    "client_encoding": "UTF8",
+    "client_min_messages": "warning",
     # Transactions
     "default_transaction_read_only": "off",
     "default_transaction_isolation": "read committed",  # a standby rejects serializable
@@ -34,23 +54,6 @@ _PARAMETERS: Final[Mapping[str, str]] = {
     "idle_session_timeout": "0",
     "idle_in_transaction_session_timeout": "0",
     "jit": "off",
-    # Syntax
-    "standard_conforming_strings": "on",
-    "backslash_quote": "safe_encoding",
-    "array_nulls": "on",
-    "transform_null_equals": "off",
-    "quote_all_identifiers": "off",
-    "xmloption": "content",
-    # Output formats
-    "client_encoding": "UTF8",
-    "client_min_messages": "warning",
-    "datestyle": "ISO,MDY",
-    "intervalstyle": "postgres",
-    "timezone": "UTC",
-    "extra_float_digits": "1",
-    "bytea_output": "hex",
-    "xmlbinary": "base64",
-    "lc_monetary": "C",
 }
 
 

@@ -51,7 +51,7 @@ BEGIN
 END $$;
 CREATE PROCEDURE pg_temp.holdfast_fire_deferred() LANGUAGE plpgsql AS $$
 DECLARE
-  runner oid := (SELECT proowner FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)'));
+  runner oid := (SELECT proowner FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)') AND prosecdef);
 BEGIN
   EXECUTE 'CLOSE ALL';
   IF runner IS NOT NULL AND EXISTS (SELECT FROM pg_trigger WHERE tgdeferrable) THEN
@@ -67,8 +67,10 @@ CREATE PROCEDURE pg_temp.holdfast_finish() LANGUAGE plpgsql AS $$
 BEGIN
   CALL pg_temp.holdfast_fire_deferred();
   -- After the commit, a member of pg_read_all_data could call or alter this function from another session.
+  -- It is not dropped, because the backend would keep the memory of every earlier one.
   IF to_regprocedure('pg_temp.holdfast_run(text)') IS NOT NULL THEN
-    DROP FUNCTION pg_temp.holdfast_run(text);
+    CREATE OR REPLACE FUNCTION pg_temp.holdfast_run(text) RETURNS int8 LANGUAGE plpgsql AS 'BEGIN RETURN 0; END';
+    ALTER FUNCTION pg_temp.holdfast_run(text) OWNER TO CURRENT_USER;
   END IF;
 END $$;
 CREATE FUNCTION pg_temp.holdfast_runner(target oid) RETURNS oid LANGUAGE plpgsql AS $$
@@ -104,7 +106,7 @@ DECLARE
   is_forced bool := (SELECT relforcerowsecurity AND pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = target);
   changed int8;
 BEGIN
-  PERFORM FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)') AND proowner = runner;
+  PERFORM FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)') AND proowner = runner AND prosecdef;
   IF NOT FOUND THEN
     CALL pg_temp.holdfast_fire_deferred();
     CREATE OR REPLACE FUNCTION pg_temp.holdfast_run(text) RETURNS int8 LANGUAGE plpgsql SECURITY DEFINER
