@@ -279,6 +279,7 @@ SELECT name, oid, nspname, relname, relkind = 'S' FROM {_RELATIONS}
  WHERE relkind IN ('r', 'm', 'S') AND relispopulated
 """
 """The relations that have rows of their own, and whether each is a sequence."""
+SEQUENCE_CACHE_SIZES: Final = f"SELECT name, seqcache FROM {_RELATIONS} JOIN pg_sequence ON seqrelid = c.oid"
 SEQUENCE_VERSION: Final = "SELECT ARRAY[last_value::text, is_called::text] FROM {}"
 TABLE_VERSION: Final = "SELECT ARRAY[count(*), sum(hashtextextended(xmin::text, 0))]::text[] FROM ONLY {}"
 """Also changes if a row is deleted and inserted again, since the copy may have been made in between."""

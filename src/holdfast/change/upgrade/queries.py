@@ -197,6 +197,15 @@ async def _digest_tables(session: _Session, snapshot: _Session, only: list[str] 
     return digests
 
 
+async def _log_exact_sequence_values(session: _Session) -> None:
+    """Keep a crash or failover from advancing the sequences, for which ``nextval`` logs 32 values in advance.
+
+    Setting the cache size to its present value does that under a lock, whereas ``setval`` could undo a ``nextval``.
+    """
+    for sequence, cache_size in await session.fetch(objects.SEQUENCE_CACHE_SIZES):
+        await session.alter(sequence, f"ALTER SEQUENCE {sequence} CACHE {cache_size}")
+
+
 async def _read_relation_versions(session: _Session) -> Rows:
     """Read each relation of a template as its owner, who could replace it with a view at any time.
 
@@ -286,7 +295,11 @@ class ReplicatedDatabases:
 
     async def record_template_versions(self) -> None:
         """Store the state in which the templates are copied, for `list_unreplicated_databases`."""
-        versions = {name: await self._read_template_version(name) for name in await self._list_templates()}
+        versions = {}
+        for name in await self._list_templates():
+            async with self._open_template(name) as session:
+                await _log_exact_sequence_values(session)
+            versions[name] = await self._read_template_version(name)
         await self._shared.fetch(f"UPDATE {NAME}.definitions SET templates = %s::jsonb", json.dumps(versions))
 
     async def create_slots(self) -> Lsn:

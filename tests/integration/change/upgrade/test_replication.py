@@ -232,7 +232,7 @@ async def test_each_change_outside_the_replicated_databases_is_reported(lab: Lab
         "INSERT INTO seed VALUES (1)",
         "DELETE FROM seed; INSERT INTO seed VALUES (1)",
         "SELECT nextval('seed_n_seq')",
-        "SELECT nextval('seed_n_seq')",  # this one writes no WAL
+        "SELECT setval('seed_n_seq', 33)",  # the value that nextval has logged in advance
         "CREATE MATERIALIZED VIEW sample AS SELECT random() WITH NO DATA",
         "REFRESH MATERIALIZED VIEW sample",
         "REFRESH MATERIALIZED VIEW sample",
@@ -268,6 +268,20 @@ async def test_maintenance_does_not_count_as_a_change_of_a_template(lab: Lab, st
     ):
         await change_template(lab, statement)
         assert await source.list_unreplicated_databases() == [], statement
+
+
+async def test_standby_has_the_exact_sequence_values_of_a_recorded_template(lab: Lab, stack: AsyncExitStack) -> None:
+    primary = await lab.primary("a")
+    standby, _ = await lab.standby("b")
+    await change_template(lab, "CREATE TABLE seed (n int GENERATED ALWAYS AS IDENTITY)")
+    await change_template(lab, "INSERT INTO seed DEFAULT VALUES")
+    dsn = primary.instance.build_superuser_conninfo()
+    source = await stack.enter_async_context(ReplicatedDatabases.open(dsn, "postgres"))
+    await source.prepare()
+    await source.record_template_versions()
+    await lab.until_equal(primary, standby)
+    async with await lab.connect("b", dbname="template1") as session:
+        assert await (await session.execute("SELECT last_value FROM seed_n_seq")).fetchall() == [(1,)]
 
 
 async def test_scan_of_a_template_commits_nothing_that_a_crash_could_leave(lab: Lab, stack: AsyncExitStack) -> None:
