@@ -307,7 +307,10 @@ class _Switch:
         await gather_all(side.read_sequences() for side in (link.publisher, link.subscriber))  # fills the caches
         while (lag_ms := await replication.catch_up(self._upgrade, link, self._old, self._deadline_s)) > self._wait_ms:
             if time.monotonic() > self._deadline_s:
-                raise _NotReadyError(f"the replication lag is {lag_ms:.0f} ms, but may be at most {self._wait_ms} ms")
+                raise _NotReadyError(
+                    f"the replication lag is {lag_ms:.0f} ms, but may be at most {self._wait_ms} ms. "
+                    "Reduce the write load, or raise --max-stall or --timeout"
+                )
         await self._check_slots()  # the wait can take minutes
         await self._check_new_templates(link)
 
