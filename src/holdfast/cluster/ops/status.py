@@ -19,6 +19,7 @@ from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.cluster.ops.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.config.timeouts import COMMAND_DCS_TIMEOUT_MS
 from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.client_errors import ClientErrors
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
@@ -236,7 +237,11 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     quorum = cluster_state.committed.quorum if cluster_state and not is_following else None
     responses = await query_proxies(cluster) if running else []
     proxy_findings = check_proxies(responses, serving=leader is not None)
-    proxy_alarm = any(finding.severity is Severity.ALARM for found in proxy_findings.values() for finding in found)
+    is_proxy_impaired = any(
+        finding.severity is Severity.ALARM or finding == _PROXY_RECONNECTING
+        for found in proxy_findings.values()
+        for finding in found
+    )
     leader_report = reports.get(leader.node) if leader else None
     return ClusterStatus(
         location=cluster.location,
@@ -257,7 +262,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         tolerates=_describe_region_tolerance(region, tolerated, dcs_reachable=reachable)
         or _summarize_tolerance(cluster_state, prediction, tolerated, policy, reports, running, reachable),
         proxies=topology.proxies,
-        healthy=supervised and reachable and not proxy_alarm and snapshot is not None and is_healthy(snapshot),
+        healthy=supervised and reachable and not is_proxy_impaired and snapshot is not None and is_healthy(snapshot),
         nodes=nodes,
         voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters if running and not is_following),
         votes_needed=len(voters) // 2 + 1,
@@ -397,6 +402,15 @@ def describe_all_restrictions(
     )
 
 
+_PROXY_RECONNECTING = Finding(
+    "proxy_reconnecting",
+    Severity.WARNING,
+    "the proxy is reconnecting to etcd",
+    "etcd may be electing a leader.",
+    "Run the command again in a few seconds.",
+)
+
+
 def check_proxies(responses: Sequence[ProxyResponse], *, serving: bool) -> dict[str, tuple[Finding, ...]]:
     """Return the findings about the proxies and their sessions, by ``proxy NAME``."""
     if not responses:
@@ -412,16 +426,20 @@ def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[Finding, ..
         return (Finding("proxy_not_checked", Severity.UNKNOWN, "the proxy cannot be checked from here", hint),)
     if proxy is None:
         return (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
-    alarm = None
-    if not proxy["dcs_connected"]:
-        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
+    outage_ms = proxy.get("dcs_outage_ms")
+    is_reconnecting = outage_ms is not None and outage_ms < COMMAND_DCS_TIMEOUT_MS
+    fault = None
+    if is_reconnecting:
+        fault = _PROXY_RECONNECTING
+    elif not proxy["dcs_connected"]:
+        fault = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
     elif serving and not proxy["serving"] and proxy["switchover_target"] is None:
-        alarm = HealthCondition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
+        fault = HealthCondition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
     warnings = tuple(
         Finding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
         for message in proxy.get("durability_opt_outs", ())
     )
-    return (alarm, *warnings) if alarm else warnings
+    return (fault, *warnings) if fault else warnings
 
 
 def _describe_wait(

@@ -167,7 +167,7 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
-        "circuit_open reads_excluded admission_limited",
+        "circuit_open reads_excluded admission_limited proxy_reconnecting",
         Area.NOW,
         "runbooks/findings.md",
         "The proxy lifts the restriction when its cause has ended.",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, replace
@@ -83,9 +84,9 @@ class Routing(Versioned):
         self._revision = 0
         self._remote: RemoteRegion | None = None
         self._switchover_term = 0
+        """The newest term that is known to have begun with a switchover."""
         self.remote_round_trips_s: deque[float] = deque([0.0], maxlen=_ROUND_TRIP_SAMPLES)
         """Durations of recent requests to the other region. The 0 stands for them until there are enough."""
-        """The newest term that is known to have begun with a switchover."""
         self._changed = asyncio.Event()
         self.cluster_state: ClusterState | None = None
         self.policy = DEFAULT_POLICY
@@ -94,6 +95,14 @@ class Routing(Versioned):
         self.agent_tls: TlsSettings | None = None
         self.auth_tokens = Tokens()
         self.is_dcs_connected = False
+        self._dcs_lost_s: float | None = None
+
+    @property
+    def dcs_outage_ms(self) -> int | None:
+        """Time since the watch on the DCS broke, or None if it is connected or has never been."""
+        if self.is_dcs_connected or self._dcs_lost_s is None:
+            return None
+        return round(1000 * (time.monotonic() - self._dcs_lost_s))
 
     @property
     def auth_token(self) -> str | None:
@@ -130,6 +139,8 @@ class Routing(Versioned):
             case WatchConnected():
                 self.is_dcs_connected = True
             case WatchDisconnected(reason):
+                if self.is_dcs_connected:
+                    self._dcs_lost_s = time.monotonic()
                 self.is_dcs_connected = False
                 log.warning("dcs.unavailable", reason=reason)
         self.notify_changed()
