@@ -105,8 +105,8 @@ FOUND_BY_TEST = {
     ),
     "state-check-needs-set-config": Mutant(
         "proxy/protocol/inspection.py",
-        "\"SET LOCAL statement_timeout = '10s'\"",
-        "\"SELECT WHERE pg_catalog.set_config('statement_timeout', '10s', true) IS NULL\"",
+        "SET LOCAL {name.decode()} = '{value}'",
+        "SELECT WHERE pg_catalog.set_config('{name.decode()}', '{value}', true) IS NULL",
         _OWN_QUERIES + "test_connections_are_shared_despite_revoked_privileges",
     ),
     "check-reads-whole-catalog": Mutant(
