@@ -43,6 +43,18 @@ SELECT r.rolname, has_table_privilege(r.oid, c.oid, 'SELECT') AND has_schema_pri
 _CALLER_SETTING: Final = "holdfast.reader_token"
 _TOKEN_HASH: Final = f"encode(sha256(convert_to(current_setting('{_CALLER_SETTING}', true), 'UTF8')), 'hex')"
 _FIXED_SETTINGS: Final = " ".join(f"SET {name} FROM CURRENT" for name in RESULT_PARAMETERS)
+# Without SET ROLE, the current user differs from the session's only while the outer function is SECURITY DEFINER.
+_CHECK_CALLER_SQL = f"""
+CREATE OR REPLACE FUNCTION pg_temp.holdfast_check_caller(token_hash text) RETURNS boolean
+LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
+BEGIN
+    IF current_user = session_user OR current_setting('role') <> 'none'
+       OR {_TOKEN_HASH} IS DISTINCT FROM token_hash THEN
+        RAISE insufficient_privilege USING MESSAGE = 'the reader function was altered or called by another session';
+    END IF;
+    RETURN true;
+END $$;
+"""
 _DIRECT_QUERY_SQL = f"""
 CREATE FUNCTION pg_temp.{{name}}_query(name text, expected oid, query text) RETURNS SETOF text[]
 LANGUAGE plpgsql {_FIXED_SETTINGS} AS $$
@@ -58,32 +70,37 @@ END $$;
 # prevents inlining, which would plan the query before the check below.
 _VIEW_QUERY_SQL = f"""
 CREATE OR REPLACE TEMPORARY VIEW {{name}} (result) WITH (security_barrier) AS
-SELECT result COLLATE "C" FROM ({{query}}) AS hidden (result) WHERE {_TOKEN_HASH} = '{{token_hash}}';
+SELECT result COLLATE "C" FROM ({{query}}) AS hidden (result)
+ WHERE (SELECT pg_temp.holdfast_check_caller('{{token_hash}}'));
 GRANT SELECT ON pg_temp.{{name}} TO {{role}};
 CREATE OR REPLACE FUNCTION pg_temp.{{name}}_query() RETURNS SETOF text[] LANGUAGE sql {_FIXED_SETTINGS}
 BEGIN ATOMIC SELECT result FROM pg_temp.{{name}}; END;
 """
-# The role owns only the outer function, whose body does not depend on any setting. Without SET ROLE, the current user
-# differs from the session's only while that function is still SECURITY DEFINER.
-_OWNER_FUNCTION_SQL = f"""
-CREATE OR REPLACE FUNCTION pg_temp.holdfast_check_caller(token_hash text) RETURNS void
-LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
-BEGIN
-    IF current_user = session_user OR current_setting('role') <> 'none'
-       OR {_TOKEN_HASH} IS DISTINCT FROM token_hash THEN
-        RAISE insufficient_privilege USING MESSAGE = 'the reader function was altered or called by another session';
-    END IF;
-END $$;
-GRANT EXECUTE ON FUNCTION pg_temp.holdfast_check_caller, pg_temp.{{name}}_query TO PUBLIC;
-CREATE OR REPLACE FUNCTION pg_temp.{{name}}({{parameters}}) RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
+# The role owns only the outer function, whose body does not depend on any setting.
+_OWNER_FUNCTION_SQL = """
+GRANT EXECUTE ON FUNCTION pg_temp.holdfast_check_caller, pg_temp.{name}_query TO PUBLIC;
+CREATE OR REPLACE FUNCTION pg_temp.{name}({parameters}) RETURNS SETOF text[] LANGUAGE sql SECURITY DEFINER
 BEGIN ATOMIC
-    SELECT pg_temp.holdfast_check_caller('{{token_hash}}');
-    SELECT * FROM pg_temp.{{name}}_query({{arguments}});
+    SELECT pg_temp.holdfast_check_caller('{token_hash}');
+    SELECT * FROM pg_temp.{name}_query({arguments});
 END;
-REVOKE ALL ON FUNCTION pg_temp.{{name}} FROM PUBLIC;
-ALTER FUNCTION pg_temp.{{name}} OWNER TO {{role}}
+ALTER FUNCTION pg_temp.{name} OWNER TO {role};
 """
 _DROP_SQL = "DROP FUNCTION IF EXISTS {name}, {name}_query; DROP VIEW IF EXISTS {name}"
+
+
+def build_revocation(signature: str) -> str:
+    """Return PL/pgSQL that leaves a new function, such as ``pg_temp.f(text)``, executable only by its owner.
+
+    A third role's code can run within the owner's statement, for example in the check of a foreign key. It must not
+    be able to call the function again, as a member of PUBLIC or through default privileges.
+    """
+    return f"""EXECUTE (
+      SELECT format('REVOKE ALL ON FUNCTION %1$s FROM PUBLIC%2$s; GRANT EXECUTE ON FUNCTION %1$s TO %3$s',
+                    oid::regprocedure, grantees, proowner::regrole)
+        FROM pg_proc, LATERAL (SELECT string_agg(concat(', ', grantee::regrole), '')
+                                 FROM aclexplode(proacl) WHERE grantee <> 0) AS granted (grantees)
+       WHERE oid = to_regprocedure({quote_literal(signature)}));"""
 
 
 def build_text_expression(expression: str) -> str:
@@ -167,7 +184,7 @@ class OwnerReader:
             await self._primary.execute(_DROP_SQL.format(name=function.name).encode())
 
     async def _switch_role(self, role: str) -> None:
-        """Drop the previous role's functions, which default privileges might allow the next role to call."""
+        """Drop the previous role's functions, which that role might have allowed the next one to call."""
         await self.drop_views()
         if self._direct_function is not None:
             await self._primary.execute(_DROP_SQL.format(name=self._direct_function.name).encode())
@@ -195,7 +212,8 @@ class OwnerReader:
             statements = _VIEW_QUERY_SQL.format(name=name, role=role, token_hash=token_hash, query=query)
             signature = {"parameters": "", "arguments": ""}
         statements += _OWNER_FUNCTION_SQL.format(name=name, role=role, token_hash=token_hash, **signature)
-        await self._primary.execute(statements.encode())
+        revocation = build_revocation(f"pg_temp.{name}({signature['parameters']})")
+        await self._primary.execute(f"{_CHECK_CALLER_SQL}{statements}DO $$ BEGIN {revocation} END $$".encode())
         cursor = await self._primary.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         ((schema,),) = await cursor.fetchall()
         return OwnerFunction(f"{schema}.{name}", takes_query=query is None, token=token)

@@ -174,7 +174,8 @@ async def test_other_sessions_gain_nothing_from_the_temporary_objects_of_a_reade
             with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
                 await setup.as_superuser("a", call.statement)
             if not takes_query:
-                assert await (await setup.owner.execute(f"TABLE {function.name}".encode())).fetchall() == []
+                with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
+                    await setup.owner.execute(f"TABLE {function.name}".encode())
             await setup.as_owner(f"ALTER FUNCTION {function.name} SET search_path = public, pg_catalog")
             await setup.as_owner(f"ALTER FUNCTION {function.name} SET extra_float_digits = -14")
             assert await fetch_bound(connection, call) == [[OWNER, "1234.5"]]

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.sql.lexer import split_standard
+from holdfast.postgres.as_owner import build_revocation
 from holdfast.postgres.session import SuperuserSession, is_rejection
 
 NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
@@ -59,6 +60,7 @@ BEGIN
 END
 $function$
 """
+_REVOKE_SQL = f"DO $$ BEGIN {build_revocation('pg_temp.holdfast_plan(text, text)')} END $$"
 _ALTER_OWNER_QUERY = "SELECT format('ALTER FUNCTION pg_temp.holdfast_plan(text, text) OWNER TO %%I', %s::text)"
 _CLIENT_CONTEXT_QUERY = """
 SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_activity_query_size'),
@@ -119,6 +121,7 @@ async def make_plan(
         await session.fetch(_PLAN_FUNCTION_SQL)
         ((alter_owner_sql,),) = await session.fetch(_ALTER_OWNER_QUERY, (user,))
         await session.fetch(alter_owner_sql)
+        await session.fetch(_REVOKE_SQL)
         await session.fetch("SET TRANSACTION READ ONLY")
         # The client's code may now change the session, so it must not be reused.
         ((explained,),) = await session.fetch(

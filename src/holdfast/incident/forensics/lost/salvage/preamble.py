@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote
 
 from holdfast.core.model.quoting import quote_literal, quote_regclass, quote_statement
 from holdfast.core.model.session_options import build_parameters
+from holdfast.postgres.as_owner import build_revocation
 
 CONNECT: Final = "\\connect "
 FINISH: Final = "CALL pg_temp.holdfast_finish();"
@@ -40,7 +41,8 @@ BEGIN
   -- User code has run, and may have changed settings or the function that it ran in.
   {_SETTINGS.replace(chr(10), chr(10) + "  ")}
   PERFORM FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)')
-      AND proowner = runner AND prosecdef AND prorettype = 'int8'::regtype AND NOT proretset;
+      AND proowner = runner AND prosecdef AND prorettype = 'int8'::regtype AND NOT proretset
+      AND proacl = ARRAY[makeaclitem(runner, runner, 'EXECUTE', false)];
   IF NOT FOUND THEN
     RAISE 'code of role % changed function holdfast_run', runner::regrole;
   END IF;
@@ -112,6 +114,7 @@ BEGIN
     CREATE OR REPLACE FUNCTION pg_temp.holdfast_run(text) RETURNS int8 LANGUAGE plpgsql SECURITY DEFINER
       AS 'DECLARE n int8; BEGIN EXECUTE $1; GET DIAGNOSTICS n = ROW_COUNT; RETURN n; END';
     EXECUTE format('ALTER FUNCTION pg_temp.holdfast_run(text) OWNER TO %s', runner::regrole);
+    {build_revocation("pg_temp.holdfast_run(text)")}
   END IF;
   IF is_forced THEN
     EXECUTE format('ALTER TABLE %s NO FORCE ROW LEVEL SECURITY', target::regclass);
