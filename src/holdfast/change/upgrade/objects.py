@@ -276,7 +276,7 @@ SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND
 """The catalogs that define the objects of one database."""
 STORED_RELATIONS: Final = f"""
 SELECT name, oid, nspname, relname, relkind = 'S' FROM {_RELATIONS}
- WHERE relkind IN ('r', 'm', 'S') AND relispopulated
+ WHERE relkind IN ('r', 'm', 'S') AND relispopulated ORDER BY relowner
 """
 """The relations that have rows of their own, and whether each is a sequence."""
 SEQUENCE_CACHE_SIZES: Final = f"SELECT name, seqcache FROM {_RELATIONS} JOIN pg_sequence ON seqrelid = c.oid"

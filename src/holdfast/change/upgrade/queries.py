@@ -34,6 +34,8 @@ SequenceStates = dict[str, dict[str, tuple[int, bool]]]
 """``last_value`` and ``is_called``, by database and sequence."""
 
 _TIMEOUTS: Final = CutoverTimeouts()
+_RELATIONS_PER_TRANSACTION: Final = 32
+"""Relations of a template that share a reader, whose creation is slow and whose locks last until the rollback."""
 _SETTINGS: Final = {
     **SUPERUSER_SETTINGS,
     "synchronous_commit": "on",
@@ -213,12 +215,15 @@ async def _read_relation_versions(session: _Session) -> Rows:
     """
     connection = await session.connect()
     rows: Rows = []
+    relations = await session.fetch(objects.STORED_RELATIONS)
     try:
-        for relation, oid, schema, name, is_sequence in await session.fetch(objects.STORED_RELATIONS):
-            query = objects.SEQUENCE_VERSION if is_sequence else objects.TABLE_VERSION
+        for start in range(0, len(relations), _RELATIONS_PER_TRANSACTION):
             await session.fetch(f"BEGIN; SET LOCAL lock_timeout = {_TIMEOUTS.lock_wait_ms}")
-            call = await OwnerReader(connection).bind(oid, (schema, name), query.format(relation))
-            rows.append((relation, await fetch_bound(connection, call)))
+            reader = OwnerReader(connection)
+            for relation, oid, schema, name, is_sequence in relations[start : start + _RELATIONS_PER_TRANSACTION]:
+                query = objects.SEQUENCE_VERSION if is_sequence else objects.TABLE_VERSION
+                call = await reader.bind(oid, (schema, name), query.format(relation))
+                rows.append((relation, await fetch_bound(connection, call)))
             await session.fetch("ROLLBACK")
     except psycopg.Error as error:
         raise PostgresError(f"database {session.database}: {format_error(error)}") from error
