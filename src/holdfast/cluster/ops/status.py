@@ -427,9 +427,9 @@ def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[Finding, ..
     if proxy is None:
         return (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
     outage_ms = proxy.get("dcs_outage_ms")
-    is_reconnecting = outage_ms is not None and outage_ms < COMMAND_DCS_TIMEOUT_MS
+    is_recent = outage_ms is not None and outage_ms < COMMAND_DCS_TIMEOUT_MS
     fault = None
-    if is_reconnecting:
+    if not proxy["dcs_connected"] and is_recent:
         fault = _PROXY_RECONNECTING
     elif not proxy["dcs_connected"]:
         fault = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")

@@ -38,6 +38,8 @@ def _describe_degradation(status: ClusterStatus) -> Finding:
     elif not status.supervised:
         message = "processes that exit are not restarted"
         hint = "Start the supervisor with `holdfast up`."
+    elif any(finding.code == "proxy_reconnecting" for finding in status.list_findings()):
+        hint = "A proxy is reconnecting to etcd, which may be electing a leader. Check again in a few seconds."
     return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(status.blockers), hint)
 
 

@@ -105,6 +105,8 @@ class ServiceStatus:
         status |= {key: newest[key] for key in ("phase", "primary", "switchover_target")}
         current = [d for number, d in documents.items() if number not in late and d["phase"] is not None] or [newest]
         status |= {key: all(document[key] for document in current) for key in ("serving", "dcs_connected")}
+        outages_ms = [document.get("dcs_outage_ms") for document in current]
+        status["dcs_outage_ms"] = max((outage_ms for outage_ms in outages_ms if outage_ms is not None), default=None)
         # The metrics name only the first databases, so the order must not depend on which worker has used them.
         databases = status["databases"]
         self._database_order |= dict.fromkeys(databases)

@@ -28,7 +28,6 @@ def _add_canary_counts(lists: list[Any]) -> list[list[Any]]:
 
 _RULES: Final[Mapping[str, _Merge]] = {
     "epoch": max,
-    "dcs_outage_ms": max,
     "open_files": _take_first,
     "latency.bounds_s": _take_first,
     "latency.ports.*.*.counts": lambda lists: [sum(counts) for counts in zip(*lists, strict=True)],
