@@ -174,13 +174,13 @@ class RegionContext:
         """Wait until no proxy of a standby region excludes one of the region's nodes from reads for its lag."""
 
         async def are_all_eligible() -> bool:
+            standbys = []  # a proxy that has had no readers lists none
             for response in await query_proxies(cluster):
                 if response.status is None:
                     return False
-                standbys = response.status["reads"]["standbys"]
-                if {standby["node"] for standby in standbys if standby["eligible"]} != set(cluster.nodes):
-                    return False
-            return True
+                standbys += response.status["reads"]["standbys"]
+            nodes = {standby["node"] for standby in standbys}
+            return nodes == set(cluster.nodes) and all(standby["eligible"] for standby in standbys)
 
         await self.wait_for(f"the proxies of region {cluster.name} to read from its nodes", are_all_eligible)
 

@@ -47,7 +47,7 @@ def _check_status(status: Output, primary: str) -> Iterator[str]:
 def _check_diagnosis(diagnosis: Output, primary: str) -> Iterator[str]:
     for problem in diagnosis["findings"]:
         if problem["code"] in (*_OUTAGES, *_FAILURES):
-            yield problem["message"]
+            yield f"{problem['message']} ({problem.get('subject')}: {problem.get('detail')})"
 
 
 def _check_forecast(forecast: Output, primary: str) -> Iterator[str]:
