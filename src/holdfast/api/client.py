@@ -158,14 +158,17 @@ class ClusterClient:
         reports = [result for result in results if isinstance(result, NodeReport)]
         return not reports or any(report.dcs_connected for report in reports)
 
-    async def _is_agent_alive(self, url: str) -> bool:
-        """Return whether the agent at ``url`` still renews its lease in the DCS."""
+    async def _is_alive(self, url: str) -> bool:
+        """Return whether the agent or proxy at ``url`` still renews its lease in the DCS."""
         keys = {address.api_url: self._keys.node(name) for name, address in self.topology.addresses.items()}
-        if url not in keys:
-            return False
+        proxies = {proxy.api_url: proxy.process_name for proxy in self.topology.proxies}
         with contextlib.suppress(HoldfastError, TimeoutError):
             async with CpuAwareTimeout(COMMAND_REQUEST_TIMEOUT_S):
-                return await self.dcs().get(keys[url]) is not None
+                if url in keys:
+                    return await self.dcs().get(keys[url]) is not None
+                if url in proxies:
+                    leases = await self.dcs().list(f"{self._keys.proxy_epoch(proxies[url])}/")
+                    return bool(leases.entries)
         return False
 
     async def use_dcs_endpoints(self, endpoints: tuple[str, ...]) -> None:
@@ -207,7 +210,7 @@ class ClusterClient:
 
     def client_for(self, url: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for the HTTP API at ``url``, which sends no token unless ``headers`` contain one."""
-        return AgentClient(self.http(), url, headers, partial(self._is_agent_alive, url))
+        return AgentClient(self.http(), url, headers, partial(self._is_alive, url))
 
     def agent_client(self, node: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for a node's agent that sends the API token and ``headers``."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
@@ -13,15 +14,15 @@ from holdfast.api import agent_client
 from holdfast.api.agent_client import AgentTimeoutError, AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.service import ServiceRoute
-from holdfast.cluster.ops.failover_check import forecast_failover
+from holdfast.cluster.ops.failover_check import forecast_failover, read_forecast
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.core.model.topology import ClusterTopology
+from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.health.response.operations import diagnose
 from holdfast.lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.dcs.cluster_client import create_client
-from tests.support.ha.builders import make_state
+from tests.support.ha.builders import N2, N3, make_state, report
 
 KEYS = DcsKeys("main")
 
@@ -47,6 +48,28 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ClusterClient]:
 async def test_request_outlasts_its_timeout_while_agent_renews_its_lease(cluster: ClusterClient) -> None:
     await cluster.dcs().put(KEYS.node(NODE), b"")
     assert await cluster.agent_client(NODE).get("/slow", bytes, 100) == b"late"
+
+
+async def test_request_to_proxy_outlasts_its_timeout_only_while_it_renews_its_lease(cluster: ClusterClient) -> None:
+    url = cluster.api_url(NODE)
+    proxy = ProxyRecord("db1:1", "db1:1", "db1:2", url)
+    cluster.topology = ClusterTopology("main", proxies=(proxy,))
+    await cluster.dcs().put(KEYS.proxy_epoch("db1:10") + "/a", b"1")
+    assert not await cluster._is_alive(url)
+    await cluster.dcs().put(KEYS.proxy_epoch(proxy.process_name) + "/b", b"1")
+    assert await cluster.client_for(url, cluster.auth_headers).get("/slow", bytes, 100) == b"late"
+
+
+async def test_forecast_waits_for_agents_that_are_reconnecting_to_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = create_client(MemoryDcs("main"))
+    await cluster.dcs().put(KEYS.cluster_state, make_state().to_json())
+    rounds = [
+        {member.node: report(member, dcs_connected=is_connected) for member in (N2, N3)}
+        for is_connected in (False, False, True)
+    ]
+    monkeypatch.setattr(cluster, "fetch_voter_reports", AsyncMock(side_effect=rounds))
+    assert (await forecast_failover(cluster)).on_primary_loss.reason.startswith("0 of the 2 synchronous standbys")
+    assert (await read_forecast(cluster)).on_primary_loss.candidate is not None
 
 
 async def test_request_times_out_if_lease_has_expired(cluster: ClusterClient) -> None:

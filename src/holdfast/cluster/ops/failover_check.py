@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
-from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import COMMAND_DCS_TIMEOUT_MS, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.ha.failover_forecast import (
     ClusterForecast,
     ClusterSnapshot,
     DurationEstimate,
+    NodeReports,
     build_forecast,
     list_unknown_nodes,
 )
+from holdfast.ha.health_checks import CANNOT_VOTE, find_finding
 from holdfast.incident.failover_history import FailoverHistory, find_last_failover
 
 
@@ -24,15 +28,25 @@ async def read_forecast(cluster: ClusterClient) -> ClusterForecast:
     Raises `DcsUnavailableError`, or `HoldfastError` if there is no cluster state.
     """
     events, _ = await read_events(cluster)
-    return await forecast_failover(cluster, estimate_rto(find_last_failover(events)))
+    rto = estimate_rto(find_last_failover(events))
+    return await forecast_failover(cluster, rto, reconnect_timeout_ms=COMMAND_DCS_TIMEOUT_MS)
 
 
-async def forecast_failover(cluster: ClusterClient, rto: DurationEstimate | None = None) -> ClusterForecast:
-    """Predict a failover like `read_forecast`, but without reading the event log."""
+async def forecast_failover(
+    cluster: ClusterClient, rto: DurationEstimate | None = None, *, reconnect_timeout_ms: int = 0
+) -> ClusterForecast:
+    """Predict a failover like `read_forecast`, but without reading the event log.
+
+    Agents that have only just lost etcd, as in an election of its leader, get ``reconnect_timeout_ms`` to return.
+    """
+    reports = await cluster.fetch_voter_reports()
+    deadline_s = time.monotonic() + reconnect_timeout_ms / 1000
+    while _is_any_reconnecting(reports) and time.monotonic() < deadline_s:
+        await asyncio.sleep(Timeouts.dcs_retry_interval_ms / 1000)
+        reports = await cluster.fetch_voter_reports()
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None:
         raise HoldfastError("the DCS has no cluster state: see `holdfast status`")
-    reports = await cluster.fetch_voter_reports()
     forecast = build_forecast(ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto))
     unknown = [name for name in list_unknown_nodes(reports) if name != forecast.primary]
     loss = forecast.on_primary_loss
@@ -40,6 +54,11 @@ async def forecast_failover(cluster: ClusterClient, rto: DurationEstimate | None
         return forecast
     reason = f"{loss.reason} (not counting {', '.join(unknown)}, whose state is unknown)"
     return replace(forecast, on_primary_loss=replace(loss, reason=reason))
+
+
+def _is_any_reconnecting(reports: NodeReports) -> bool:
+    disconnected = [report for report in reports.values() if report is not None and not report.dcs_connected]
+    return any(find_finding(report, CANNOT_VOTE) is None for report in disconnected)
 
 
 def estimate_rto(history: FailoverHistory | None) -> DurationEstimate | None:
