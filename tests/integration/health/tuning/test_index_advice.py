@@ -97,13 +97,17 @@ async def test_planning_uses_privileges_of_client_role(lab: Lab) -> None:
     ):
         with pytest.raises(PlanUnavailableError, match="42501"):
             await suggest(primary, text)
+    await lab.execute("a", "GRANT pg_read_server_files TO shop")
+    for user in ("postgres", "shop"):
+        with pytest.raises(PlanUnavailableError, match="can access the host"):
+            await suggest(primary, "SELECT 1", user)
 
 
 async def test_malformed_statements_raise_only_plan_unavailable(lab: Lab) -> None:
     primary = await start_shop(lab)
     await lab.execute("a", "CREATE DATABASE old ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0")
     with pytest.raises(PlanUnavailableError):
-        await suggest_index(primary.instance, "old", "postgres", "SELECT '€'")
+        await suggest_index(primary.instance, "old", "shop", "SELECT '€'")
     nested = f"{'(SELECT * FROM ' * 25}(VALUES (1)) v{') v' * 25}"
     assert await suggest(primary, f"SELECT * FROM {nested}") is None
     many = "SELECT " + ", ".join("(SELECT 1 FROM pg_class WHERE relname = '')" for _ in range(15))

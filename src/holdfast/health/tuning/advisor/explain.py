@@ -42,6 +42,7 @@ _LIMITS: Final[Mapping[str, str]] = {
 }
 PLANNING_SETTINGS: Final = {**NO_LOGGING_SETTINGS, **_LIMITS}
 
+# Every name is qualified, because the database's owner or a third role's code may choose the search path.
 _PLAN_FUNCTION_SQL = """
 CREATE FUNCTION pg_temp.holdfast_plan(statement text, path text) RETURNS json
 LANGUAGE plpgsql SECURITY DEFINER AS $function$
@@ -52,16 +53,23 @@ BEGIN
     PERFORM pg_catalog.set_config('search_path', path, true);
     EXECUTE statement;
     SELECT pg_catalog.cardinality(parameter_types) INTO STRICT parameters
-      FROM pg_catalog.pg_prepared_statements WHERE name = 'holdfast_planned';
-    EXECUTE 'EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE holdfast_planned'
-        || CASE WHEN parameters > 0 THEN '(NULL' || pg_catalog.repeat(', NULL', parameters - 1) || ')' ELSE '' END
+      FROM pg_catalog.pg_prepared_statements WHERE name OPERATOR(pg_catalog.=) 'holdfast_planned';
+    EXECUTE pg_catalog.concat('EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE holdfast_planned',
+        CASE WHEN parameters OPERATOR(pg_catalog.>) 0
+             THEN pg_catalog.concat('(NULL', pg_catalog.repeat(', NULL', parameters OPERATOR(pg_catalog.-) 1), ')') END)
       INTO plan;
-    RETURN CASE WHEN pg_catalog.length(plan::text) <= 1000000 THEN plan END;
+    RETURN CASE WHEN pg_catalog.length(plan::pg_catalog.text) OPERATOR(pg_catalog.<=) 1000000 THEN plan END;
 END
 $function$
 """
 _REVOKE_SQL = f"DO $$ BEGIN {build_revocation('pg_temp.holdfast_plan(text, text)')} END $$"
 _ALTER_OWNER_QUERY = "SELECT format('ALTER FUNCTION pg_temp.holdfast_plan(text, text) OWNER TO %%I', %s::text)"
+# Planning runs functions. Since the statement ran, the owner of a table, schema or database may have changed what its
+# names refer to, and no rollback undoes an access to the host. A superuser is a member of every role.
+_HOST_ACCESS_QUERY = """
+SELECT 1 FROM unnest('{pg_execute_server_program, pg_read_server_files, pg_write_server_files}'::name[]) AS host_role
+ WHERE pg_has_role(%s::name, host_role, 'USAGE')
+"""
 _CLIENT_CONTEXT_QUERY = """
 SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_activity_query_size'),
        coalesce(
@@ -113,6 +121,8 @@ async def make_plan(
     size_bytes = len(text.encode(errors="replace"))
     try:
         await session.fetch("BEGIN READ WRITE")
+        if await session.fetch(_HOST_ACCESS_QUERY, (user,)):
+            raise PlanUnavailableError("not planned, because its user is a superuser or can access the host")
         ((fits, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))
         if not (is_complete or fits):
             raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")

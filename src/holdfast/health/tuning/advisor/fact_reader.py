@@ -190,12 +190,8 @@ _SCANS_QUERY: Final = """
 SELECT oid, pg_stat_get_numscans(oid), pg_stat_get_tuples_returned(oid) FROM pg_class
  WHERE oid >= 16384 AND pg_stat_get_numscans(oid) > 0
 """
-# Planning runs functions. Since the statement ran, the owner of a table, schema or database may have changed what its
-# names refer to, and no rollback undoes an access to the host. A superuser is a member of every role.
 _EXPENSIVE_STATEMENTS_QUERY: Final = f"""
-SELECT concat_ws(':', dbid, userid, queryid), r.rolname, queryid::text, calls,
-       pg_has_role(userid, 'pg_execute_server_program', 'USAGE') OR pg_has_role(userid, 'pg_read_server_files', 'USAGE')
-       OR pg_has_role(userid, 'pg_write_server_files', 'USAGE')
+SELECT concat_ws(':', dbid, userid, queryid), r.rolname, queryid::text, calls
   FROM {{}}.pg_stat_statements(false) JOIN pg_database d ON d.oid = dbid JOIN pg_roles r ON r.oid = userid
  WHERE d.datname = %s AND toplevel AND calls >= 10
    AND (shared_blks_hit + shared_blks_read) * current_setting('block_size')::int >= calls * {TABLE_BYTES_MIN}
@@ -314,10 +310,8 @@ class FactReader:
             texts = await read_texts(session, extension, [r[0] for r in rows], _STATEMENT_LENGTH_MAX) if rows else {}
         proposals = []
         failures = []
-        for key, user, query_id, calls, has_host_access in rows:
+        for key, user, query_id, calls in rows:
             try:
-                if has_host_access:
-                    raise PlanUnavailableError("not planned, because its user is a superuser or can access the host")
                 if not 0 < len(text := texts.get(key, "")) < _STATEMENT_LENGTH_MAX:
                     raise PlanUnavailableError("its text is missing or too long")
                 if proposal := await find_index(self._new_session, database, user, text, is_complete=True):
