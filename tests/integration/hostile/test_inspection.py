@@ -210,7 +210,8 @@ async def test_reader_reuses_its_views_for_many_queries(setup: Setup) -> None:
 async def test_script_commits_no_function_through_which_other_sessions_could_act_as_an_owner(setup: Setup) -> None:
     insert = build_call("x", "y.z", 'INSERT INTO x."y.z" VALUES (1)')
     check = """DO $$ BEGIN
-        ASSERT (SELECT NOT prosecdef AND proowner = 'postgres'::regrole FROM pg_proc WHERE proname = 'holdfast_run');
+        ASSERT (SELECT NOT prosecdef AND proowner = 'postgres'::regrole FROM pg_proc
+                 WHERE proname ~ '^holdfast_(run$|idle_)');
     END $$;"""
     script = f"{build_preamble(DATABASE)}BEGIN;\n{insert}\n{FINISH}\nCOMMIT;\n{check}"
     assert "ERROR" not in await setup.run_psql("a", script)

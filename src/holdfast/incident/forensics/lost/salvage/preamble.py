@@ -47,9 +47,20 @@ BEGIN
     RAISE 'code of role % changed function holdfast_run', runner::regrole;
   END IF;
 END $$;
+CREATE TEMPORARY TABLE holdfast_guard ();
+CREATE FUNCTION pg_temp.holdfast_call(statement text) RETURNS int8 LANGUAGE plpgsql AS $$
+DECLARE
+  runner oid := (SELECT proowner FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)'));
+  changed int8;
+BEGIN
+  -- Any role could drop these procedures with DISCARD TEMP and replace them, but not while a temporary table is in use.
+  SELECT pg_temp.holdfast_run(statement), count(*) INTO changed FROM pg_temp.holdfast_guard;
+  CALL pg_temp.holdfast_verify(runner);
+  RETURN changed;
+END $$;
 CREATE FUNCTION pg_temp.holdfast_fire(int) RETURNS int8 LANGUAGE plpgsql IMMUTABLE AS $$
 BEGIN
-  RETURN pg_temp.holdfast_run('SET CONSTRAINTS ALL IMMEDIATE'::pg_catalog.text);
+  RETURN pg_temp.holdfast_call('SET CONSTRAINTS ALL IMMEDIATE'::pg_catalog.text);
 END $$;
 CREATE PROCEDURE pg_temp.holdfast_fire_deferred() LANGUAGE plpgsql AS $$
 DECLARE
@@ -60,19 +71,21 @@ BEGIN
     -- An index build is a security-restricted operation, in which a trigger cannot defer another one.
     CREATE TEMPORARY TABLE holdfast_restricted AS SELECT 1 AS one;
     CREATE INDEX ON pg_temp.holdfast_restricted (pg_temp.holdfast_fire(one));
-    CALL pg_temp.holdfast_verify(runner);
     DROP TABLE pg_temp.holdfast_restricted;
     SET CONSTRAINTS ALL DEFERRED;
   END IF;
 END $$;
 CREATE PROCEDURE pg_temp.holdfast_finish() LANGUAGE plpgsql AS $$
+DECLARE
+  runner oid := (SELECT proowner FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)'));
 BEGIN
   CALL pg_temp.holdfast_fire_deferred();
   -- After the commit, a member of pg_read_all_data could call or alter this function from another session.
   -- It is not dropped, because the backend would keep the memory of every earlier one.
-  IF to_regprocedure('pg_temp.holdfast_run(text)') IS NOT NULL THEN
+  IF runner IS NOT NULL THEN
     CREATE OR REPLACE FUNCTION pg_temp.holdfast_run(text) RETURNS int8 LANGUAGE plpgsql AS 'BEGIN RETURN 0; END';
     ALTER FUNCTION pg_temp.holdfast_run(text) OWNER TO CURRENT_USER;
+    EXECUTE format('ALTER FUNCTION pg_temp.holdfast_run(text) RENAME TO holdfast_idle_%s', runner);
   END IF;
 END $$;
 CREATE FUNCTION pg_temp.holdfast_runner(target oid) RETURNS oid LANGUAGE plpgsql AS $$
@@ -107,10 +120,29 @@ DECLARE
   runner oid := pg_temp.holdfast_runner(target);
   is_forced bool := (SELECT relforcerowsecurity AND pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = target);
   changed int8;
+  prepared text;
 BEGIN
   PERFORM FROM pg_proc WHERE oid = to_regprocedure('pg_temp.holdfast_run(text)') AND proowner = runner AND prosecdef;
   IF NOT FOUND THEN
-    CALL pg_temp.holdfast_fire_deferred();
+    CALL pg_temp.holdfast_finish();
+    -- A function with its own search path looks for tables and types in the temporary schema first.
+    PERFORM FROM pg_depend LEFT JOIN pg_class c ON classid = c.tableoid AND objid = c.oid
+                           LEFT JOIN pg_type t ON classid = t.tableoid AND objid = t.oid
+      WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()
+        AND NOT pg_has_role(coalesce(relowner, typowner), runner, 'USAGE');
+    IF FOUND THEN
+      RAISE 'cannot change table %, because another role has left temporary objects', name
+        USING HINT = 'Run this transaction, or each owner''s part of it, in a new session.';
+    END IF;
+    FOR prepared IN SELECT p.name FROM pg_prepared_statements p WHERE from_sql LOOP
+      EXECUTE format('DEALLOCATE %I', prepared);  -- another role may have replaced it
+    END LOOP;
+    -- Roles never share a function, because a cursor or a cached expression keeps the permission to call it.
+    PERFORM FROM pg_proc WHERE oid = to_regprocedure(format('pg_temp.holdfast_idle_%s(text)', runner))
+        AND pg_get_userbyid(proowner) = current_user;
+    IF FOUND THEN
+      EXECUTE format('ALTER FUNCTION pg_temp.holdfast_idle_%s(text) RENAME TO holdfast_run', runner);
+    END IF;
     CREATE OR REPLACE FUNCTION pg_temp.holdfast_run(text) RETURNS int8 LANGUAGE plpgsql SECURITY DEFINER
       AS 'DECLARE n int8; BEGIN EXECUTE $1; GET DIAGNOSTICS n = ROW_COUNT; RETURN n; END';
     EXECUTE format('ALTER FUNCTION pg_temp.holdfast_run(text) OWNER TO %s', runner::regrole);
@@ -119,8 +151,7 @@ BEGIN
   IF is_forced THEN
     EXECUTE format('ALTER TABLE %s NO FORCE ROW LEVEL SECURITY', target::regclass);
   END IF;
-  changed := pg_temp.holdfast_run(statement);
-  CALL pg_temp.holdfast_verify(runner);
+  changed := pg_temp.holdfast_call(statement);
   IF is_forced THEN
     CALL pg_temp.holdfast_fire_deferred();
     EXECUTE format('ALTER TABLE %s FORCE ROW LEVEL SECURITY', target::regclass);
