@@ -1,4 +1,4 @@
-"""What ``holdfast status`` reports about a proxy that has lost the DCS."""
+"""Findings about a proxy that has lost the DCS."""
 
 from __future__ import annotations
 
