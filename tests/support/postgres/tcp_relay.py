@@ -58,7 +58,7 @@ class Relay:
             while data := await source.read(_CHUNK_BYTES):
                 await self.pass_on(data, target)
                 await target.drain()
-            target.close()
+        target.close()  # also after a reset, or a client that is logging in would wait forever
 
     async def pass_on(self, data: bytes, target: asyncio.StreamWriter) -> None:
         """Write one chunk. Subclasses override this to fragment the stream."""
