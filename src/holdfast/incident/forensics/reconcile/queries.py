@@ -29,6 +29,14 @@ SELECT a.attname, pg_catalog.format_type(b.oid, -1) || CASE WHEN b.typtype = 'b'
  WHERE a.attrelid = %s AND a.attnum > 0 AND NOT a.attisdropped
  ORDER BY a.attnum
 """
+_FOREIGN_CHILD_QUERY = """
+WITH RECURSIVE tree (id, root_owner) AS (
+  SELECT oid, relowner FROM pg_class WHERE oid = %s
+   UNION SELECT inhrelid, root_owner FROM tree JOIN pg_inherits ON inhparent = id)
+SELECT n.nspname, c.relname FROM tree JOIN pg_class c ON c.oid = id JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE NOT pg_has_role(c.relowner, root_owner, 'USAGE') LIMIT 1
+"""
+"""A partition or child table whose code would gain privileges in a query on the parent."""
 _UNIQUE_INDEX_QUERY = """
 SELECT EXISTS (
   SELECT FROM pg_catalog.pg_index i
@@ -66,6 +74,12 @@ class KeyedTable:
                 if row is None:
                     raise ConfigurationError(f"--table: table {name} does not exist in {session.info.dbname}")
                 oid, schema, table = row
+                child = await (await session.execute(_FOREIGN_CHILD_QUERY, (oid,))).fetchone()
+                if child is not None:
+                    raise PostgresError(
+                        f"cannot read {name}: its child table {format_name(*child)} has another owner, whose code "
+                        "would gain privileges. Give both tables to the same unprivileged role"
+                    )
                 types: dict[str, str] = dict(await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall())
             yield cls(schema, table, types, oid, session, OwnerReader(session))
         finally:
