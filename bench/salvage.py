@@ -160,7 +160,7 @@ async def check_output(lab: Lab, arguments: argparse.Namespace) -> None:
     require(set(counts) == {1}, "rows are missing or repeated")
     statements = 0
     async for line in read_output(lab, "sql"):
-        statements += line.startswith(b"CALL pg_temp.holdfast_apply")
+        statements += line.startswith(b"DO $")
     require(statements == arguments.rows, f"the script has {statements} statements")
 
 

@@ -101,9 +101,8 @@ async def test_script_reapplies_ledger_entries_and_leaves_none_unresolved(
     assert f"line 3: reference '{number(1).upper()}', charged '20.000', at '2026-11-21 06:00:00-05'" in text
     assert "1 transaction to re-apply in full" in text
 
-    leader = await current_leader(policy_cluster)
     psql = Path(policy_cluster.file.postgresql.path, "psql")
-    dsn = policy_cluster.superuser_dsn(leader, "postgres")
+    dsn = policy_cluster.write_dsn
     running = await asyncio.create_subprocess_exec(psql, "-v", "ON_ERROR_STOP=1", "-q", "-f", script, dsn)
     assert await running.wait() == 0
     async with await connect(policy_cluster.write_dsn) as connection:

@@ -84,8 +84,7 @@ async def test_transaction_lost_on_two_nodes_is_salvaged_once(policy_cluster: Lo
     assert {a.member.node: a.duplicate_count for a in remove_duplicates(current)} == {ahead: 1, old: 0}
     (needed,) = drop_duplicate_reports(current)
     assert [row.after for row in await read_salvaged_rows(policy_cluster, needed)] == [{"n": "1"}, {"n": "2"}]
-    async with await connect(policy_cluster.superuser_dsn(successor, "app")) as connection:
-        await connection.execute(
-            (await read_script(policy_cluster, needed)).replace("\\connect", "-- \\connect").encode()
-        )
+    script = await read_script(policy_cluster, needed)
+    async with await connect(policy_cluster.write_dsn) as connection:
+        await connection.execute(script.replace("\n\\", "\n-- ").encode())
     assert await count(policy_cluster.write_dsn) == 2

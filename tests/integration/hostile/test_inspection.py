@@ -28,7 +28,6 @@ from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
 from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.lost.salvage.extract import extract_transactions
-from holdfast.incident.forensics.lost.salvage.preamble import FINISH, build_call, build_preamble
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
@@ -207,16 +206,6 @@ async def test_reader_reuses_its_views_for_many_queries(setup: Setup) -> None:
         assert await setup.as_superuser("a", "SELECT FROM pg_class WHERE relpersistence = 't'") == []
 
 
-async def test_script_commits_no_function_through_which_other_sessions_could_act_as_an_owner(setup: Setup) -> None:
-    insert = build_call("x", "y.z", 'INSERT INTO x."y.z" VALUES (1)')
-    check = """DO $$ BEGIN
-        ASSERT (SELECT NOT prosecdef AND proowner = 'postgres'::regrole FROM pg_proc
-                 WHERE proname ~ '^holdfast_(run$|idle_)');
-    END $$;"""
-    script = f"{build_preamble(DATABASE)}BEGIN;\n{insert}\n{FINISH}\nCOMMIT;\n{check}"
-    assert "ERROR" not in await setup.run_psql("a", script)
-
-
 def forge_record(rmgr: str, xid: int, description: str) -> str:
     return f"\nrmgr: {rmgr} len (rec/tot): 1/1, tx: {xid}, lsn: F/0, prev 0/0, desc: {description}"
 
@@ -252,11 +241,14 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
 
     script = (evidence / RECOVERY_SCRIPT).read_text()
     assert all(line.isprintable() for line in script.split("\n"))
+    assert "cannot run the recovery script as privileged role" in await setup.run_psql("b", script)
+    await setup.as_superuser("b", f"ALTER ROLE {quote_identifier(OWNER)} BYPASSRLS")
+    login = {"user": OWNER, "password": hostile.PASSWORD}
     first, *others = lost.client_transactions
     for chosen in ([first], others):
         part = extract_transactions(script.splitlines(keepends=True), {t.xid: [] for t in chosen})
-        assert await setup.run_psql("b", "".join(part)) == ""
-    assert "no row of" in await setup.run_psql("b", script)
+        assert await setup.run_psql("b", "".join(part), **login) == ""
+    assert "no row of" in await setup.run_psql("b", script, **login)
     setup.assert_contained()
     assert await setup.as_superuser("b", "SELECT relname FROM pg_class WHERE relforcerowsecurity") == [("guarded",)]
     rows, *small = await setup.read_tables("b")
@@ -265,41 +257,6 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
     column = quote_identifier(COLUMN)
     values = await setup.as_superuser("b", f"SELECT {column} FROM {TABLES[0]} ORDER BY id")
     assert values == [("changed",), (VALUE,), (VALUE,)]
-
-
-ESCAPES = {
-    "changed function holdfast_run": "ALTER FUNCTION pg_temp.holdfast_run(text) SECURITY INVOKER",
-    "cannot fire deferred trigger": "SET CONSTRAINTS ALL DEFERRED; "
-    "INSERT INTO public.tricky SELECT NEW.id + 1 WHERE NEW.id < 3",
-}
-
-
-async def test_script_fails_a_transaction_whose_trigger_tries_to_outlive_its_role(setup: Setup) -> None:
-    call = build_call("public", "tricky", "INSERT INTO public.tricky VALUES (1)")
-    for error, attempt in ESCAPES.items():
-        await setup.as_owner(f"""
-            DROP TABLE IF EXISTS public.tricky; CREATE TABLE public.tricky (id int);
-            CREATE OR REPLACE FUNCTION public.trick() RETURNS trigger LANGUAGE plpgsql
-                AS $$ BEGIN PERFORM public.trap(); {attempt}; RETURN NULL; END $$;
-            CREATE CONSTRAINT TRIGGER trick AFTER INSERT ON public.tricky INITIALLY DEFERRED
-                FOR EACH ROW EXECUTE FUNCTION public.trick()""")
-        transaction = f"BEGIN;\n{call}\n{FINISH}\nCOMMIT;\n"
-        assert error in await setup.run_psql("a", build_preamble(DATABASE) + 2 * transaction)
-        assert await setup.as_superuser("a", "SELECT * FROM public.tricky") == []
-    setup.assert_contained()
-
-
-async def test_script_runs_each_statement_as_its_own_role_for_any_operator(setup: Setup) -> None:
-    for name in ("theirs", "ours"):
-        await setup.as_superuser("a", f"CREATE TABLE public.{name} (writer name DEFAULT current_user)")
-    await setup.as_superuser("a", f"ALTER TABLE public.theirs OWNER TO {quote_identifier(OWNER)}")
-    await setup.as_superuser("a", "GRANT INSERT ON public.ours TO PUBLIC")
-    calls = [build_call("public", n, f"INSERT INTO public.{n} DEFAULT VALUES") for n in ("theirs", "ours", "theirs")]
-    script = "\n".join([build_preamble(DATABASE), "BEGIN;", *calls, FINISH, "COMMIT;"])
-    assert await setup.run_psql("a", script) == ""
-    assert await setup.run_psql("a", script, user=OWNER, password=hostile.PASSWORD) == ""
-    assert await setup.as_superuser("a", "TABLE public.theirs") == 4 * [(OWNER,)]
-    assert await setup.as_superuser("a", "TABLE public.ours") == [("postgres",), (OWNER,)]
 
 
 async def test_salvage_reports_a_table_that_only_the_superuser_could_read(setup: Setup) -> None:

@@ -25,6 +25,7 @@ from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction
 from holdfast.incident.forensics.lost.operations import drop_duplicate_reports
 from holdfast.incident.forensics.lost.salvage import isolated_server, output, spool
 from holdfast.incident.forensics.lost.salvage.isolated_server import IsolatedCopy
+from holdfast.incident.forensics.lost.salvage.preamble import TRUST_OPTION
 from holdfast.incident.forensics.lost.salvage.tables import TupleReader
 from holdfast.incident.forensics.lost.service import report_lost_transactions
 from holdfast.postgres.instance import Instance
@@ -91,7 +92,7 @@ TRANSACTIONS = (
 
 async def run_script(lab: Lab, node: str, text: str) -> None:
     """Run a recovery script, skipping its psql meta-commands."""
-    session = await lab.connect(node)
+    session = await lab.connect(node, options=TRUST_OPTION)
     await session.execute("\n".join(line for line in text.splitlines() if not line.startswith("\\")).encode())
 
 
@@ -178,6 +179,25 @@ async def lose_transactions(
     report = await old.rewind(lab.upstream("b"), await old.find_end_of_wal(), ignore_progress)
     assert isinstance(report, LostTransactionReport)
     return report
+
+
+async def test_script_changes_no_row_that_only_resembles_the_lost_one(lab: Lab) -> None:
+    shared = """
+        CREATE TABLE shapes (id int PRIMARY KEY, b box, i interval, found regclass DEFAULT 'pg_class');
+        INSERT INTO shapes SELECT generate_series(1, 3), '(1,1),(0,0)', '1 mon';
+        CREATE TABLE empty (); INSERT INTO empty SELECT FROM generate_series(1, 3);
+        CREATE TABLE parted (id int, k int) PARTITION BY LIST (k);
+        CREATE TABLE part PARTITION OF parted (PRIMARY KEY (id)) DEFAULT; INSERT INTO parted VALUES (1, 1)"""
+    deletes = "DELETE FROM shapes; DELETE FROM empty WHERE ctid = '(0,1)'; DELETE FROM parted"
+    lost = await lose_transactions(lab, shared=shared, lost=deletes)
+    await lab.execute("b", "UPDATE shapes SET b = '(9,9),(8,8)' WHERE id = 1")
+    await lab.execute("b", "UPDATE shapes SET i = '30 days' WHERE id = 2")
+    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
+    await run_script(lab, "b", script)
+    assert await lab.execute("b", "SELECT id FROM shapes ORDER BY id") == [(1,), (2,)]
+    assert await lab.execute("b", "SELECT count(*) FROM empty") == [(2,)]
+    assert await lab.execute("b", "TABLE parted") == []
+    assert '"parted" WHERE (tableoid, ctid) IN' in script  # the key of one partition does not identify a row
 
 
 def rows_in(lost: LostTransactionReport) -> list[dict[str, Any]]:

@@ -158,7 +158,8 @@ NAME = '"public"."T ""x"""'
 
 
 def call(statement: str, table: str = NAME) -> str:
-    return f"CALL pg_temp.holdfast_apply('{table}', $${statement}$$);"
+    warning = f"SET LOCAL client_min_messages = warning; RAISE WARNING 'no row of % was changed', '{table}';"
+    return f"DO $$BEGIN {statement}; IF NOT FOUND THEN {warning} END IF; END$$;"
 
 
 def test_statements_match_row_by_before_image() -> None:
@@ -166,7 +167,6 @@ def test_statements_match_row_by_before_image() -> None:
     values = """("id", "note", "doc") VALUES ('1', 'it''s', NULL)"""
     assert script_lines(RowChange(TABLE, None, ROW))[2:] == [
         call(f"INSERT INTO {NAME} {values} ON CONFLICT DO NOTHING"),
-        "CALL pg_temp.holdfast_finish();",
         "COMMIT;",
     ]
     where = """WHERE "id" = '1' AND "note" = 'it''s' AND "doc" IS NULL"""
@@ -174,7 +174,7 @@ def test_statements_match_row_by_before_image() -> None:
     assert script_lines(RowChange(TABLE, ROW, after))[2] == call(update)
     assert script_lines(RowChange(TABLE, ROW, None))[2] == call(f"DELETE FROM ONLY {NAME} {where}")
     as_text = build_text_expression('"doc"')
-    assert script_lines(RowChange(TABLE, after, None))[2].endswith(f"""AND "note" IS NULL AND {as_text} = '{{}}'$$);""")
+    assert f"""AND "note" IS NULL AND {as_text} = '{{}}'; IF""" in script_lines(RowChange(TABLE, after, None))[2]
 
 
 def test_statement_on_table_without_key_affects_one_row() -> None:

@@ -20,6 +20,8 @@ class TableColumn:
     is_generated: bool = False
     is_always_identity: bool = False
     is_comparable: bool = True
+    has_exact_equality: bool = True
+    """True if equal values are known to be identical. Boxes of the same area are equal, and so are 1.0 and 1.00."""
 
 
 @dataclass(frozen=True, slots=True)

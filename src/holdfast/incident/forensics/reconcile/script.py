@@ -21,6 +21,8 @@ _HEADER = """\
 -- Transactions are complete, including their changes to other tables and to rows that are not in the ledger.
 -- Inserts are skipped if the key now exists. Updates and deletes are skipped if the row has since been changed or
 -- deleted. Each skipped statement prints a warning: review those rows manually, then reconcile again.
+-- Log in as the role that made the changes: triggers fire with your privileges. Sequences are not advanced.
+-- Rows that triggers wrote are included. Remove those, or use PGOPTIONS='-c session_replication_role=replica'.
 """
 
 

@@ -13,7 +13,7 @@ from psycopg import sql
 from holdfast.core.model.lost_transactions import IN_DOUBT_COMMENT, LostTransactionReport
 from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.incident.forensics.lost import operations
-from holdfast.incident.forensics.lost.salvage.preamble import CONNECT, parse_connect
+from holdfast.incident.forensics.lost.salvage.preamble import CONNECT, TRUST_OPTION, parse_connect
 from holdfast.incident.forensics.lost.types import RowValues
 from holdfast.lab.drill.checks.history_checker import WriteId
 from holdfast.lab.drill.hosts.cluster import HostCluster
@@ -283,12 +283,15 @@ class LossVerifier:
         database = ""
         script_lines = list[str]()
         for line in [*text.splitlines(keepends=True), f"{CONNECT}end\n"]:
-            if not line.startswith(CONNECT):
+            if not line.startswith("\\"):
                 script_lines.append(line)
+            if not line.startswith(CONNECT):
                 continue
             if database:
                 dsn = self._cluster.superuser_dsn(self._primary, database)
-                async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as connection:
+                async with await psycopg.AsyncConnection.connect(
+                    dsn, autocommit=True, options=TRUST_OPTION
+                ) as connection:
                     # In one query, the first transaction would include the preamble, and its ROLLBACK would undo it.
                     preamble, begin, rest = "".join(script_lines).partition("\nBEGIN;\n")
                     await connection.execute(preamble.encode())

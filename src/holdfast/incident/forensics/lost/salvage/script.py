@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from holdfast.core.model.lost_transactions import IN_DOUBT_COMMENT, LostTransaction, LostTransactionReport
 from holdfast.core.model.quoting import format_comment, quote_identifier, quote_literal
-from holdfast.incident.forensics.lost.salvage.preamble import FINISH, build_call
+from holdfast.incident.forensics.lost.salvage.preamble import build_call
 from holdfast.incident.forensics.lost.types import RowChange, RowValues, TableColumn, TableDefinition
 from holdfast.postgres.as_owner import build_text_expression
 
@@ -22,9 +22,8 @@ _HEADER = """\
 -- Holdfast does not run this script. Review it, remove unwanted changes, and run it on the primary with psql.
 -- Inserts are skipped if the key now exists. Updates and deletes are skipped if the row has since been changed or
 -- deleted. Each skipped statement prints a warning: review those rows manually.
--- Triggers fire and foreign keys are checked, with the privileges of the table's owner. Sequences are not advanced.
--- Keep the calls of holdfast_apply and holdfast_finish: without them, the owner's code would run with your privileges.
--- To disable triggers, a superuser can run this after connecting: SET session_replication_role = replica;
+-- Log in as the role that made the changes: triggers fire with your privileges. Sequences are not advanced.
+-- Rows that triggers wrote are included. Remove those, or use PGOPTIONS='-c session_replication_role=replica'.
 """
 
 
@@ -49,7 +48,6 @@ def build_transaction(
     yield "BEGIN;"
     for change in changes:
         yield from _build_statement(change)
-    yield FINISH
     if prepared is not None:
         yield f"ROLLBACK; {IN_DOUBT_COMMENT}"
     elif lost.in_doubt_gid is not None:
@@ -114,9 +112,9 @@ def _build_where(table: TableDefinition, row: RowValues) -> str:
     """Build a condition that matches the entire before image. Without a key, it selects only one of any duplicates."""
     columns = sorted((c for c in _list_writable_columns(table) if c.name in row), key=lambda c: c.name not in table.key)
     conditions = " AND ".join(_build_condition(c, row[c.name], c.name in table.key) for c in columns)
-    if table.key or not conditions:
-        return conditions or "true"
-    subquery = f"SELECT tableoid, ctid FROM {_format_target(table)} WHERE {conditions} LIMIT 1"
+    if table.key and conditions:
+        return conditions
+    subquery = f"SELECT tableoid, ctid FROM {_format_target(table)} WHERE {conditions or 'true'} LIMIT 1"
     return f"(tableoid, ctid) IN ({subquery})"
 
 
@@ -127,9 +125,11 @@ def _build_condition(column: TableColumn, value: str | None, is_key: bool) -> st
     if not is_key and len(value) > MAX_INLINE_VALUE_LENGTH:
         digest = hashlib.md5(value.encode("utf-8", "surrogateescape"), usedforsecurity=False).hexdigest()
         return f"pg_catalog.md5(pg_catalog.convert_to(pg_catalog.concat({name}), 'UTF8')) = '{digest}'"
+    same_text = f"{build_text_expression(name)} = {quote_literal(value)}"
     if not column.is_comparable:
-        return f"{build_text_expression(name)} = {quote_literal(value)}"
-    return f"{name} = {quote_literal(value)}"
+        return same_text
+    equal = f"{name} = {quote_literal(value)}"  # can use an index
+    return equal if column.has_exact_equality else f"{equal} AND {same_text}"
 
 
 def _list_writable_columns(table: TableDefinition) -> list[TableColumn]:

@@ -37,10 +37,13 @@ SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coa
 """
 _COLUMNS_QUERY = """
 SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), a.attgenerated <> '', a.attidentity = 'a',
-       k.typcategory IN ('S', 'N', 'B', 'D', 'T', 'I', 'R') OR EXISTS (
+       k.typcategory IN ('S', 'N', 'B', 'D', 'T', 'I', 'R') AND k.typinput::text !~ '^reg' OR EXISTS (
          SELECT FROM pg_catalog.pg_operator o
           WHERE o.oprname = '=' AND o.oprnamespace = 'pg_catalog'::regnamespace
-            AND o.oprleft = k.oid AND o.oprright = k.oid)
+            AND o.oprleft = k.oid AND o.oprright = k.oid),
+       (k.oid = ANY ('{bool,int2,int4,int8,uuid,bytea,text,varchar,date,timestamp,timestamptz}'::regtype[])
+        OR k.oid = 'numeric'::regtype AND a.atttypmod >= 0)
+       AND NOT EXISTS (SELECT FROM pg_catalog.pg_collation WHERE oid = a.attcollation AND NOT collisdeterministic)
   FROM pg_catalog.pg_attribute a
   JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
   JOIN pg_catalog.pg_type k ON k.oid = CASE WHEN t.typcategory = 'A' THEN t.typelem ELSE t.oid END
@@ -51,12 +54,14 @@ _KEY_QUERY = """
 SELECT a.attname
   FROM pg_catalog.pg_index i, unnest(i.indkey) WITH ORDINALITY AS k (attnum, place)
   JOIN pg_catalog.pg_attribute a ON a.attnum = k.attnum
- WHERE i.indrelid = %s AND a.attrelid = i.indrelid AND k.place <= i.indnkeyatts
+ WHERE i.indrelid = (SELECT coalesce(pg_partition_root(id), id) FROM CAST(%s AS oid) AS id)
+   AND a.attrelid = i.indrelid AND k.place <= i.indnkeyatts
    AND i.indexrelid = (SELECT indexrelid FROM pg_catalog.pg_index
                         WHERE indrelid = i.indrelid AND (indisprimary OR indisreplident) AND indisvalid
                         ORDER BY indisprimary DESC LIMIT 1)
  ORDER BY k.place
 """
+"""The key of the partition root, which the script changes. A partition's own key can also match rows of others."""
 # The planner evaluates parts of index and statistics expressions. The copy is a standby, where no function can be
 # created to contain that code (`holdfast.postgres.as_owner`), but it trusts every local login.
 _USER_CODE_QUERY = """
