@@ -23,6 +23,7 @@ from holdfast.core.model.errors import ConfigurationError
 from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres import installation
 from holdfast.postgres.layout import InstanceLayout
+from tests.support.ports import free_port
 from tests.unit.postgres.test_installation import make_fake_installation
 
 OWNER = "daemon"
@@ -44,7 +45,7 @@ def build_settings(open_path: Path, **postgres: object) -> NodeSettings:
                 **postgres,
             }
         ),
-        api=ApiSettings(port=6, token_file=secret, read_token_file=open_path / "none"),
+        api=ApiSettings(port=free_port(), token_file=secret, read_token_file=open_path / "none"),
         dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)),
     )
 
