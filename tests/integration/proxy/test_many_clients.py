@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import tracemalloc
 from dataclasses import replace
@@ -30,9 +31,11 @@ async def test_idle_client_uses_little_memory(cluster: Cluster, shared_primary: 
     try:
         await asyncio.to_thread(swarm.add_clients, 30)
         await asyncio.to_thread(swarm.query_all, "select {}".format, 30)
+        gc.collect()  # objects from the interpreter's free lists would not be traced
         tracemalloc.start()
         await asyncio.to_thread(swarm.add_clients, 200)
         answers = await asyncio.to_thread(swarm.query_all, "select {}".format, 30)
+        gc.collect()  # when the collector last ran depends on earlier tests
         allocated = sum(
             statistic.size for statistic in tracemalloc.take_snapshot().filter_traces(ours).statistics("filename")
         )

@@ -28,6 +28,8 @@ ACCEPT_BATCH_SIZE: Final = 2
 """Connections accepted per event. It is small because logins cost more than statements."""
 ACCEPT_PAUSE_S: Final = 0.05
 """Longest pause in accepting while there is no free file descriptor or too many clients are authenticating."""
+_NO_EXTRA_INFO: Final[dict[str, Any]] = {}
+"""Shared, because the base class would otherwise allocate a dictionary for each connection."""
 
 
 class ByteSink(Protocol):
@@ -42,12 +44,19 @@ class SocketTransport(asyncio.Transport):
     __slots__ = ("socket",)
 
     def __init__(self, reactor: Reactor, sock: socket.socket, protocol: StreamProtocol, high_water_bytes: int) -> None:
-        super().__init__({"socket": sock, "ssl_object": sock if isinstance(sock, ssl.SSLSocket) else None})
+        super().__init__(_NO_EXTRA_INFO)
         self.socket = Socket(reactor, sock, protocol, high_water_bytes)
         if sock.family in (socket.AF_INET, socket.AF_INET6):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         protocol.connection_made(self)
         self.socket.update_interest()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return the ``socket``, which is also the ``ssl_object`` if it is encrypted."""
+        sock = self.socket.raw_socket
+        if name == "socket" or (name == "ssl_object" and isinstance(sock, ssl.SSLSocket)):
+            return sock
+        return default
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         self.socket.write(data if isinstance(data, bytes) else bytes(data))
