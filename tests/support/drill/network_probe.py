@@ -41,7 +41,7 @@ async def round_trip_ms(address: str) -> float:
     return (time.monotonic() - began_at) * 1000
 
 
-async def trial() -> dict[str, object]:
+async def probe_faults() -> dict[str, object]:
     result: dict[str, object] = {}
     namespaces.create_network()
     host = NamespaceHost("n1", 1, "10.77.1.1")
@@ -79,17 +79,24 @@ async def trial() -> dict[str, object]:
     third.wait()
     NamespaceHost("n1", 1, "10.77.1.1").close()
     os.close(namespace)
+    namespaces.remove_network()
+    return result
+
+
+async def probe_delay() -> dict[str, object]:
+    result: dict[str, object] = {}
+    namespaces.create_network()
     wired = NamespaceHost("n2", 2, "10.77.1.2", uses_tap=True)
     assert wired.tap_link is not None
     wires = LinkDelayProcess([wired.tap_link], 0.0, seed=1)
-    fourth = serve(wired)
+    server = serve(wired)
     await probe_until_reachable(wired)  # the delay process may still be starting
     result["quick_ms"] = [await round_trip_ms(wired.address) for _ in range(10)]
     wires.set_jitter(40.0)
     await asyncio.sleep(0.2)  # let the setting reach the delay process
     result["round_trips_ms"] = [await round_trip_ms(wired.address) for _ in range(30)]
     wired.close()
-    fourth.wait()
+    server.wait()
     wires.close()
     namespaces.remove_network()
     return result
@@ -97,4 +104,5 @@ async def trial() -> dict[str, object]:
 
 if __name__ == "__main__":
     namespaces.enter_namespace([sys.executable, *sys.argv])
+    trial = {"faults": probe_faults, "delay": probe_delay}[sys.argv[1]]
     sys.stdout.write(json.dumps(asyncio.run(trial())))

@@ -8,6 +8,7 @@ import statistics
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -17,15 +18,19 @@ from holdfast.lab.drill.hosts import namespaces
 ROOT = Path(__file__).parents[4]
 
 
-@pytest.mark.live
-def test_network_faults_have_expected_effect_on_connections() -> None:
+def run_probe(name: str) -> dict[str, Any]:
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}"}
-    trial = [sys.executable, str(Path(__file__).parents[3] / "support" / "drill" / "network_probe.py")]
+    trial = [sys.executable, str(Path(__file__).parents[3] / "support" / "drill" / "network_probe.py"), name]
     done = subprocess.run(trial, env=environment, capture_output=True, text=True, timeout=150, check=False)
     if "network namespaces require" in done.stderr:
         pytest.skip("needs the packages iproute2 and util-linux")
     assert done.returncode == 0, done.stderr
-    result = json.loads(done.stdout)
+    return dict(json.loads(done.stdout))
+
+
+@pytest.mark.live
+def test_network_faults_have_expected_effect_on_connections() -> None:
+    result = run_probe("faults")
     assert result["probes"] == {
         "healthy": "connected",
         "cut": "timeout",
@@ -40,6 +45,12 @@ def test_network_faults_have_expected_effect_on_connections() -> None:
     }
     assert result["killed"] == len(result["frozen"]) == 1
     assert set(result["frozen"]) <= set("Tt")
+
+
+@pytest.mark.live
+@pytest.mark.skipif(not os.access("/dev/net/tun", os.R_OK | os.W_OK), reason="needs access to /dev/net/tun")
+def test_link_delays_connections_by_varying_times() -> None:
+    result = run_probe("delay")
     delays_ms = result["round_trips_ms"]
     assert statistics.median(result["quick_ms"]) < statistics.median(delays_ms)
     assert 5 < statistics.median(delays_ms) < statistics.median(result["quick_ms"]) + 200

@@ -18,6 +18,8 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from holdfast.core.model.errors import HostEnvironmentError
+
 _TUNSETIFF = 0x400454CA
 _IFF_TAP = 0x0002
 _IFF_NO_PI = 0x1000
@@ -30,11 +32,18 @@ _MAX_QUEUED_FRAMES = 20_000
 
 
 def open_tap(name: str) -> int:
-    """Create a TAP device in the current network namespace and return its descriptor. Raises `OSError`.
+    """Create a TAP device in the current network namespace and return its descriptor.
 
-    The device has no offloads, so the kernel passes complete frames with checksums.
+    The device has no offloads, so the kernel passes complete frames with checksums. Raises `HostEnvironmentError`
+    without access to ``/dev/net/tun``, and otherwise `OSError`.
     """
-    descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
+        raise HostEnvironmentError(
+            f"could not create a network link with delay: /dev/net/tun: {error.strerror}. "
+            "Run this drill as a user who can read and write that device"
+        ) from error
     try:
         fcntl.ioctl(descriptor, _TUNSETIFF, struct.pack("16sH", name.encode(), _IFF_TAP | _IFF_NO_PI))
     except OSError:
