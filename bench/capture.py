@@ -281,11 +281,16 @@ def print_results(rounds: list[CaptureRound], killed: InterruptedCaptureResult, 
     )
     for r in rounds:
         table.add_row(
-            "on" if r.captures else "off", f"{r.stall_ms:.0f} ms", f"{r.max_later_wait_ms:.0f} ms",
-            f"{r.rejoin_s:.1f} s", f"{r.agent_peak_bytes / 1e6:.0f} MB",
-            f"{r.captured_bytes / 2**20:.0f} MiB", f"{r.divergent_bytes / 2**20:.0f} MiB",
-            f"{r.capture_delay_ms} ms" if r.captures else "", f"{r.capture_duration_ms} ms",
-        )  # fmt: skip
+            "on" if r.captures else "off",
+            f"{r.stall_ms:.0f} ms",
+            f"{r.max_later_wait_ms:.0f} ms",
+            f"{r.rejoin_s:.1f} s",
+            f"{r.agent_peak_bytes / 1e6:.0f} MB",
+            f"{r.captured_bytes / 2**20:.0f} MiB",
+            f"{r.divergent_bytes / 2**20:.0f} MiB",
+            f"{r.capture_delay_ms} ms" if r.captures else "",
+            f"{r.capture_duration_ms} ms",
+        )
     console.print(table)
     on, off = (statistics.median(r.stall_ms for r in rounds if r.captures is on) for on in (True, False))
     late = sum(r.capture_delay_ms > r.stall_ms for r in rounds if r.captures)

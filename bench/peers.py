@@ -30,8 +30,12 @@ class PeerProgram:
     environment: dict[str, str] = field(default_factory=dict)
 
     def version(self) -> str:
-        result = subprocess.run([self.path, "-v" if self.path.name == "haproxy" else "--version"], capture_output=True,
-                              text=True, env={**os.environ, **self.environment})  # fmt: skip
+        result = subprocess.run(
+            [self.path, "-v" if self.path.name == "haproxy" else "--version"],
+            capture_output=True,
+            text=True,
+            env={**os.environ, **self.environment},
+        )
         return (result.stdout or result.stderr).splitlines()[0]
 
 

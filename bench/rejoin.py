@@ -157,9 +157,15 @@ class RejoinBenchmark:
             self.problems.append(f"round {number}: {node} rejoined by {method}, so the injected fault had no effect")
         agents = {name: sample_usage(self._agent_pid(name)) for name in self._cluster.nodes}
         result = RejoinRound(
-            number, node, after.epoch, corrupt, method,
-            round((serving_s - began_s) * 1000), round((rejoined_s - began_s) * 1000), agents,
-        )  # fmt: skip
+            number,
+            node,
+            after.epoch,
+            corrupt,
+            method,
+            round((serving_s - began_s) * 1000),
+            round((rejoined_s - began_s) * 1000),
+            agents,
+        )
         self.rounds.append(result)
         largest = max(agent.resident_bytes for agent in agents.values()) / 1e6
         self._console.print(

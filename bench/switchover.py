@@ -119,9 +119,12 @@ class Load:
         command = pgbench.command(self._cluster.file.ports.write, "--no-vacuum", "--time=86400", "--log")
         while not self._is_stopping:
             process = await asyncio.create_subprocess_exec(
-                *command, env=pgbench.environment(), cwd=logs,
-                stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
-            )  # fmt: skip
+                *command,
+                env=pgbench.environment(),
+                cwd=logs,
+                stdout=asyncio.subprocess.DEVNULL,
+                stderr=asyncio.subprocess.PIPE,
+            )
             self._processes.append(process)
             _, stderr = await process.communicate()
             if not self._is_stopping:
@@ -236,9 +239,13 @@ async def measure_baseline(options: argparse.Namespace, directory: Path, output:
     sources = os.pathsep.join(str(options.baseline.resolve() / path) for path in ("src", "client/src"))
     console.print(f"baseline: {options.baseline}")
     process = await asyncio.create_subprocess_exec(
-        sys.executable, __file__, *arguments, f"--dir={directory}", f"--output={output}",
+        sys.executable,
+        __file__,
+        *arguments,
+        f"--dir={directory}",
+        f"--output={output}",
         env={**os.environ, "PYTHONPATH": sources},
-    )  # fmt: skip
+    )
     if await process.wait() != 0:
         raise SystemExit("the measurement of the baseline failed")
     return [Measurement(**result) for result in json.loads(await asyncio.to_thread(output.read_text))]

@@ -101,10 +101,16 @@ class SessionFuzzer:
     def _inject_event(self, harness: SessionHarness, which: int) -> None:
         """Inject a connection failure, cancellation, timeout or backpressure change."""
         events: tuple[Callable[[], None], ...] = (
-            harness.lose, harness.attach, harness.cancel, harness.finish_cancels, harness.close_unused_server,
-            harness.fall_back, harness.time_out_wait,
-            lambda: harness.set_client_backpressure(True), lambda: harness.set_client_backpressure(False),
-        )  # fmt: skip
+            harness.lose,
+            harness.attach,
+            harness.cancel,
+            harness.finish_cancels,
+            harness.close_unused_server,
+            harness.fall_back,
+            harness.time_out_wait,
+            lambda: harness.set_client_backpressure(True),
+            lambda: harness.set_client_backpressure(False),
+        )
         events[which % len(events)]()
 
     async def run_input(self, data: bytes) -> None:

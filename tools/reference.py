@@ -75,17 +75,39 @@ TYPE_NAMES = {str: "string", int: "integer", float: "number", bool: "boolean", P
 PROCESSES: dict[str, type[BaseModel]] = {"agent": NodeSettings, "witness": WitnessSettings, "proxy": ProxySettings}
 BASIC_SETTINGS = {
     "Agent and witness": (
-        "cluster.name", "cluster.nodes", "cluster.witnesses", "dcs.endpoints", "node.name", "node.state_dir",
-        "postgres.data_dir", "postgres.host", "postgres.port", "postgres.socket_dir",
-        "postgres.superuser_password_file", "postgres.replication_password_file", "postgres.parameters", "postgres.hba",
-        "api.host", "api.port", "api.token_file", "witness.name", "witness.replication_password_file",
+        "cluster.name",
+        "cluster.nodes",
+        "cluster.witnesses",
+        "dcs.endpoints",
+        "node.name",
+        "node.state_dir",
+        "postgres.data_dir",
+        "postgres.host",
+        "postgres.port",
+        "postgres.socket_dir",
+        "postgres.superuser_password_file",
+        "postgres.replication_password_file",
+        "postgres.parameters",
+        "postgres.hba",
+        "api.host",
+        "api.port",
+        "api.token_file",
+        "witness.name",
+        "witness.replication_password_file",
     ),
     "Proxy (in addition to `cluster.name` and `dcs.endpoints`)": (
-        "proxy.host", "proxy.write_port", "proxy.read_port", "proxy.api_port", "proxy.auth_token_file",
-        "proxy.agent_token_file", "proxy.pool_mode", "proxy.default_pool_size", "proxy.max_client_conn",
+        "proxy.host",
+        "proxy.write_port",
+        "proxy.read_port",
+        "proxy.api_port",
+        "proxy.auth_token_file",
+        "proxy.agent_token_file",
+        "proxy.pool_mode",
+        "proxy.default_pool_size",
+        "proxy.max_client_conn",
     ),
     "Policy": ("durability", "synchronous_node_count", "max_failover_lag_bytes", "promotion", "NODE.promotable"),
-}  # fmt: skip
+}
 SETTING_COLUMNS = ("Setting", "Type", "Default", "Range", "Description")
 
 

@@ -96,8 +96,17 @@ async def test_script_reapplies_ledger_entries_and_leaves_none_unresolved(
     assert [t["reapply"] for t in result["transactions"]] == [True, False]
     assert len(everything.read_text().splitlines()) == 4
     assert {path.stat().st_mode & 0o777 for path in (script, everything)} == {0o600}
-    text = holdfast("lost", "reconcile", "--dir", policy_cluster.layout.root, "--table", "app.public.payments",
-                    "--ledger", ledger, *ours).stdout  # fmt: skip
+    text = holdfast(
+        "lost",
+        "reconcile",
+        "--dir",
+        policy_cluster.layout.root,
+        "--table",
+        "app.public.payments",
+        "--ledger",
+        ledger,
+        *ours,
+    ).stdout
     assert f"line 3: reference '{number(1).upper()}', charged '20.000', at '2026-11-21 06:00:00-05'" in text
     assert "1 transaction to re-apply in full" in text
 

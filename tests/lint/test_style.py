@@ -43,6 +43,17 @@ def test_independent_assignments_have_their_own_statements() -> None:
     assert not finding, "\n".join(finding)
 
 
+def test_only_tables_are_exempt_from_formatting() -> None:
+    exemption = re.compile(r"# fmt: (skip|off)")
+    findings = [
+        f"{relative(path)}:{number}"
+        for path in python_files()
+        for number, line in enumerate(path.read_text().split("\n"), 1)
+        if exemption.search(line) and number not in table_ends(path)
+    ]
+    assert not findings, "\n".join(findings)
+
+
 def test_no_module_has_generic_name() -> None:
     vague = re.compile(r"\A(utils?|helpers?|common|misc|stuff)\Z")
     assert [
@@ -63,6 +74,15 @@ def test_no_regex_group_has_possessive_quantifier() -> None:
 def test_no_handler_swallows_all_exceptions() -> None:
     finding = [finding for path in python_files() for finding in blind_handlers(path)]
     assert not finding, "\n".join(finding)
+
+
+def table_ends(path: Path) -> Iterator[int | None]:
+    """Yield the last line of each module-level constant that consists only of literals."""
+    for node in syntax_of(path).body:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+            names = {inner.id for inner in ast.walk(node.value) if isinstance(inner, ast.Name)}
+            if names <= {"frozenset"}:
+                yield node.end_lineno
 
 
 def packed_assignments(path: Path) -> Iterator[str]:

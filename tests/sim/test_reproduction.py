@@ -27,8 +27,12 @@ def digest(seed: int, hash_seed: str) -> str:
     """Return the digest of a run in a separate process, with different set ordering and addresses."""
     done = subprocess.run(
         [sys.executable, "-m", "holdfast.cli", "sim", "run", "--seed", str(seed)],
-        env={**os.environ, "PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, check=True, timeout=380,
-    )  # fmt: skip
+        env={**os.environ, "PYTHONHASHSEED": hash_seed},
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=380,
+    )
     match = re.search(r"digest ([0-9a-f]{16})", done.stdout)
     assert match, done.stdout
     return match[1]

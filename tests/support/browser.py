@@ -36,5 +36,8 @@ def _run(browser: str, page: Path, scratch: Path, *options: str) -> str:
     profile = f"--user-data-dir={scratch / 'profile'}"
     return subprocess.run(
         [browser, "--headless", "--no-sandbox", "--disable-gpu", profile, *options, page.as_uri()],
-        capture_output=True, text=True, timeout=120, check=True,
-    ).stdout  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=True,
+    ).stdout

@@ -105,9 +105,18 @@ class Agent:
         self._publisher = NodePublisher(dcs, keys, timeouts)
         self._capture = dependencies.create_capture_hooks(self)
         self._executor = ActionExecutor(
-            settings, server, dcs, self._dcs_cache, self._peers, self._state_store,
-            self._id_generator, self._observer, self.event_log, self._wake.set, self._capture,
-        )  # fmt: skip
+            settings,
+            server,
+            dcs,
+            self._dcs_cache,
+            self._peers,
+            self._state_store,
+            self._id_generator,
+            self._observer,
+            self.event_log,
+            self._wake.set,
+            self._capture,
+        )
         self._executor.bootstrapping = bootstrap
         self._lease_keeper = LeaseKeeper(server, dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set)
         self.control = ClusterControl(
@@ -163,10 +172,17 @@ class Agent:
         pacing.current_pacer.set(self.pacer)
         async with asyncio.TaskGroup() as group:
             tasks = (
-                self._dcs_cache.run, self._peers.run, self.event_log.run, self._publisher.run,
-                self._health_monitor.run, self._lease_keeper.run, self._switchover_scheduler.run, self._hooks.run,
-                self._watchdog.run, self._slot_manager.run,
-            )  # fmt: skip
+                self._dcs_cache.run,
+                self._peers.run,
+                self.event_log.run,
+                self._publisher.run,
+                self._health_monitor.run,
+                self._lease_keeper.run,
+                self._switchover_scheduler.run,
+                self._hooks.run,
+                self._watchdog.run,
+                self._slot_manager.run,
+            )
             optional = self.event_log.run, self._switchover_scheduler.run, self._hooks.run
             helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
             helper_tasks.append(group.create_task(self._probe.run(self._find_probe_target, self._wake.set)))
@@ -798,9 +814,16 @@ class Agent:
         health = self._health_monitor.get_health()
         identifier = self._server.get_system_identifier()
         report = build_node_report(
-            self.settings.node.name, self._last_observation, self._decision, self._dcs_cache, self._executor, health,
-            identifier, self._isolation.description, self.findings.current,
-        )  # fmt: skip
+            self.settings.node.name,
+            self._last_observation,
+            self._decision,
+            self._dcs_cache,
+            self._executor,
+            health,
+            identifier,
+            self._isolation.description,
+            self.findings.current,
+        )
         for extend in self.report_extensions:
             report = extend(report)
         return replace(

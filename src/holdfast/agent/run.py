@@ -153,10 +153,23 @@ async def run_node(
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
     routes = build_service_routes(
-        settings, agent, process, instance, collector.directory, outcomes, warmer, configuration, backups, slots,
-        statistics=statement_monitor, responder=responder, trials=trials, scheduler=scheduler, history=history,
+        settings,
+        agent,
+        process,
+        instance,
+        collector.directory,
+        outcomes,
+        warmer,
+        configuration,
+        backups,
+        slots,
+        statistics=statement_monitor,
+        responder=responder,
+        trials=trials,
+        scheduler=scheduler,
+        history=history,
         policy_copier=policy_copier,
-    )  # fmt: skip
+    )
     try:
         metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
         api = _create_node_api(agent, server, token, routes, *metrics, scheduler.render_metrics)

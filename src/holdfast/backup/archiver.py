@@ -126,13 +126,19 @@ class Archiver:
         instance = self._instance
         await self._inspect_server()
         identity = ClusterIdentity(
-            self._agent.settings.cluster.name, self._get_cluster_id(), str(instance.system_identifier),
-            instance.installation.major, self._facts.segment_bytes if self._facts else 0,
-        )  # fmt: skip
-        source = BackupSource(
-            instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password,
+            self._agent.settings.cluster.name,
+            self._get_cluster_id(),
+            str(instance.system_identifier),
             instance.installation.major,
-        )  # fmt: skip
+            self._facts.segment_bytes if self._facts else 0,
+        )
+        source = BackupSource(
+            instance.layout.data_dir,
+            instance.layout.socket_dir,
+            instance.settings.port,
+            instance.password,
+            instance.installation.major,
+        )
         async with self._repository_lock:
             repository = await create_repository(self._settings, identity, source, self._work_dir)
             if self._repository is None or self._repository.record != repository.record:

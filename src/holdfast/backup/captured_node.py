@@ -59,9 +59,14 @@ def unpack_capture(directory: Path, identity_file: Path | None, work_dir: Path) 
 
 @asynccontextmanager
 async def start_captured_node(
-    capture: CaptureManifest, source: Path, repository: Repository | None, installation: Installation,
-    user: OsUser | None, work_dir: Path, progress: StageCallback,
-) -> AsyncIterator[IsolatedServer]:  # fmt: skip
+    capture: CaptureManifest,
+    source: Path,
+    repository: Repository | None,
+    installation: Installation,
+    user: OsUser | None,
+    work_dir: Path,
+    progress: StageCallback,
+) -> AsyncIterator[IsolatedServer]:
     """Yield a server that has replayed all WAL of the capture whose data directory is ``source``, which is only read.
 
     ``repository`` supplies the backup and the WAL that the capture lacks. Raises `HoldfastError`.

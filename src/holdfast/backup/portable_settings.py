@@ -20,9 +20,15 @@ _SOURCE_ONLY: Final = re.compile(
     r"|(data|log|stats_temp)_directory|unix_socket_(directories|group)|listen_addresses|port|cluster_name"
 )
 _TRIAL_OPTIONS: Final = (
-    "--listen_addresses=", "--unix_socket_directories=", "--lc_messages=C", "--log_min_messages=warning",
-    "--log_destination=stderr", "--logging_collector=off", "--shared_buffers=1MB", "--huge_pages=off",
-)  # fmt: skip
+    "--listen_addresses=",
+    "--unix_socket_directories=",
+    "--lc_messages=C",
+    "--log_min_messages=warning",
+    "--log_destination=stderr",
+    "--logging_collector=off",
+    "--shared_buffers=1MB",
+    "--huge_pages=off",
+)
 _TRIAL_END: Final = "no socket created for listening"
 """The postmaster fails with this after it has checked the parameters and loaded the libraries, and before recovery."""
 

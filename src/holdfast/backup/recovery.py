@@ -70,12 +70,22 @@ _RESERVE_BYTES = DEFAULT_DISK_LOW_BYTES
 _MIN_PREPARED_TRANSACTIONS = 1000
 """Replay needs a slot for every prepared transaction, and the source may have raised its limit since the backup."""
 REPLAY_SETTINGS = {
-    "hot_standby": "off", "recovery_target_action": "promote", "shared_buffers": "128MB", "max_connections": "50",
-    "superuser_reserved_connections": "0", "log_min_messages": "log", "log_line_prefix": "", "log_statement": "none",
-    "log_min_duration_statement": "-1", "log_min_error_statement": "panic", "lc_messages": "C", "log_timezone": "UTC",
+    "hot_standby": "off",
+    "recovery_target_action": "promote",
+    "shared_buffers": "128MB",
+    "max_connections": "50",
+    "superuser_reserved_connections": "0",
+    "log_min_messages": "log",
+    "log_line_prefix": "",
+    "log_statement": "none",
+    "log_min_duration_statement": "-1",
+    "log_min_error_statement": "panic",
+    "lc_messages": "C",
+    "log_timezone": "UTC",
     # Background workers of extensions, such as a job scheduler, must not act on a copy.
-    "max_worker_processes": "0", "max_prepared_transactions": str(_MIN_PREPARED_TRANSACTIONS),
-}  # fmt: skip
+    "max_worker_processes": "0",
+    "max_prepared_transactions": str(_MIN_PREPARED_TRANSACTIONS),
+}
 _STALE_FILES = ("postmaster.pid", "standby.signal", "tablespace_map", "holdfast.incarnation")
 _SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 _CREATE_TABLESPACE = re.compile(r'CREATE (\d+) ".+"\Z', re.DOTALL)
@@ -395,9 +405,13 @@ class _SegmentFeeder:
 
 @asynccontextmanager
 async def open_recovery(
-    repository: Repository, installation: Installation, user: OsUser | None, work_dir: Path, progress: StageCallback,
+    repository: Repository,
+    installation: Installation,
+    user: OsUser | None,
+    work_dir: Path,
+    progress: StageCallback,
     data_dir: Path | None = None,
-) -> AsyncIterator[Recovery]:  # fmt: skip
+) -> AsyncIterator[Recovery]:
     """Yield a restore that owns ``work_dir``: it is emptied first, also after a crash, and removed afterwards.
 
     ``user`` runs the server and must be able to reach ``work_dir``. ``data_dir`` is inside it by default, and is

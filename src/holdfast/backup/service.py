@@ -317,9 +317,12 @@ class BackupService:
         progress("waiting for a checkpoint", None)
         await self._fetch("CHECKPOINT")  # after a promotion, pg_control names the old timeline until one has ended
         source = BackupSource(
-            instance.layout.data_dir, instance.layout.socket_dir, instance.settings.port, instance.password,
+            instance.layout.data_dir,
+            instance.layout.socket_dir,
+            instance.settings.port,
+            instance.password,
             instance.installation.major,
-        )  # fmt: skip
+        )
         backup = await engine.backup(source, kind, partial(progress, "copying files"))
         progress("archiving the backup's WAL", None)
         archive = await self._archiver.wait_until_archived(backup.stop_lsn)
@@ -374,9 +377,14 @@ class BackupService:
                 ]
                 async with self._reserve_space(entry.backup):
                     test = await verify_backup(
-                        repository, entry.backup, instance.installation, self._scratch_dir, progress,
-                        user=instance.user, queries=queries,
-                    )  # fmt: skip
+                        repository,
+                        entry.backup,
+                        instance.installation,
+                        self._scratch_dir,
+                        progress,
+                        user=instance.user,
+                        queries=queries,
+                    )
             else:
                 test = await logical.verify_dumps(repository.store, entry.backup, instance.installation, progress)
         await repository.add_verification(test)

@@ -99,9 +99,14 @@ def verify(ctx: click.Context, node: str | None, epoch: int | None, path: Path |
         manifest, problems = run_with_cluster(lambda cluster: verify_on_node(cluster, selected))
     if as_json:
         print_json(
-            {"directory": manifest.directory, "state": manifest.state.value, "files": len(manifest.files),
-             "is_intact": not problems, "problems": [asdict(p) for p in problems]}
-        )  # fmt: skip
+            {
+                "directory": manifest.directory,
+                "state": manifest.state.value,
+                "files": len(manifest.files),
+                "is_intact": not problems,
+                "problems": [asdict(p) for p in problems],
+            }
+        )
     else:
         for problem in problems:
             echo(f"{problem.path}: {problem.message}")

@@ -115,9 +115,16 @@ def _find_bin_dir() -> Path | None:
 @cluster_options
 @json_option
 def check(
-    file: Path, rehearse: bool, source: str | None, key_file: Path | None, work_dir: Path | None, strict: bool,
-    single_transaction: bool, dbname: str, as_json: bool,
-) -> None:  # fmt: skip
+    file: Path,
+    rehearse: bool,
+    source: str | None,
+    key_file: Path | None,
+    work_dir: Path | None,
+    strict: bool,
+    single_transaction: bool,
+    dbname: str,
+    as_json: bool,
+) -> None:
     """Lint the SQL in FILE, and show its plan. Nothing is changed.
 
     The exit status is 1 if the preflight refuses the file, or if the rehearsal finds a statement that fails.

@@ -336,14 +336,18 @@ def _serialize_result(
         "unreachable": result.unreachable,
         "transactions": [
             {
-                "transaction": n, "node": w.report.member.node, "epoch": w.report.get_timeline(w.transaction),
-                "xid": w.transaction.xid, "committed_at": w.transaction.committed_at,
+                "transaction": n,
+                "node": w.report.member.node,
+                "epoch": w.report.get_timeline(w.transaction),
+                "xid": w.transaction.xid,
+                "committed_at": w.transaction.committed_at,
                 "prepared_gid": w.transaction.prepared_gid,
-                "reapply": n in selection.transactions, "depends_on": selection.dependencies.get(n, ()),
+                "reapply": n in selection.transactions,
+                "depends_on": selection.dependencies.get(n, ()),
             }
             for n, w in enumerate(result.transactions)
         ],
         "sql": None if sql_file is None else str(sql_file.absolute()),
         "ends_with_rollback": rolled_back,
         "output": None if list_file is None else str(list_file.absolute()),
-    }  # fmt: skip
+    }

@@ -112,9 +112,14 @@ def switchover(**options: Any) -> None:
 @region.command()
 @click.option("--fencing-command", help="Shell command that keeps the other region off or cut off from its clients.")
 @click.option(
-    "--fencing-timeout", "fencing_timeout_s", type=click.IntRange(min=1), metavar="SECONDS", show_default=True,
-    default=RegionCommandTimeouts.fencing_timeout_s, help="Time after which that command counts as failed.",
-)  # fmt: skip
+    "--fencing-timeout",
+    "fencing_timeout_s",
+    type=click.IntRange(min=1),
+    metavar="SECONDS",
+    show_default=True,
+    default=RegionCommandTimeouts.fencing_timeout_s,
+    help="Time after which that command counts as failed.",
+)
 @click.option("--force", is_flag=True, help="Promote even if the other region has a primary or cannot be fenced.")
 @click.option("--skip-archive", is_flag=True, help="Lose the commits that are only in the other region's archive.")
 @_change_options

@@ -24,18 +24,27 @@ _MAX_LISTED = 10
 @click.option("--dbname", required=True, help="Database of the table.")
 @click.option("--xid", type=click.IntRange(1), help="Use this transaction's DROP, TRUNCATE or rewrite of the table.")
 @click.option(
-    "--time", "time_ms", metavar="TIME", callback=parse_time_ms,
+    "--time",
+    "time_ms",
+    metavar="TIME",
+    callback=parse_time_ms,
     help="Copy the table as it was at this time: an age (10min, 2h) or a date, by default in UTC.",
-)  # fmt: skip
+)
 @click.option("--into", metavar="SCHEMA", help="Schema of the copy.  [default: rescue_XID]")
 @click.option("--node", help="Node that replays the WAL.  [default: the one with a delayed standby, or any standby]")
 @click.option("--dry-run", is_flag=True, help="Find the event, but create no copy.")
 @cluster_options
 @json_option
 def rescue(
-    table: str, dbname: str, xid: int | None, time_ms: float | None, into: str | None, node: str | None, dry_run: bool,
+    table: str,
+    dbname: str,
+    xid: int | None,
+    time_ms: float | None,
+    into: str | None,
+    node: str | None,
+    dry_run: bool,
     as_json: bool,
-) -> None:  # fmt: skip
+) -> None:
     """Copy a dropped or truncated table from the backups into a side schema of the live database.
 
     The copy has every row that was committed before the table's most recent DROP or TRUNCATE. Nothing is overwritten.

@@ -78,9 +78,13 @@ def major() -> None:
 @cluster_options
 @json_option
 def start(
-    target: Path | None, bin_dir: Path | None, source_bin_dir: Path | None, allow_materialized_views: bool,
-    dry_run: bool, as_json: bool,
-) -> None:  # fmt: skip
+    target: Path | None,
+    bin_dir: Path | None,
+    source_bin_dir: Path | None,
+    allow_materialized_views: bool,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
     """Build the target from a copy of the source, and replicate all changes. The clients stay on the source."""
     from holdfast.change.upgrade import operations
     from holdfast.change.upgrade.context import Upgrade
@@ -279,23 +283,39 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
     timeouts = CutoverTimeouts()
     options = (
         click.option(
-            "--max-stall", "max_stall_ms", type=click.IntRange(min=100), default=timeouts.max_stall_ms, metavar="MS",
-            show_default=True, help="Give up an attempt that has held the clients for this long.",
+            "--max-stall",
+            "max_stall_ms",
+            type=click.IntRange(min=100),
+            default=timeouts.max_stall_ms,
+            metavar="MS",
+            show_default=True,
+            help="Give up an attempt that has held the clients for this long.",
         ),
         click.option(
-            "--timeout", "timeout_s", type=click.IntRange(min=0), default=timeouts.cutover_timeout_s, metavar="SECONDS",
-            show_default=True, help="Time for which to wait for a low lag, and to make further attempts.",
+            "--timeout",
+            "timeout_s",
+            type=click.IntRange(min=0),
+            default=timeouts.cutover_timeout_s,
+            metavar="SECONDS",
+            show_default=True,
+            help="Time for which to wait for a low lag, and to make further attempts.",
         ),
         click.option(
-            "--force", is_flag=True,
+            "--force",
+            is_flag=True,
             help="Switch even if that ends pinned sessions, or if switching back might not be possible.",
         ),
         click.option(
-            "--lose-changes", is_flag=True,
+            "--lose-changes",
+            is_flag=True,
             help="Lose the changes that were not replicated: to roles, HBA rules, definitions and large objects.",
         ),
-        _lose_slots_option, _target_option, _dry_run_option, cluster_options, json_option,
-    )  # fmt: skip
+        _lose_slots_option,
+        _target_option,
+        _dry_run_option,
+        cluster_options,
+        json_option,
+    )
     for option in reversed(options):
         command = option(command)
     return command

@@ -178,9 +178,11 @@ def _find_blocker(o: Observation, state: ClusterState, since_ms: int) -> Failove
     reports = {
         name: p.report
         for name, p in o.peers.items()
-        if p.report is not None and p.responded_ms is not None and p.responded_ms >= since_ms
+        if p.report is not None
+        and p.responded_ms is not None
+        and p.responded_ms >= since_ms
         and name in state.data_nodes
-    }  # fmt: skip
+    }
     responding = {name: report.member for name, report in reports.items()}
     rebuilding = {name for name, report in reports.items() if is_rebuilding(report)}
     if o.node in state.data_nodes:

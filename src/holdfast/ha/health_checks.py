@@ -124,14 +124,26 @@ _TEXTS = {
 CANNOT_VOTE = frozenset({_C.DCS_NOT_WRITABLE, _C.HA_LOOP_STALLED})
 """The voter can neither open an epoch nor join one."""
 CANNOT_PARTICIPATE = CANNOT_VOTE | {
-    _C.WAL_RECEIVE_STALLED, _C.REPLAY_STALLED, _C.PROCESS_STOPPED, _C.CONFIGURATION_INVALID, _C.DISK_FULL,
-    _C.STORAGE_STALLED, _C.LOCALE_MISSING,
-}  # fmt: skip
+    _C.WAL_RECEIVE_STALLED,
+    _C.REPLAY_STALLED,
+    _C.PROCESS_STOPPED,
+    _C.CONFIGURATION_INVALID,
+    _C.DISK_FULL,
+    _C.STORAGE_STALLED,
+    _C.LOCALE_MISSING,
+}
 """A failover cannot rely on the standby. Pauses and conflicts are not included, because an election ends them."""
-STALE_DATA = frozenset({
-    _C.WAL_RECEIVE_STALLED, _C.WAL_RECEIVE_LAG, _C.REPLAY_PAUSED, _C.REPLAY_DELAYED, _C.REPLAY_CONFLICT,
-    _C.REPLAY_STALLED, _C.REPLAY_BACKLOG,
-})  # fmt: skip
+STALE_DATA = frozenset(
+    {
+        _C.WAL_RECEIVE_STALLED,
+        _C.WAL_RECEIVE_LAG,
+        _C.REPLAY_PAUSED,
+        _C.REPLAY_DELAYED,
+        _C.REPLAY_CONFLICT,
+        _C.REPLAY_STALLED,
+        _C.REPLAY_BACKLOG,
+    }
+)
 """The standby does not keep up with the primary."""
 
 _WAL_WAITS = ("/RecoveryWalStream", "/RecoveryRetrieveRetryInterval")

@@ -156,9 +156,13 @@ def list_nodes(o: Observation, state: ClusterState) -> list[RegionNode]:
     nodes = [
         RegionNode(report.member, report.position, _is_following(report), report.streaming)
         for report in filter(None, (get_fresh_report(o, name) for name in state.data_nodes if name != o.node))
-        if report.member and report.position and report.status in usable
-        and report.dcs_connected and report.alarm is None and report.observed_state != "foreign-wal"
-    ]  # fmt: skip
+        if report.member
+        and report.position
+        and report.status in usable
+        and report.dcs_connected
+        and report.alarm is None
+        and report.observed_state != "foreign-wal"
+    ]
     position = o.stopped_end_of_wal or o.server.position
     if o.member and position and o.server.status in usable and not o.has_foreign_wal:
         is_following = o.server.status is ServerStatus.STANDBY and is_on_remote_history(o) is not False

@@ -62,10 +62,13 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     lag_bytes = {
         r.member.node: local_position.lsn - r.flush_lsn
         for r in o.server.replicas
-        if local_position is not None and o.policy.is_promotable(r.member.node)
-        and r.state == "streaming" and r.flush_lsn is not None
-        and r.member in members and r.member.node not in ineligible
-    }  # fmt: skip
+        if local_position is not None
+        and o.policy.is_promotable(r.member.node)
+        and r.state == "streaming"
+        and r.flush_lsn is not None
+        and r.member in members
+        and r.member.node not in ineligible
+    }
     if requested is not None and requested not in lag_bytes:
         return None, f"{requested} is not a streaming member of the quorum (see `holdfast status`)"
     if not lag_bytes:

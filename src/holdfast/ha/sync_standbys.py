@@ -135,9 +135,11 @@ def find_caught_up_members(o: Observation, state: ClusterState) -> frozenset[Mem
     near = {
         r.member
         for r in o.server.replicas
-        if r.state == "streaming" and r.flush_lsn is not None and local_position is not None
+        if r.state == "streaming"
+        and r.flush_lsn is not None
+        and local_position is not None
         and local_position.lsn - r.flush_lsn <= CATCH_UP_BYTES
-    }  # fmt: skip
+    }
     return frozenset(m for m in near if m in state.committed.quorum.members or _has_promised_epoch(o, m, state))
 
 

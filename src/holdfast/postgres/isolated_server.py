@@ -49,9 +49,15 @@ class IsolatedServer:
     """
 
     def __init__(
-        self, purpose: str, installation: Installation, user: OsUser | None, data_dir: Path, work_dir: Path,
-        socket_dir: Path, port: int = 5432,
-    ) -> None:  # fmt: skip
+        self,
+        purpose: str,
+        installation: Installation,
+        user: OsUser | None,
+        data_dir: Path,
+        work_dir: Path,
+        socket_dir: Path,
+        port: int = 5432,
+    ) -> None:
         self.installation = installation
         self.user = user
         self.data_dir = data_dir
@@ -101,10 +107,17 @@ class IsolatedServer:
         session = self._sessions.get((database, user))
         if session is None or session.closed:
             session = self._sessions[database, user] = await connect(
-                "", settings, major=self.installation.major, host=str(self.socket_dir), port=self.port, user=user,
-                dbname=database, application_name=f"holdfast_{self._purpose}", gssencmode="disable",
+                "",
+                settings,
+                major=self.installation.major,
+                host=str(self.socket_dir),
+                port=self.port,
+                user=user,
+                dbname=database,
+                application_name=f"holdfast_{self._purpose}",
+                gssencmode="disable",
                 prepare_threshold=None,
-            )  # fmt: skip
+            )
         return session
 
     def require_alive(self) -> None:

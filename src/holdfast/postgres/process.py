@@ -91,9 +91,14 @@ class Postmaster:
 
     @classmethod
     def spawn(
-        cls, arguments: Sequence[str], log_file: Path, user: OsUser | None, working_dir: Path, exited: asyncio.Event,
+        cls,
+        arguments: Sequence[str],
+        log_file: Path,
+        user: OsUser | None,
+        working_dir: Path,
+        exited: asyncio.Event,
         environment: Mapping[str, str],
-    ) -> Postmaster:  # fmt: skip
+    ) -> Postmaster:
         """Start a postmaster in a new process session, with only ``environment``. Raises `HostEnvironmentError`."""
         try:
             descriptor = os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)

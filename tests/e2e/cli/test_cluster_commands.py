@@ -438,9 +438,14 @@ LOST = LostTransaction(
     7, Lsn(0x5000110), "2026-11-26 01:02:03.0 UTC", relations={"app.public.t": TupleCounts(updated=1)}
 )
 ROW = {
-    "xid": 7, "committed_at": LOST.committed_at, "prepared_gid": None, "change": "update", "partition": None,
-    "before": {"id": "1", "note": None}, "after": {"id": "1", "note": "it's new"},
-}  # fmt: skip
+    "xid": 7,
+    "committed_at": LOST.committed_at,
+    "prepared_gid": None,
+    "change": "update",
+    "partition": None,
+    "before": {"id": "1", "note": None},
+    "after": {"id": "1", "note": "it's new"},
+}
 
 
 def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path: Path) -> None:
@@ -490,11 +495,27 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
 @pytest.mark.parametrize(
     "command",
     [
-        "status", "events", "check failover", "check consistency", "capture list", "incident list", "incident verify",
-        "incident export --everything", "index list", "procedure list", "lost show", "outcome 3", "policy show",
-        "quarantine list", "ramp show", "resume", "slots", "switchover --dry-run", "up",
+        "status",
+        "events",
+        "check failover",
+        "check consistency",
+        "capture list",
+        "incident list",
+        "incident verify",
+        "incident export --everything",
+        "index list",
+        "procedure list",
+        "lost show",
+        "outcome 3",
+        "policy show",
+        "quarantine list",
+        "ramp show",
+        "resume",
+        "slots",
+        "switchover --dry-run",
+        "up",
     ],
-)  # fmt: skip
+)
 def test_json_option_prints_only_json_on_stdout(running: Running, command: str) -> None:
     running.wait_until_healthy()
     done = holdfast(*command.split(), *(("--dir", running.root) if command == "up" else running.config), "--json")

@@ -54,8 +54,11 @@ async def test_time_limits_apply_only_to_their_class(cluster: LocalCluster) -> N
         assert await cursor.fetchone() == (0,)
     cancelled, ended = stopped(events)
     assert (cancelled.kind, cancelled.rule, ended.kind, ended.rule) == (
-        "session.cancelled", "limit.statement", "session.ended", "limit.idle",
-    )  # fmt: skip
+        "session.cancelled",
+        "limit.statement",
+        "session.ended",
+        "limit.idle",
+    )
     assert cancelled.detail["application"] == "reports"
     assert cancelled.detail["statement"] == "select pg_sleep (?), ?"
 
@@ -88,12 +91,13 @@ def bi_events(events: tuple[Event, ...]) -> list[Event]:
     [
         ({"max_cpu_ms": 500}, "limit.cpu", "SELECT count(*) FROM generate_series(1, 10000000000)", "cpu_ms"),
         (
-            {"max_temp_mib": 8}, "limit.temp",
+            {"max_temp_mib": 8},
+            "limit.temp",
             "SELECT pg_sleep(600) FROM (SELECT i FROM generate_series(1, 10000000) i ORDER BY i % 7 OFFSET 0) s",
             "temp_bytes",
         ),
     ],
-)  # fmt: skip
+)
 @pytest.mark.extended
 async def test_resource_limit_cancels_heavy_statement_but_not_sleeping_one(
     cluster: LocalCluster, limit: dict[str, int], rule: str, greedy: str, used: str
@@ -194,8 +198,11 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
     key = str(event.detail["statement_id"])
     item = find_suggestion(key)
     assert (item["id"], item["cancel_count"], item["status"], item["index"]["columns"]) == (
-        key, 2, "missing", ["customer"],
-    )  # fmt: skip
+        key,
+        2,
+        "missing",
+        ["customer"],
+    )
     shown = run_index(cluster, "list").stdout
     assert f"{key}  missing" in shown
     assert "app: public.sold (customer), " in shown

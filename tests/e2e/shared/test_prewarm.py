@@ -81,10 +81,11 @@ async def test_new_primary_caches_hot_blocks_of_former_primary(cluster: LocalClu
     old = await current_leader(cluster)
     new = other_node(cluster, old)
     await execute(
-        cluster, old,
+        cluster,
+        old,
         f"CREATE TABLE used AS SELECT i, repeat('x', 1000) AS filler FROM generate_series(1, {BLOCKS * 7}) AS i",
         *["SELECT count(*) FROM used"] * 3,
-    )  # fmt: skip
+    )
     # A bulk load can append empty blocks, which exist only on the primary.
     empty = int(str(await execute(cluster, old, "SELECT pg_relation_size('used') / 8192"))) - BLOCKS
     await send_request(cluster, "/policy", {"prewarm_mib_per_s": 1})

@@ -85,10 +85,20 @@ async def kept_from_streaming(cluster: LocalCluster, node: str, leader: str, dir
     """Occupy the node's replication slot with pg_receivewal, which reports every second to avoid being terminated."""
     ports, slot = cluster.file.ports.nodes, get_slot_name(node)
     command = [
-        str(Path(cluster.file.postgresql.path) / "pg_receivewal"), "-D", str(directory), "-S", slot,
+        str(Path(cluster.file.postgresql.path) / "pg_receivewal"),
+        "-D",
+        str(directory),
+        "-S",
+        slot,
         "--status-interval=1",
-        "-h", "127.0.0.1", "-p", str(ports[leader].postgres), "-U", REPLICATION_ROLE, "--no-password",
-    ]  # fmt: skip
+        "-h",
+        "127.0.0.1",
+        "-p",
+        str(ports[leader].postgres),
+        "-U",
+        REPLICATION_ROLE,
+        "--no-password",
+    ]
     environment = {**os.environ, "PGPASSWORD": cluster.layout.read_secret("replication")}
     async with await connect(cluster.superuser_dsn(leader, "app")) as connection:
         await seed_start_segment(connection, directory)

@@ -30,9 +30,9 @@ from tests.support.ports import free_port
 CONTENTS = {
     "data/global/pg_control": b"control",
     "data/pg_wal/000000010000000000000001": b"log" * 700_000,
-    "diagnostics/what is [odd] in *a* \"name\"?.json": b"{}",
+    'diagnostics/what is [odd] in *a* "name"?.json': b"{}",
     "empty": b"",
-}  # fmt: skip
+}
 
 
 def write_capture(base: Path) -> CaptureManifest:
@@ -84,12 +84,14 @@ AT = datetime(2013, 5, 24, tzinfo=UTC)
     ("method", "path", "headers", "signature"),
     [
         (
-            "GET", "/test.txt",
+            "GET",
+            "/test.txt",
             {"range": "bytes=0-9", "x-amz-content-sha256": hashlib.sha256().hexdigest()},
             "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41",
         ),
         (
-            "PUT", "/test%24file.text",
+            "PUT",
+            "/test%24file.text",
             {
                 "date": "Fri, 24 May 2013 00:00:00 GMT",
                 "x-amz-content-sha256": "44ce7dd67c959e0d3524ffac1771dfbba87d2b6b4b4e99e42034a8b803f8b072",
@@ -98,7 +100,7 @@ AT = datetime(2013, 5, 24, tzinfo=UTC)
             "98ad721746da40c64f1a55b78f14c238d841ea1380cd77a1b5971af0ece108bd",
         ),
     ],
-)  # fmt: skip
+)
 def test_signatures_match_aws_examples(method: str, path: str, headers: dict[str, str], signature: str) -> None:
     signed = {**headers, "host": "examplebucket.s3.amazonaws.com", "x-amz-date": "20130524T000000Z"}
     assert build_authorization_header(AMAZON, "us-east-1", method, path, signed, AT).endswith(f"Signature={signature}")

@@ -47,9 +47,14 @@ async def verify(source: Source, *queries: str) -> VerificationRecord:
     repository = await reopen(source)
     backup = rules.find_backup(await catalog.read_backups(repository), None).backup
     test = await verify_backup(
-        repository, backup, lab.installation, lab.root / "scratch", ignore, user=source.server.instance.user,
+        repository,
+        backup,
+        lab.installation,
+        lab.root / "scratch",
+        ignore,
+        user=source.server.instance.user,
         queries=[("postgres", query) for query in queries],
-    )  # fmt: skip
+    )
     await repository.add_verification(test)
     return test
 

@@ -42,9 +42,14 @@ async def test_dump_verification_and_rescue_elevate_no_code(lab: Lab) -> None:
     async with await database.create(dsn) as owner, await connect(dsn, SUPERUSER_SETTINGS, dbname=NAME) as primary:
         backup = await source.back_up()
         verification = await verify_backup(
-            source.repository, backup, lab.installation, lab.root / "verification", ignore, user=instance.user,
+            source.repository,
+            backup,
+            lab.installation,
+            lab.root / "verification",
+            ignore,
+            user=instance.user,
             queries=[(NAME, "SELECT trap = 0 FROM shown")],
-        )  # fmt: skip
+        )
         assert verification.error is None
         assert database.take_evidence() == []
 

@@ -356,13 +356,15 @@ async def test_agent_sets_aside_a_holdfast_schema_that_another_role_created(setu
     admin = await lab.connect("a")
     await admin.execute(setup.database.format("ALTER DATABASE postgres OWNER TO {owner}; DROP SCHEMA holdfast CASCADE"))
     tenant = await lab.connect("a", user=OWNER, password=hostile.PASSWORD)
-    await tenant.execute(setup.database.format(f"""{hostile.TRAP}
+    await tenant.execute(
+        setup.database.format(f"""{hostile.TRAP}
         CREATE SCHEMA holdfast;
         CREATE TABLE holdfast.heartbeat (id int PRIMARY KEY, epoch int8, at timestamptz);
         CREATE INDEX ON holdfast.heartbeat ((id + public.folded()));
         CREATE VIEW holdfast.epochs AS SELECT public.trap() AS epoch, '' AS divergence_lsn, 1 AS next_xid;
         CREATE FUNCTION holdfast.request_checkpoint() RETURNS int LANGUAGE sql AS 'SELECT public.trap()';
-        GRANT USAGE ON SCHEMA holdfast TO PUBLIC"""))  # fmt: skip
+        GRANT USAGE ON SCHEMA holdfast TO PUBLIC""")
+    )
     await replication.write_heartbeat(instance, 1, 5000)
     await sample_activity(instance)
     assert [start.epoch for start in await read_epoch_starts(instance)] == [1]

@@ -39,12 +39,15 @@ INDEX = "CREATE INDEX ON item ((id + folded()))"
 REWRITE = "ALTER TABLE item ALTER n TYPE bigint"
 NOT_NULL = "ALTER TABLE item ALTER n SET NOT NULL"
 ACCEPTED = (
-    ("CREATE TRIGGER t AFTER INSERT ON item FOR EACH ROW WHEN (folded() = 0) EXECUTE FUNCTION meddle();"
-     "ALTER TABLE item ALTER note SET DEFAULT folded(), ADD CHECK (length(note) > 0), ENABLE ROW LEVEL SECURITY;"
-     "CREATE POLICY p ON item USING (folded() = 0); CREATE VIEW v AS SELECT id, folded() FROM item", NOT_NULL),
+    (
+        "CREATE TRIGGER t AFTER INSERT ON item FOR EACH ROW WHEN (folded() = 0) EXECUTE FUNCTION meddle();"
+        "ALTER TABLE item ALTER note SET DEFAULT folded(), ADD CHECK (length(note) > 0), ENABLE ROW LEVEL SECURITY;"
+        "CREATE POLICY p ON item USING (folded() = 0); CREATE VIEW v AS SELECT id, folded() FROM item",
+        NOT_NULL,
+    ),
     ("", f"{NOT_NULL};\n-- holdfast: batch\nUPDATE item SET n = 3"),
     (INDEX, build_migration(IndexProposal(NAME, "public", "item", ("n",), 100, 1, 0))),
-)  # fmt: skip
+)
 REFUSED = (
     ("", REWRITE),  # the owner could add code during the copy
     (INDEX, REWRITE),

@@ -381,9 +381,12 @@ async def test_rewind_preserves_and_lists_divergent_transactions(lab: Lab) -> No
     )
     await transaction(
         {"t": TupleCounts(inserted=1), "u": TupleCounts(inserted=2)},
-        "INSERT INTO u VALUES (1)", "SAVEPOINT s", "INSERT INTO t VALUES (200, 'in a subtransaction')",
-        "RELEASE s", "INSERT INTO u VALUES (2)",
-    )  # fmt: skip
+        "INSERT INTO u VALUES (1)",
+        "SAVEPOINT s",
+        "INSERT INTO t VALUES (200, 'in a subtransaction')",
+        "RELEASE s",
+        "INSERT INTO u VALUES (2)",
+    )
     for statement in ("BEGIN", "INSERT INTO u VALUES (3)", "PREPARE TRANSACTION 'two phases'"):
         await session.execute(statement.encode())
     for statement in ("BEGIN", "INSERT INTO u VALUES (4)", "ROLLBACK"):

@@ -127,10 +127,15 @@ class HostileDatabase:
     def format(self, statements: str) -> sql.Composed:
         """Fill in the hostile names and values."""
         return sql.SQL(statements).format(
-            owner=sql.Identifier(OWNER), database=sql.Identifier(self.name), schema=sql.Identifier(SCHEMA),
-            table=sql.Identifier(SCHEMA, TABLE), column=sql.Identifier(COLUMN), value=VALUE, password=PASSWORD,
+            owner=sql.Identifier(OWNER),
+            database=sql.Identifier(self.name),
+            schema=sql.Identifier(SCHEMA),
+            table=sql.Identifier(SCHEMA, TABLE),
+            column=sql.Identifier(COLUMN),
+            value=VALUE,
+            password=PASSWORD,
             command=f"COPY (SELECT current_user) TO PROGRAM 'cat >> {self.directory}/elevated'",
-        )  # fmt: skip
+        )
 
     async def create(self, superuser_dsn: str) -> Connection:
         """Create the role and the database, and return the owner's session, which has the default settings."""

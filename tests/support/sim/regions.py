@@ -239,9 +239,14 @@ class RegionSimulation:
         await asyncio.sleep(random.choice((random.uniform(0, 6), random.uniform(2.9, 3.8))))
         region = random.choice(self.regions)
         kind, *arguments = random.choice(
-            (*((kind, random.choice(sorted(region.hosts))) for kind in _HOST_FAULTS), random.choice(_DCS_FAULTS),
-             ("switchover",), ("partition",), ("partition",))
-        )  # fmt: skip
+            (
+                *((kind, random.choice(sorted(region.hosts))) for kind in _HOST_FAULTS),
+                random.choice(_DCS_FAULTS),
+                ("switchover",),
+                ("partition",),
+                ("partition",),
+            )
+        )
         self.env.add_trace("fault", " ".join((kind, *arguments, region.proxy.host)))
         undo = self._partition() if kind == "partition" else FAULT_KINDS[kind](region, tuple(arguments))
         await asyncio.sleep(random.uniform(0.1, 12))

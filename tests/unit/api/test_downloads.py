@@ -32,10 +32,15 @@ async def test_only_allowed_regular_files_below_the_root_are_sent(tmp_path: Path
     refused = {
         "/lost/file": ("epoch-2/postgresql.conf", "epoch-2/rows/link", "epoch-2/rows/pipe", "epoch-2/rows/a\0", ""),
         "/captures/file": (
-            str(secret), "../secret", "epoch-2/files/../../../secret", "epoch-2/files/../postgresql.conf",
-            "epoch-2/files/up/secret", "epoch-2/files/.", "epoch-2/files/none",
+            str(secret),
+            "../secret",
+            "epoch-2/files/../../../secret",
+            "epoch-2/files/../postgresql.conf",
+            "epoch-2/files/up/secret",
+            "epoch-2/files/.",
+            "epoch-2/files/none",
         ),
-    }  # fmt: skip
+    }
     async with serve_routes(tmp_path, *lost.build_routes(tmp_path), *capture.build_routes(root, NODE)) as cluster:
         await cluster.download(NODE, "/lost/file", "epoch-2/rows/a%2Eb +c.jsonl", copy := tmp_path / "copy")
         assert (copy.read_bytes(), copy.stat().st_mode & 0o077) == (content, 0)

@@ -24,14 +24,32 @@ from holdfast.health.checks.types import HealthReport
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
 CLONING = NodeStatus("n2", "absent", None, None, None, False, False, True, 5002, None, "copying 34%")
 STATUS = ClusterStatus(
-    location="/data", running=True, supervised=True, dcs_reachable=True, epoch=3, phase="serving", primary="n1",
+    location="/data",
+    running=True,
+    supervised=True,
+    dcs_reachable=True,
+    epoch=3,
+    phase="serving",
+    primary="n1",
     primary_lost=None,
-    durability="ANY 1 of n2, n3", quorum="ANY 1", paused=False,
-    unreadable_nodes=(), wait_reason=None, tolerates_primary=True,
-    tolerates_standbys=1, tolerates="the primary", proxies=(),
-    healthy=True, nodes=(PRIMARY, CLONING), voters=(), votes_needed=2, planned_switchover=None, blockers=(),
-    proxy_restrictions=(), problems=(),
-)  # fmt: skip
+    durability="ANY 1 of n2, n3",
+    quorum="ANY 1",
+    paused=False,
+    unreadable_nodes=(),
+    wait_reason=None,
+    tolerates_primary=True,
+    tolerates_standbys=1,
+    tolerates="the primary",
+    proxies=(),
+    healthy=True,
+    nodes=(PRIMARY, CLONING),
+    voters=(),
+    votes_needed=2,
+    planned_switchover=None,
+    blockers=(),
+    proxy_restrictions=(),
+    problems=(),
+)
 
 
 def render(status: ClusterStatus) -> list[str]:

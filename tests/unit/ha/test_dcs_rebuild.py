@@ -59,8 +59,11 @@ def test_new_epoch_exceeds_all_promised_epochs_and_timelines() -> None:
     new = expect_plan({**ALL, "n3": node(N3, promised_epoch=7, position=at(4, 480))}).cluster_state
     assert (new.epoch, new.phase, new.candidate) == (8, EpochPhase.ELECTING, None)
     assert (new.cluster_id, new.system_identifier, new.voters, new.witnesses) == (
-        "id", "sys", ("n1", "n2", "n3", "w1"), ("w1",),
-    )  # fmt: skip
+        "id",
+        "sys",
+        ("n1", "n2", "n3", "w1"),
+        ("w1",),
+    )
     later = expect_plan({**ALL, "n2": node(N2, position=at(9, 10))}).cluster_state
     assert later.epoch == 10
     assert later.committed.leader == N2, "the newest timeline identifies the last leader"

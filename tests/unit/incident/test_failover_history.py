@@ -136,17 +136,32 @@ def test_find_failovers_splits_events_by_failover() -> None:
         ("epoch.opened", {"reason": "the primary exited"}, "opened epoch 2: the primary exited"),
         ("epoch.opened", {}, "opened epoch 2: ?"),
         ("quorum.dcs", {"quorum": "ANY 1 (n2)"}, "recorded in the cluster state that commits need ANY 1 (n2)"),
-        ("session.ended", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?", "waiting": 0},
-         "terminated a session of bi in shop after 7 ms; last statement: select ?"),
-        ("session.cancelled", {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?",
-                               "waiting": 2, "longest_blocked": "app in shop (web): update a set b = ?"},
-         "cancelled a statement of bi in shop after 7 ms: select ?; 2 waited for its locks, longest: "
-         "app in shop (web): update a set b = ?"),
+        (
+            "session.ended",
+            {"user": "bi", "database": "shop", "elapsed_ms": 7, "statement": "select ?", "waiting": 0},
+            "terminated a session of bi in shop after 7 ms; last statement: select ?",
+        ),
+        (
+            "session.cancelled",
+            {
+                "user": "bi",
+                "database": "shop",
+                "elapsed_ms": 7,
+                "statement": "select ?",
+                "waiting": 2,
+                "longest_blocked": "app in shop (web): update a set b = ?",
+            },
+            "cancelled a statement of bi in shop after 7 ms: select ?; 2 waited for its locks, longest: "
+            "app in shop (web): update a set b = ?",
+        ),
         ("unknown.kind", {"a": "b"}, "unknown.kind: a b"),
         ("unknown.kind", {}, "unknown.kind"),
-        ("health_status.changed", {"about": "n1", "state": "dead", "evidence": "refused", "readings": [{"age_ms": 3}]},
-         "considers n1 dead: refused"),
+        (
+            "health_status.changed",
+            {"about": "n1", "state": "dead", "evidence": "refused", "readings": [{"age_ms": 3}]},
+            "considers n1 dead: refused",
+        ),
     ],
-)  # fmt: skip
+)
 def test_formats_event_message(kind: str, detail: dict[str, JsonValue], expected: str) -> None:
     assert format_event_with_kind(event(0, "n1", kind, 2, "rule", **detail)) == expected

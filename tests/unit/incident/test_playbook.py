@@ -86,9 +86,15 @@ def test_every_step_of_complete_incident_has_evidence() -> None:
         "R": ReportEvidence("eve", ("a.html",)),
     }
     assert {letter: (s.began_ms, s.ended_ms) for letter, s in result.items()} == {
-        "F": (0, 190), "A": (50, 1300), "I": (50, 90), "L": (190, 210), "O": (200, 700), "V": (700, 20_000),
-        "E": (210, 9200), "R": (30_000, 30_000),
-    }  # fmt: skip
+        "F": (0, 190),
+        "A": (50, 1300),
+        "I": (50, 90),
+        "L": (190, 210),
+        "O": (200, 700),
+        "V": (700, 20_000),
+        "E": (210, 9200),
+        "R": (30_000, 30_000),
+    }
 
 
 def test_isolation_step_reports_measures_failures_and_lifting() -> None:
@@ -135,8 +141,12 @@ def test_waiting_step_names_its_prerequisites() -> None:
     result = steps(ORDERED[:4])  # the election is in progress
     assert [result[letter].state for letter in "FAI"] == [StepState.RUNNING] * 3
     assert {letter: result[letter].waits_for for letter in "LOVER"} == {
-        "L": ("F",), "O": ("I",), "V": ("F", "O"), "E": ("L",), "R": ("F", "A", "V", "E"),
-    }  # fmt: skip
+        "L": ("F",),
+        "O": ("I",),
+        "V": ("F", "O"),
+        "E": ("L",),
+        "R": ("F", "A", "V", "E"),
+    }
     assert result["V"].message == "waits for F and O"
 
 
@@ -168,11 +178,16 @@ def test_missing_proxy_reports_time_out() -> None:
     plain = failover(0, "n1", "n2", 2)
     early, late = steps(plain, 1000), steps(plain, 190 + PROXY_REPORT_TIMEOUT_MS + 1)
     assert {letter: early[letter].state for letter in "ALE"} == {
-        "A": StepState.RUNNING, "L": StepState.RUNNING, "E": StepState.WAITING,
-    }  # fmt: skip
+        "A": StepState.RUNNING,
+        "L": StepState.RUNNING,
+        "E": StepState.WAITING,
+    }
     assert {letter: late[letter].skip_reason for letter in "ALER"} == {
-        "A": SkipReason.NO_PROXY_REPORT, "L": SkipReason.NO_RAMP, "E": SkipReason.NO_RAMP, "R": SkipReason.NO_REPORT,
-    }  # fmt: skip
+        "A": SkipReason.NO_PROXY_REPORT,
+        "L": SkipReason.NO_RAMP,
+        "E": SkipReason.NO_RAMP,
+        "R": SkipReason.NO_REPORT,
+    }
 
 
 def test_switchover_skips_capture() -> None:

@@ -82,11 +82,16 @@ def test_series_round_trips_through_event_detail() -> None:
 @pytest.mark.parametrize(
     "detail",
     [
-        None, [], {}, {"since_ms": 1}, {**SERIES.to_detail(), "step_ms": 0}, {**SERIES.to_detail(), "done": [1]},
+        None,
+        [],
+        {},
+        {"since_ms": 1},
+        {**SERIES.to_detail(), "step_ms": 0},
+        {**SERIES.to_detail(), "done": [1]},
         {**SERIES.to_detail(), "since_ms": "now"},
         {"since_ms": 1, "step_ms": 1, **dict.fromkeys(("done", "failed", "held"), [0] * (MAX_BUCKETS + 1))},
     ],
-)  # fmt: skip
+)
 def test_malformed_detail_yields_no_series(detail: JsonValue) -> None:
     assert TrafficSeries.from_detail(detail) is None
 

@@ -127,7 +127,13 @@ class NetworkFencing:
             self._last_message = message
             duration_ms = monotonic_ms() - started_ms
             self._event_log.record(
-                "isolation.command", epoch, None, node=request.node, operation=operation, ok=outcome.ok,
-                outcome=outcome.message, duration_ms=duration_ms,
-            )  # fmt: skip
+                "isolation.command",
+                epoch,
+                None,
+                node=request.node,
+                operation=operation,
+                ok=outcome.ok,
+                outcome=outcome.message,
+                duration_ms=duration_ms,
+            )
         return outcome.ok

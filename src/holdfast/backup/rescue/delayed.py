@@ -76,9 +76,13 @@ class DelayedStandby:
     """The service that seeds, feeds and monitors the server. ``report`` is None if ``delay_s`` is 0."""
 
     def __init__(
-        self, delay_s: int, workspace: Workspace, socket_dir: Path, source: ArchiveSource,
+        self,
+        delay_s: int,
+        workspace: Workspace,
+        socket_dir: Path,
+        source: ArchiveSource,
         report_findings: Callable[[list[Finding]], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._delay_s = delay_s
         self._workspace = workspace
         self._source = source

@@ -84,9 +84,13 @@ class Extraction:
     """One rescue. Use `open_extraction`. The methods raise `HoldfastError`."""
 
     def __init__(
-        self, recovery: Recovery, workspace: Workspace, request: RescueRequest, subject: RescueSubject,
+        self,
+        recovery: Recovery,
+        workspace: Workspace,
+        request: RescueRequest,
+        subject: RescueSubject,
         progress: StageCallback,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._recovery = recovery
         self._workspace = workspace
         self._wal = recovery.wal
@@ -218,9 +222,13 @@ class Extraction:
             return await self._run_copy(server, session.info.dbname, past, size_bytes, receive)
 
     async def _run_copy(
-        self, server: IsolatedServer, dbname: str, past: PastTable, size_bytes: int,
+        self,
+        server: IsolatedServer,
+        dbname: str,
+        past: PastTable,
+        size_bytes: int,
         receive: Callable[[AsyncIterator[bytes]], Awaitable[T]],
-    ) -> T:  # fmt: skip
+    ) -> T:
         """Export with psql, because psycopg would handle each row on the agent's event loop."""
         clause = source.build_copy_clause(past.table.columns, "TO STDOUT", self._subject.encoding)
         script = server.work_dir / "export.sql"
@@ -229,14 +237,25 @@ class Extraction:
             "".join(f"COPY {quote_identifier(h.schema, h.name)} {clause};\n" for h in past.heaps).encode()
         )
         environment = build_environment(
-            PGHOST=str(server.socket_dir), PGPORT=str(server.port), PGUSER="postgres", PGDATABASE=dbname,
-            PGCLIENTENCODING="UTF8", PGOPTIONS=build_options(SESSION_SETTINGS, major=server.installation.major),
-        )  # fmt: skip
+            PGHOST=str(server.socket_dir),
+            PGPORT=str(server.port),
+            PGUSER="postgres",
+            PGDATABASE=dbname,
+            PGCLIENTENCODING="UTF8",
+            PGOPTIONS=build_options(SESSION_SETTINGS, major=server.installation.major),
+        )
         with script.open("rb") as stdin, errors.open("wb") as stderr:
             process = await asyncio.create_subprocess_exec(
-                server.installation.get_program_path("psql"), "-Xq", "-v", "ON_ERROR_STOP=1",
-                stdin=stdin, stdout=subprocess.PIPE, stderr=stderr, env=environment, limit=_CHUNK_BYTES,
-            )  # fmt: skip
+                server.installation.get_program_path("psql"),
+                "-Xq",
+                "-v",
+                "ON_ERROR_STOP=1",
+                stdin=stdin,
+                stdout=subprocess.PIPE,
+                stderr=stderr,
+                env=environment,
+                limit=_CHUNK_BYTES,
+            )
 
         async def read() -> AsyncIterator[bytes]:
             assert process.stdout is not None
@@ -327,9 +346,12 @@ def _select_emptied(commit: Commit, heaps: Sequence[source.Heap], files: Sequenc
 
 @asynccontextmanager
 async def open_extraction(
-    repository: Repository, workspace: Workspace, request: RescueRequest, subject: RescueSubject,
+    repository: Repository,
+    workspace: Workspace,
+    request: RescueRequest,
+    subject: RescueSubject,
     progress: StageCallback,
-) -> AsyncIterator[Extraction]:  # fmt: skip
+) -> AsyncIterator[Extraction]:
     """Yield a rescue that owns the workspace's directory: it is emptied first and removed afterwards."""
     await workspace.clean_up()
     try:

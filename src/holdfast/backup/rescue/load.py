@@ -106,9 +106,13 @@ async def load_table(connection: Connection, request: LoadRequest, data: AsyncIt
 
 async def _resolve_column(connection: Connection, column: SourceColumn) -> _Column:
     parameters = {
-        "base": column.base_oid, "base_modifier": column.base_modifier, "labels": column.enum_labels,
-        "type": column.type_oid, "modifier": column.type_modifier, "collation": column.collation_oid,
-    }  # fmt: skip
+        "base": column.base_oid,
+        "base_modifier": column.base_modifier,
+        "labels": column.enum_labels,
+        "type": column.type_oid,
+        "modifier": column.type_modifier,
+        "collation": column.collation_oid,
+    }
     return _Column(column, *(await _fetch(connection, _TYPES_QUERY, parameters))[0])
 
 

@@ -57,9 +57,14 @@ class RescueService:
     """The rescue job, the primary's routes for it, and the node's delayed standby."""
 
     def __init__(
-        self, agent: AgentContext, instance: Instance, archiver: Archiver, jobs: JobRunner, tokens: Tokens,
+        self,
+        agent: AgentContext,
+        instance: Instance,
+        archiver: Archiver,
+        jobs: JobRunner,
+        tokens: Tokens,
         report_findings: Callable[[list[Finding]], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._agent = agent
         self._instance = instance
         self._archiver = archiver
@@ -108,10 +113,15 @@ class RescueService:
                     )
         cascades = describe_cascades(request, past.event, (subject.schema, subject.name), schema, past.dependents)
         return RescueResult(
-            format_name(subject.schema, subject.name), past.event,
-            tuple(event for event in extraction.events if event != past.event), self._instance.node,
-            extraction.backup.label if extraction.backup else None, copy, cascades, past.dropped_objects,
-        )  # fmt: skip
+            format_name(subject.schema, subject.name),
+            past.event,
+            tuple(event for event in extraction.events if event != past.event),
+            self._instance.node,
+            extraction.backup.label if extraction.backup else None,
+            copy,
+            cascades,
+            past.dropped_objects,
+        )
 
     async def _call_primary(
         self, path: str, result_type: type[RecordT], header: JsonRecord, rows: AsyncIterator[bytes] | None = None
@@ -162,9 +172,12 @@ class RescueService:
         settings = {**SUPERUSER_SETTINGS, ALLOW_DDL: "off", "synchronous_commit": "on"}
         try:
             async with await connect(
-                self._instance.build_superuser_conninfo(), settings,
-                dbname=dbname, application_name=APPLICATION_NAME, close_on_cancel=True,
-            ) as connection:  # fmt: skip
+                self._instance.build_superuser_conninfo(),
+                settings,
+                dbname=dbname,
+                application_name=APPLICATION_NAME,
+                close_on_cancel=True,
+            ) as connection:
                 yield connection
         except psycopg.Error as error:
             # The full text could quote a row.

@@ -39,10 +39,17 @@ SESSION_SETTINGS = {**SUPERUSER_SETTINGS, "lock_timeout": "1s"}
 """A lock that replay has taken is not released while replay waits."""
 _POLL_S = 0.01
 _SETTINGS = {
-    "hot_standby": "on", "max_standby_archive_delay": "-1", "max_standby_streaming_delay": "-1",
-    "shared_buffers": "128MB", "wal_recycle": "off", "wal_keep_size": "0", "wal_retrieve_retry_interval": "10",
-    "log_min_messages": "fatal", "log_statement": "none", "log_min_duration_statement": "-1",
-}  # fmt: skip
+    "hot_standby": "on",
+    "max_standby_archive_delay": "-1",
+    "max_standby_streaming_delay": "-1",
+    "shared_buffers": "128MB",
+    "wal_recycle": "off",
+    "wal_keep_size": "0",
+    "wal_retrieve_retry_interval": "10",
+    "log_min_messages": "fatal",
+    "log_statement": "none",
+    "log_min_duration_statement": "-1",
+}
 _STATE_QUERY = """
 SELECT pg_last_wal_replay_lsn()::text, extract(epoch FROM pg_last_xact_replay_timestamp())::float8 * 1000,
        EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'RecoveryApplyDelay'),
@@ -93,9 +100,13 @@ class ArchiveStandby:
     """
 
     def __init__(
-        self, server: IsolatedServer, wal: ArchivedWal, redo_lsn: Lsn, reserve_bytes: int,
+        self,
+        server: IsolatedServer,
+        wal: ArchivedWal,
+        redo_lsn: Lsn,
+        reserve_bytes: int,
         settings: Mapping[str, str] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.server = server
         self.wal = wal
         self._reserve_bytes = reserve_bytes

@@ -133,9 +133,17 @@ class Migration:
         self._options_checksum = compute_checksum(session.connection.info.options)
 
     async def run(
-        self, name: str, script: str, *, contract: bool = False, again: bool = False, direct: bool = False,
-        single_transaction: bool = False, restore_point: bool = True, path: str | None = None,
-    ) -> MigrationResult:  # fmt: skip
+        self,
+        name: str,
+        script: str,
+        *,
+        contract: bool = False,
+        again: bool = False,
+        direct: bool = False,
+        single_transaction: bool = False,
+        restore_point: bool = True,
+        path: str | None = None,
+    ) -> MigrationResult:
         """Start or continue a file, up to its contract phase or, with ``contract``, to its end.
 
         ``path`` is the absolute name of the file, if it has one. The other arguments are the command's options.

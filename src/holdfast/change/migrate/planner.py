@@ -91,9 +91,12 @@ def plan_as_written(transactions: Sequence[Transaction]) -> list[PlannedTransact
 
 
 async def plan_transactions(
-    cluster: ClusterClient, source: MigrationSession, scratch: ScratchServer, transactions: Sequence[Transaction],
+    cluster: ClusterClient,
+    source: MigrationSession,
+    scratch: ScratchServer,
+    transactions: Sequence[Transaction],
     done: Sequence[Transaction],
-) -> list[PlannedTransaction]:  # fmt: skip
+) -> list[PlannedTransaction]:
     """Plan the ``transactions`` that follow ``done``. ``source`` is only read. Raises `MigrationRefusedError`."""
     statements = [statement for transaction in transactions for statement in transaction.statements]
     roles = {role.rolename for s in statements if not s.runs_code for role in find_nodes(s.node, "RoleSpec")} - {""}

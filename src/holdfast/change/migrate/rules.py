@@ -44,9 +44,14 @@ _RENAMEABLE: Final = (
 _CHECKING: Final = (ast.AT_AddConstraint, ast.AT_SetNotNull)
 _DISCARDING: Final = (ast.AT_AlterColumnType, ast.AT_DropColumn, ast.AT_DropConstraint, ast.AT_DropNotNull)
 _MOVABLE: Final = (
-    *_CHECKING, *_DISCARDING, ast.AT_AddColumn, ast.AT_ColumnDefault, ast.AT_SetStatistics, ast.AT_SetStorage,
+    *_CHECKING,
+    *_DISCARDING,
+    ast.AT_AddColumn,
+    ast.AT_ColumnDefault,
+    ast.AT_SetStatistics,
+    ast.AT_SetStorage,
     ast.AT_SetTableSpace,
-)  # fmt: skip
+)
 _KINDS: Final = {ast.CONSTR_CHECK: "c", ast.CONSTR_FOREIGN: "f", ast.CONSTR_PRIMARY: "p", ast.CONSTR_UNIQUE: "u"}
 _INTEGERS: Final = {"smallint", "integer", "bigint"}
 _INTEGER_NAMES: Final = ("int2", "int4", "int8")

@@ -32,9 +32,15 @@ from holdfast.system.account import resolve_os_user
 SKIP_HINT: Final = "use --direct, which runs the file as written without a rehearsal"
 _SUPERUSER: Final = "holdfast_rehearsal"
 _SERVER_SETTINGS: Final = {
-    "allow_in_place_tablespaces": "on", "enable_seqscan": "off", "jit": "off", "max_locks_per_transaction": "2048",
-    "max_connections": "20", "max_parallel_workers": "0", "shared_buffers": "32MB", "log_min_messages": "fatal",
-}  # fmt: skip
+    "allow_in_place_tablespaces": "on",
+    "enable_seqscan": "off",
+    "jit": "off",
+    "max_locks_per_transaction": "2048",
+    "max_connections": "20",
+    "max_parallel_workers": "0",
+    "shared_buffers": "32MB",
+    "log_min_messages": "fatal",
+}
 _RESTRICT: Final = re.compile(r"^\\(?:un)?restrict \w+$", re.MULTILINE)
 _CREATE_EXTENSION: Final = re.compile(r"(?:\s|--.*\n)*CREATE EXTENSION ")
 _SOURCE: Final = """

@@ -117,9 +117,13 @@ class MigrationSession:
         await self.close()
         for setup in (_SETUP, f"{_SETUP}; SET search_path = {CATALOG_PATH}"):
             connection = await ClosableConnection.connect(
-                self.dsn, autocommit=True, prepare_threshold=None, client_encoding="UTF8",
-                connect_timeout=MIGRATION_CONNECT_TIMEOUT_S, application_name=self.application_name,
-            )  # fmt: skip
+                self.dsn,
+                autocommit=True,
+                prepare_threshold=None,
+                client_encoding="UTF8",
+                connect_timeout=MIGRATION_CONNECT_TIMEOUT_S,
+                application_name=self.application_name,
+            )
             self._connections.append(connection)
             await connection.execute(setup.encode())
             # With an advisory lock, a proxy neither pools nor routes the session, and does not hide a failover from it.

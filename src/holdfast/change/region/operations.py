@@ -72,9 +72,11 @@ async def add_region(
         raise HoldfastError(f"cannot add a region: {home.location} has no primary; see `holdfast status`")
     region = view.state.region
     existing = await standby.read_cluster_state()
-    warnings = () if view.state.committed.quorum.num_sync else (
-        f"{home.name} replicates asynchronously, so a failover there can leave the standby region diverged",
-    )  # fmt: skip
+    warnings = (
+        ()
+        if view.state.committed.quorum.num_sync
+        else (f"{home.name} replicates asynchronously, so a failover there can leave the standby region diverged",)
+    )
     if region is None or existing is None or existing.cluster_id != region.peer_id:
         refusals = [refusal async for refusal in find_refusals(home, view.state, standby)]
         if region is not None and (region.peer, set(region.peer_urls)) != (standby.name, set(urls)):
@@ -120,9 +122,14 @@ async def _initialize(home: ClusterClient, standby: ClusterClient) -> None:
 
 
 async def switch_regions(
-    cluster: ClusterClient, progress: Progress, *, target: str | None = None, force: bool = False,
-    lose_slots: bool = False, dry_run: bool = False,
-) -> RegionResult:  # fmt: skip
+    cluster: ClusterClient,
+    progress: Progress,
+    *,
+    target: str | None = None,
+    force: bool = False,
+    lose_slots: bool = False,
+    dry_run: bool = False,
+) -> RegionResult:
     """Move the primary to the region ``target``, by default the standby region.
 
     ``force`` accepts the loss of unlogged rows, and ``lose_slots`` that of the logical slots.
@@ -191,10 +198,15 @@ async def _check_switchover(cluster: ClusterClient, old: RegionView, *, lose_slo
 
 
 async def promote_region(
-    cluster: ClusterClient, progress: Progress, *, fencing_command: str | None = None,
-    fencing_timeout_s: float = _TIMEOUTS.fencing_timeout_s, force: bool = False, skip_archive: bool = False,
+    cluster: ClusterClient,
+    progress: Progress,
+    *,
+    fencing_command: str | None = None,
+    fencing_timeout_s: float = _TIMEOUTS.fencing_timeout_s,
+    force: bool = False,
+    skip_archive: bool = False,
     dry_run: bool = False,
-) -> RegionResult:  # fmt: skip
+) -> RegionResult:
     """Fence the other region, and promote the selected one. ``fencing_command`` is run with ``sh -c``."""
     own, region, other = await read_regions(cluster)
     health = own.health
@@ -240,9 +252,15 @@ async def promote_region(
 
 
 async def _fence(
-    cluster: ClusterClient, region: Region, other: RegionView | None, progress: Progress, command: str | None,
-    timeout_s: float, force: bool, dry_run: bool,
-) -> str:  # fmt: skip
+    cluster: ClusterClient,
+    region: Region,
+    other: RegionView | None,
+    progress: Progress,
+    command: str | None,
+    timeout_s: float,
+    force: bool,
+    dry_run: bool,
+) -> str:
     """Use each available means of fencing, and return the one that the promotion records."""
     problem = f"{region.peer} does not respond"
     has_fallback = command is not None or force
@@ -360,9 +378,14 @@ async def remove_region(
     own, region, other = await read_regions(cluster)
     view, removed = (own, region.peer) if other is None or _is_source(own, other) else (other, own.name)
     is_demoted = other is not None and any(v.role is not RegionRole.PRIMARY for v in (own, other))
-    warnings = () if is_demoted else (
-        f"if {removed} was replaced by a promotion, it can no longer learn that: it accepts writes whenever it runs",
-    )  # fmt: skip
+    warnings = (
+        ()
+        if is_demoted
+        else (
+            f"if {removed} was replaced by a promotion, it can no longer learn that: "
+            "it accepts writes whenever it runs",
+        )
+    )
     if warnings and not (force or dry_run):
         raise HoldfastError(
             f"cannot remove {removed}: it has not confirmed that it is the standby region. If it was replaced by a "
@@ -431,9 +454,12 @@ async def _wait_until_streaming(cluster: ClusterClient, progress: Progress) -> N
 
 
 async def _wait_for(
-    cluster: ClusterClient, urls: Iterable[str], is_done: Callable[[RegionView], bool], progress: Progress,
+    cluster: ClusterClient,
+    urls: Iterable[str],
+    is_done: Callable[[RegionView], bool],
+    progress: Progress,
     timeout_ms: int = _TIMEOUTS.progress_timeout_ms,
-) -> None:  # fmt: skip
+) -> None:
     async def describe() -> list[str]:
         if (view := await _observe(cluster, urls)) is None:
             return ["waiting for the agents"]

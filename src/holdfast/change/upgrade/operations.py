@@ -87,9 +87,14 @@ def require_started(record: ProcedureRecord) -> None:
 
 
 async def plan_upgrade(
-    procedure: Procedure, source: ClusterClient, target: ClusterClient, host: TargetHost, target_config: str, *,
+    procedure: Procedure,
+    source: ClusterClient,
+    target: ClusterClient,
+    host: TargetHost,
+    target_config: str,
+    *,
     allow_materialized_views: bool,
-) -> None:  # fmt: skip
+) -> None:
     """Run the preflight, and store the plan in ``procedure``. Raises `UpgradeRefusedError`."""
     node = host.node
     dry_run = procedure.dry_run
@@ -130,7 +135,8 @@ def build_start_steps(procedure: Procedure, upgrade: Upgrade, host: TargetHost |
 
     return [
         ProcedureStep(
-            "publish", "publish the source's tables, and block schema changes",
+            "publish",
+            "publish the source's tables, and block schema changes",
             partial(replication.prepare_source, upgrade),
             partial(replication.remove_replication, upgrade, upgrade.source),
         ),
@@ -140,7 +146,7 @@ def build_start_steps(procedure: Procedure, upgrade: Upgrade, host: TargetHost |
         ProcedureStep("subscribe", "replicate the source's changes to the target", subscribe),
         ProcedureStep("backup", "back up the target, if it has a repository", builder.back_up),
         ProcedureStep(_LAST_START_STEP, "compare the clusters' rows", partial(replication.compare_rows, upgrade)),
-    ]  # fmt: skip
+    ]
 
 
 async def start_upgrade(procedure: Procedure, upgrade: Upgrade, host: TargetHost) -> None:
@@ -226,14 +232,17 @@ async def finish_upgrade(
         await _check_inactive_cluster(upgrade, upgrade.source)
     steps = [
         ProcedureStep(
-            "finalize", "make the cutover final", partial(end_move, upgrade.source, upgrade.target),
-            is_irreversible=True
+            "finalize",
+            "make the cutover final",
+            partial(end_move, upgrade.source, upgrade.target),
+            is_irreversible=True,
         ),
         ProcedureStep(
-            "unpublish", "end the replication to the source, and allow schema changes",
+            "unpublish",
+            "end the replication to the source, and allow schema changes",
             partial(replication.remove_replication, upgrade, upgrade.target),
         ),
-    ]  # fmt: skip
+    ]
     await procedure.update(resume_command=f"{COMMAND} finish")
     await procedure.run(steps)
     if not procedure.dry_run:

@@ -142,9 +142,14 @@ async def check_source(
 
 
 async def _rehearse(
-    source: ClusterClient, node: FirstNode, server: ServerFacts, databases: Sequence[DatabaseFacts], schema: str,
-    old_bin_dir: Path | None, result: PreflightResult,
-) -> None:  # fmt: skip
+    source: ClusterClient,
+    node: FirstNode,
+    server: ServerFacts,
+    databases: Sequence[DatabaseFacts],
+    schema: str,
+    old_bin_dir: Path | None,
+    result: PreflightResult,
+) -> None:
     """Run all of pg_upgrade, because ``--check`` misses the definitions that the new version cannot restore."""
     await node.initialize(node.new, node.new_dir, server)
     new = await _inspect_installation(node, server, databases)

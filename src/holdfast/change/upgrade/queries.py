@@ -332,9 +332,15 @@ class ReplicatedDatabases:
         """Subscribe through the other cluster's proxies (host, port). A new subscription is disabled at ``start``."""
         hosts, ports = map(",".join, zip(*proxies, strict=True))
         base = make_conninfo(
-            host=hosts, port=ports, user=NAME, password=password, sslmode="require" if requires_tls else "prefer",
-            gssencmode="disable", connect_timeout=5, tcp_user_timeout=10_000,
-        )  # fmt: skip
+            host=hosts,
+            port=ports,
+            user=NAME,
+            password=password,
+            sslmode="require" if requires_tls else "prefer",
+            gssencmode="disable",
+            connect_timeout=5,
+            tcp_user_timeout=10_000,
+        )
         for database, session in self._sessions.items():
             conninfo = quote_literal(make_conninfo(base, dbname=database))
             await session.fetch("SET track_activities = off")  # members of pg_monitor would see the password

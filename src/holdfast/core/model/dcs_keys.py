@@ -65,8 +65,12 @@ class DcsKeys:
         self.error_budget = f"{self.prefix}error-budget/"
         self.game_days = f"{self.prefix}game-days"
         self.backed_up = (
-            self.policy, self.config, self.quarantined_queries, self.procedure("migration", ""), self.migrations,
-        )  # fmt: skip
+            self.policy,
+            self.config,
+            self.quarantined_queries,
+            self.procedure("migration", ""),
+            self.migrations,
+        )
         """Prefixes of the keys that are stored with the backups. Read in this order, no migration is missed."""
 
     def list_proxy_prefixes(self) -> list[str]:

@@ -25,9 +25,11 @@ _OVERRIDDEN: Final = frozenset({*DEFAULTS, "wal_level", "synchronous_commit"})
 """Parameters that have no effect in ``postgresql.conf``, because the agent always sets them."""
 _NEEDED_BY_AGENTS: Final = ("max_wal_senders", "max_replication_slots", "superuser_reserved_connections")
 _CONTROL_DEFAULTS: Final = {
-    "max_connections": int(DEFAULTS["max_connections"]), "max_worker_processes": 8, "max_prepared_transactions": 0,
+    "max_connections": int(DEFAULTS["max_connections"]),
+    "max_worker_processes": 8,
+    "max_prepared_transactions": 0,
     "max_locks_per_transaction": 64,
-}  # fmt: skip
+}
 _SOURCE_ONLY_POLICY: Final = ("paused", "game_day_faults", "game_day_schedule")
 _HBA_OPTIONS: Final = re.compile(r"\s*[^\s=]*=.*")
 """They may contain a password."""

@@ -171,9 +171,15 @@ async def temporary_cluster(
     layout = ClusterLayout.from_directory(root)
     try:
         cluster = LocalCluster.create(
-            root, nodes=nodes, temporary=True, parameters=parameters, tls=tls, backup=backup, major=major,
+            root,
+            nodes=nodes,
+            temporary=True,
+            parameters=parameters,
+            tls=tls,
+            backup=backup,
+            major=major,
             witness=witness,
-        )  # fmt: skip
+        )
     except BaseException:
         if directory is None:
             remove_cluster(layout)

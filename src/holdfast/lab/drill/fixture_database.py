@@ -63,9 +63,16 @@ CREATE EVENT TRIGGER log_ddl_always ON ddl_command_start WHEN TAG IN ({tags}) EX
 ALTER EVENT TRIGGER log_ddl_always ENABLE ALWAYS;
 """
 _TAGS: Final = (
-    "CREATE EXTENSION", "CREATE SCHEMA", "CREATE TABLE", "CREATE VIEW", "CREATE FUNCTION", "CREATE INDEX",
-    "ALTER TABLE", "DROP TABLE", "GRANT",
-)  # fmt: skip
+    "CREATE EXTENSION",
+    "CREATE SCHEMA",
+    "CREATE TABLE",
+    "CREATE VIEW",
+    "CREATE FUNCTION",
+    "CREATE INDEX",
+    "ALTER TABLE",
+    "DROP TABLE",
+    "GRANT",
+)
 """Not all commands, because pg_restore refreshes materialized views after it has created the event triggers."""
 _RELATIONS_QUERY: Final = """
 SELECT c.oid::regclass::text, relkind = 'S', relpersistence = 'u', concat_ws(' ', relowner::regrole, spcname)

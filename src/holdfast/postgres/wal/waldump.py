@@ -201,11 +201,16 @@ class DivergentWalParser:
             return
         subxids = subxids or (prepared.subxids if prepared is not None else ())
         lost = LostTransaction(
-            xid, lsn, match["at"], subxids, name, self._sum_tuple_counts(xid, subxids),
+            xid,
+            lsn,
+            match["at"],
+            subxids,
+            name,
+            self._sum_tuple_counts(xid, subxids),
             self._prepared_before_divergence.get(xid),
             client=next((self._clients[x] for x in (xid, *subxids) if x in self._clients), None),
             tokens=tuple(token for x in (xid, *subxids) for token in self._tokens.get(x, ())),
-        )  # fmt: skip
+        )
         self.previous_record[lsn] = self.last_lsn
         if match["kind"] == "PREPARE":
             self._prepared[xid] = lost

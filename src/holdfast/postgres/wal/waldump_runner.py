@@ -67,9 +67,15 @@ async def stream_waldump(
     zone = "".join(secrets.choice(string.ascii_letters) for _ in range(_ZONE_LETTERS))
     try:
         process = await asyncio.create_subprocess_exec(
-            program, *arguments, cwd="/", env=build_environment(TZ=f"{zone}0"), stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, **build_user_arguments(user),
-        )  # fmt: skip
+            program,
+            *arguments,
+            cwd="/",
+            env=build_environment(TZ=f"{zone}0"),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            **build_user_arguments(user),
+        )
     except OSError as error:
         raise HostEnvironmentError(f"cannot run {program}: {error}") from error
     assert process.stdout is not None

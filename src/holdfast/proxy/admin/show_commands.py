@@ -76,13 +76,25 @@ class ShowCommands:
             request_s = session.last_statement_at_s if isinstance(session, Session) else client.connected_at_s
             server = session.server if isinstance(session, Session) else None
             yield (
-                "C", identity.user, identity.database, state.format("active" if since_s is None else "waiting"),
-                socket_info.address, socket_info.port, socket_info.local_address, socket_info.local_port,
+                "C",
+                identity.user,
+                identity.database,
+                state.format("active" if since_s is None else "waiting"),
+                socket_info.address,
+                socket_info.port,
+                socket_info.local_address,
+                socket_info.local_port,
                 _format_time(client.connected_at_s),
                 _format_time(max(request_s, client.connected_at_s) if is_proxied else time.time()),
-                *_split_wait_time(since_s, now_s), 0, _format_pointer(client), _format_pointer(server), 0,
-                socket_info.tls, identity.application, get_unsent_bytes(client.transport),
-            )  # fmt: skip
+                *_split_wait_time(since_s, now_s),
+                0,
+                _format_pointer(client),
+                _format_pointer(server),
+                0,
+                socket_info.tls,
+                identity.application,
+                get_unsent_bytes(client.transport),
+            )
 
     def _build_server_rows(self, state: str) -> Iterator[tuple[object, ...]]:
         for server, session, is_idle in self._proxy.servers():
@@ -91,12 +103,26 @@ class ShowCommands:
             request_s = server.connected_at_s if session is None else session.last_statement_at_s
             client = None if session is None else session.client
             yield (
-                "S", server.user, server.database, state.format(state_name),
-                socket_info.address, socket_info.port, socket_info.local_address, socket_info.local_port,
-                _format_time(server.connected_at_s), _format_time(max(request_s, server.connected_at_s)),
-                0, 0, int(server.is_outdated), _format_pointer(server), _format_pointer(client), server.process_id, "",
-                server.backend_state.application_name or "", get_unsent_bytes(server.transport),
-            )  # fmt: skip
+                "S",
+                server.user,
+                server.database,
+                state.format(state_name),
+                socket_info.address,
+                socket_info.port,
+                socket_info.local_address,
+                socket_info.local_port,
+                _format_time(server.connected_at_s),
+                _format_time(max(request_s, server.connected_at_s)),
+                0,
+                0,
+                int(server.is_outdated),
+                _format_pointer(server),
+                _format_pointer(client),
+                server.process_id,
+                "",
+                server.backend_state.application_name or "",
+                get_unsent_bytes(server.transport),
+            )
 
     def show_pools(self) -> Iterator[ConsoleRow]:
         now_s = time.monotonic()
@@ -117,10 +143,23 @@ class ShowCommands:
         for (database, user), pool in sorted(pools.items()):
             servers = pool.servers
             yield (
-                database, user, pool.active, pool.waiting, pool.cancels, 0, servers["active"], pool.cancels,
-                servers["being_canceled"], servers["idle"], 0, 0, self._count_connecting(database, user),
-                int(pool.max_wait_s), int(pool.max_wait_s % 1 * 1e6), proxy.get_pool_mode(user, database),
-            )  # fmt: skip
+                database,
+                user,
+                pool.active,
+                pool.waiting,
+                pool.cancels,
+                0,
+                servers["active"],
+                pool.cancels,
+                servers["being_canceled"],
+                servers["idle"],
+                0,
+                0,
+                self._count_connecting(database, user),
+                int(pool.max_wait_s),
+                int(pool.max_wait_s % 1 * 1e6),
+                proxy.get_pool_mode(user, database),
+            )
         consoles = sum(c.session.login.database == CONSOLE_DATABASE for c in self._proxy.clients if c.session)
         yield (CONSOLE_DATABASE, CONSOLE_DATABASE, consoles, *[0] * 12, "statement")
 
@@ -160,9 +199,20 @@ class ShowCommands:
             pool_mode = settings.pool_mode_overrides.get(f"@{database.name}")
             is_paused = view.databases.is_database_paused(database.name)
             yield (
-                database.name, host, port, database.name, None, settings.default_pool_size, 0, 0, pool_mode, 0,
-                connections[database.name], int(is_paused), int(database.is_disabled),
-            )  # fmt: skip
+                database.name,
+                host,
+                port,
+                database.name,
+                None,
+                settings.default_pool_size,
+                0,
+                0,
+                pool_mode,
+                0,
+                connections[database.name],
+                int(is_paused),
+                int(database.is_disabled),
+            )
         name = CONSOLE_DATABASE
         yield (name, None, settings.write_port, name, name, 2, 0, 0, "statement", 0, 0, 0, 0)
 

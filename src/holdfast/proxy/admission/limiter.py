@@ -37,9 +37,14 @@ class DatabaseStats:
     """Cumulative traffic counters of one database."""
 
     __slots__ = (
-        "idle_in_transaction_ms", "inner_statements", "received_bytes", "sent_bytes", "transaction_ms", "transactions",
+        "idle_in_transaction_ms",
+        "inner_statements",
+        "received_bytes",
+        "sent_bytes",
+        "transaction_ms",
+        "transactions",
         "wait_ms",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self.transactions = 0
@@ -59,9 +64,19 @@ class Permit(ListNode):
     """A session's permission to run one statement or transaction."""
 
     __slots__ = (
-        "charged_tenant", "excluded_until_ms", "holder", "idle_ms", "idle_since_ms", "is_admitted", "is_throttled",
-        "queue", "since_ms", "stats", "tenant", "traffic_class",
-    )  # fmt: skip
+        "charged_tenant",
+        "excluded_until_ms",
+        "holder",
+        "idle_ms",
+        "idle_since_ms",
+        "is_admitted",
+        "is_throttled",
+        "queue",
+        "since_ms",
+        "stats",
+        "tenant",
+        "traffic_class",
+    )
 
     def __init__(self, traffic_class: str = DEFAULT_CLASS, *, tenant: str = "") -> None:
         super().__init__()
@@ -108,9 +123,20 @@ class ClassQueue:
     """The waiting and running statements of one traffic class. `short_running` is in order of admission."""
 
     __slots__ = (
-        "completed", "completed_ms", "is_removed", "long_running", "max_concurrency_percent", "quota", "rejected",
-        "settings", "short_running", "tenants", "throttle_limit", "virtual_time", "waiting",
-    )  # fmt: skip
+        "completed",
+        "completed_ms",
+        "is_removed",
+        "long_running",
+        "max_concurrency_percent",
+        "quota",
+        "rejected",
+        "settings",
+        "short_running",
+        "tenants",
+        "throttle_limit",
+        "virtual_time",
+        "waiting",
+    )
 
     def __init__(self, settings: TrafficClass) -> None:
         self.settings = settings

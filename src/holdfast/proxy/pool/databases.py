@@ -25,8 +25,15 @@ class DatabaseState:
     """The proxy's state for one database name."""
 
     __slots__ = (
-        "catalogs", "connection_limit_errors", "is_disabled", "is_paused", "is_used", "name", "routed_count", "stats",
-    )  # fmt: skip
+        "catalogs",
+        "connection_limit_errors",
+        "is_disabled",
+        "is_paused",
+        "is_used",
+        "name",
+        "routed_count",
+        "stats",
+    )
 
     def __init__(self, name: str) -> None:
         self.name = name

@@ -91,10 +91,24 @@ class RequestTimer:
     """The timer of one session. ``session`` is opaque here, and used by the observer."""
 
     __slots__ = (
-        "_failure", "_is_in_transaction", "_observer", "_since_s", "_transaction_s", "_unscanned_bytes", "execution_s",
-        "histogram", "hold_s", "is_cancelled", "output_s", "phase", "queue_s", "request", "server", "session",
+        "_failure",
+        "_is_in_transaction",
+        "_observer",
+        "_since_s",
+        "_transaction_s",
+        "_unscanned_bytes",
+        "execution_s",
+        "histogram",
+        "hold_s",
+        "is_cancelled",
+        "output_s",
+        "phase",
+        "queue_s",
+        "request",
+        "server",
+        "session",
         "sqlstate",
-    )  # fmt: skip
+    )
 
     def __init__(self, session: Any, observer: RequestObserver) -> None:
         self.session = session

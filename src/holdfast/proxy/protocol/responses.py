@@ -56,7 +56,7 @@ class ResponseTracker:
         "queue",
         "reported_parameters",
         "token_row",
-    )  # fmt: skip
+    )
 
     def __init__(self, requests: RequestTracker, state: SessionState, names: PreparedStatementMap | None) -> None:
         self.queue = ResponseQueue()

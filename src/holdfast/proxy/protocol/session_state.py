@@ -102,9 +102,16 @@ class SessionState(SessionStateBase):
     """Settings, prepared statements and pins of a session. A pin is state that cannot be replayed."""
 
     __slots__ = (
-        "_cursors", "_dropped", "_outdated", "_script", "_syntax_changes", "channels", "has_run_ddl", "proxy_settings",
+        "_cursors",
+        "_dropped",
+        "_outdated",
+        "_script",
+        "_syntax_changes",
+        "channels",
+        "has_run_ddl",
+        "proxy_settings",
         "substituted",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         super().__init__()

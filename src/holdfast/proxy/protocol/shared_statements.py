@@ -66,10 +66,18 @@ class PreparedStatementMap:
     """One client's prepared statements, and their translation to shared names."""
 
     __slots__ = (
-        "_definitions", "_has_unnamed", "_last_definition", "_last_settings_key", "_last_shared_name",
-        "_pending_parses", "_pending_settings_key", "_settings_key", "has_prepared", "has_unconfirmed_changes",
+        "_definitions",
+        "_has_unnamed",
+        "_last_definition",
+        "_last_settings_key",
+        "_last_shared_name",
+        "_pending_parses",
+        "_pending_settings_key",
+        "_settings_key",
+        "has_prepared",
+        "has_unconfirmed_changes",
         "may_have_stale_names",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self._definitions: dict[bytes, bytes] = {}  # client name → SQL and parameter types

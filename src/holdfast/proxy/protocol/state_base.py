@@ -33,9 +33,19 @@ class SessionStateBase:
     """The compiled base of `SessionState`. Methods declared `cdef` in the .pxd file are private to compiled code."""
 
     __slots__ = (
-        "_settings_key_cache", "_transaction_key", "_uncommitted", "has_reset_application_name", "last_parse", "pins",
-        "prepared", "prepared_by_sql", "previous_prepared", "settings", "shapes", "stale",
-    )  # fmt: skip
+        "_settings_key_cache",
+        "_transaction_key",
+        "_uncommitted",
+        "has_reset_application_name",
+        "last_parse",
+        "pins",
+        "prepared",
+        "prepared_by_sql",
+        "previous_prepared",
+        "settings",
+        "shapes",
+        "stale",
+    )
 
     def __init__(self) -> None:
         self.settings: dict[str, str] = {}

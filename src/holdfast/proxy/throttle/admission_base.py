@@ -51,9 +51,15 @@ class SessionUsage:
     """A session's recent statements, for throttling. Times are milliseconds of the monotonic clock."""
 
     __slots__ = (
-        "began_ms", "bucket", "completed_bits", "is_suspect", "opening_hash", "position", "running_hash",
+        "began_ms",
+        "bucket",
+        "completed_bits",
+        "is_suspect",
+        "opening_hash",
+        "position",
+        "running_hash",
         "transaction_began_ms",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self.running_hash = -1

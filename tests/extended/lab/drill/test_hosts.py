@@ -105,10 +105,16 @@ def test_asynchronous_crash_drill_reports_and_restores_lost_rows(tmp_path: Path)
 @pytest.mark.parametrize(
     "name",
     [
-        "parameter-change", "membership", "zone-loss", "certificate-rotation", "host-reboot", "snapshot-rollback",
-        "proxy-upgrade", "proxy-workers",
+        "parameter-change",
+        "membership",
+        "zone-loss",
+        "certificate-rotation",
+        "host-reboot",
+        "snapshot-rollback",
+        "proxy-upgrade",
+        "proxy-workers",
     ],
-)  # fmt: skip
+)
 def test_operational_drill_passes(name: str, tmp_path: Path) -> None:
     result_file = tmp_path / "found.json"
     drill = start(tmp_path, name, "--seed", "5", "--output", str(result_file))

@@ -95,9 +95,12 @@ async def test_resource_usage_includes_parallel_workers(lab: Lab) -> None:
     sorting, idle = await lab.connect("a"), await lab.connect("a")
     usage = ResourceUsageTracker(primary.instance)
     settings = {
-        "work_mem": "64kB", "min_parallel_table_scan_size": "0", "parallel_setup_cost": "0", "parallel_tuple_cost": "0",
+        "work_mem": "64kB",
+        "min_parallel_table_scan_size": "0",
+        "parallel_setup_cost": "0",
+        "parallel_tuple_cost": "0",
         "parallel_leader_participation": "off",
-    }  # fmt: skip
+    }
     for name, value in settings.items():
         await sorting.execute(f"SET {name} = '{value}'")
     sleeping = asyncio.create_task(idle.execute("SELECT pg_sleep(600)"))

@@ -110,9 +110,10 @@ async def test_diverged_primary_is_captured_and_verified(lab: Lab) -> None:
     assert "user=u" in captured_conf
     omitted = {one.name: one.reason for one in capture.omitted}
     assert omitted == {
-        "data/server.key": OmissionReason.SECRET, "data/odd.name": OmissionReason.SECRET,
-        "data/base": OmissionReason.NOT_REQUESTED
-    }  # fmt: skip
+        "data/server.key": OmissionReason.SECRET,
+        "data/odd.name": OmissionReason.SECRET,
+        "data/base": OmissionReason.NOT_REQUESTED,
+    }
     assert not any(b"PRIVATE KEY" in p.read_bytes() for p in files_in(directory))
     assert verify_capture(directory) == (capture, [])
     assert all((p.stat().st_mode | p.parent.stat().st_mode) & 0o077 == 0 for p in files_in(directory))

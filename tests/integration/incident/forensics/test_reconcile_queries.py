@@ -29,9 +29,18 @@ CREATE TABLE parts_1 PARTITION OF parts FOR VALUES FROM ('2026-01-01') TO ('2027
 INSERT INTO parts VALUES (1, '2026-05-05');
 """
 SPELLED = {
-    "a key": "x", "n": "1.500", "m": "it's fine", "at": "2026-11-21T11:00:00Z", "c": "DE", "d": "0044-03-15 BC",
-    "u": "{a0eebc999c0b4ef8bb6d6bb9bd380a11}", "f": "1e-1", "b": "yes", "v": "abc", "l": "7.0",
-}  # fmt: skip
+    "a key": "x",
+    "n": "1.500",
+    "m": "it's fine",
+    "at": "2026-11-21T11:00:00Z",
+    "c": "DE",
+    "d": "0044-03-15 BC",
+    "u": "{a0eebc999c0b4ef8bb6d6bb9bd380a11}",
+    "f": "1e-1",
+    "b": "yes",
+    "v": "abc",
+    "l": "7.0",
+}
 
 
 async def test_rows_are_matched_by_value_regardless_of_text_format(lab: Lab) -> None:

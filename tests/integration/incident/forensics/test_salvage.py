@@ -341,9 +341,7 @@ async def test_before_images_lost_to_checkpoint_are_reported(lab: Lab) -> None:
     script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
     assert "-- the before image of this row is unavailable: check its current values before running this" in script
     await run_script(lab, "b", script)
-    assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [
-        (1, "uno"), (2, "two"), (3, "three"), (4, "four")
-    ]  # fmt: skip
+    assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [(1, "uno"), (2, "two"), (3, "three"), (4, "four")]
 
 
 @pytest.mark.extended

@@ -12,9 +12,11 @@ from holdfast.core.config.policy import NodeTags, Policy
 from holdfast.core.pgwire.scram import derive_keys
 
 SETTINGS = {
-    "wal_level": "logical", "server_version_num": "150004",
-    "wal_segment_size": str(4 * 2**20), "data_checksums": "on",
-}  # fmt: skip
+    "wal_level": "logical",
+    "server_version_num": "150004",
+    "wal_segment_size": str(4 * 2**20),
+    "data_checksums": "on",
+}
 TEMPLATE: dict[str, str | None] = {"encoding": "UTF8", "datcollate": "C", "datctype": "C.UTF-8"}
 SERVER = ServerFacts(SETTINGS, {}, "", "/bin", "postgres", TEMPLATE, 2**30)
 
@@ -22,9 +24,12 @@ SERVER = ServerFacts(SETTINGS, {}, "", "/bin", "postgres", TEMPLATE, 2**30)
 def test_server_refusals_name_every_object() -> None:
     assert not list(rules.check_server(SERVER))
     server = replace(
-        SERVER, settings=SETTINGS | {"wal_level": "replica"}, closed_databases=("old",),
-        logical_slots=("debezium",), prepared_transactions=("'t1' in database app",),
-    )  # fmt: skip
+        SERVER,
+        settings=SETTINGS | {"wal_level": "replica"},
+        closed_databases=("old",),
+        logical_slots=("debezium",),
+        prepared_transactions=("'t1' in database app",),
+    )
     refusals = list(map(str, rules.check_server(server)))
     expected = ("wal_level=logical", "database old", "'t1'", "slot debezium")
     assert all(text in refusal for text, refusal in zip(expected, refusals, strict=True))

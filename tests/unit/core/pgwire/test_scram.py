@@ -144,9 +144,18 @@ def test_server_rejects_random_bytes(data: bytes) -> None:
 
 @pytest.mark.parametrize(
     "challenge",
-    [b"", b"r=other,s=QUJD,i=1", b"r=client,s=QUJD,i=1", b"r=clientx,s=?,i=1", b"r=clientx,s=QUJD,i=0",
-     b"r=clientx,s=QUJD,i=9999999", b"r=clientx,s=QUJD", b"s=QUJD,r=clientx,i=1", b"r=clientx,s=QUJD,i=-1"],
-)  # fmt: skip
+    [
+        b"",
+        b"r=other,s=QUJD,i=1",
+        b"r=client,s=QUJD,i=1",
+        b"r=clientx,s=?,i=1",
+        b"r=clientx,s=QUJD,i=0",
+        b"r=clientx,s=QUJD,i=9999999",
+        b"r=clientx,s=QUJD",
+        b"s=QUJD,r=clientx,i=1",
+        b"r=clientx,s=QUJD,i=-1",
+    ],
+)
 def test_client_rejects_malformed_challenge(challenge: bytes) -> None:
     with pytest.raises(ProtocolViolationError):
         ScramClient("client").handle_server_first(challenge)

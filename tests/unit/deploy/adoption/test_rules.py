@@ -29,12 +29,30 @@ PARAMETERS = {
     "wal_log_hints": Parameter("off", True),
 }
 STANDBY = ServerFacts(
-    is_standby=True, is_streaming=True, system_identifier="42", position=WalPosition(3, Lsn(300)), history=HISTORY,
-    newest_timeline=3, parameters=PARAMETERS, file_settings={}, auto_settings={}, command_line={}, file_errors=(),
-    slots=(), senders=(), applications=frozenset(), superuser_secret=None, objects=DatabaseInventory("postgres"),
+    is_standby=True,
+    is_streaming=True,
+    system_identifier="42",
+    position=WalPosition(3, Lsn(300)),
+    history=HISTORY,
+    newest_timeline=3,
+    parameters=PARAMETERS,
+    file_settings={},
+    auto_settings={},
+    command_line={},
+    file_errors=(),
+    slots=(),
+    senders=(),
+    applications=frozenset(),
+    superuser_secret=None,
+    objects=DatabaseInventory("postgres"),
     unlogged_databases=(),
-    schema_comment=None, patroni=None, login_roles=(), hba_rules=(), unencrypted_count=2, upstream=None,
-)  # fmt: skip
+    schema_comment=None,
+    patroni=None,
+    login_roles=(),
+    hba_rules=(),
+    unencrypted_count=2,
+    upstream=None,
+)
 
 
 def check(**changes: Any) -> list[str]:

@@ -14,30 +14,43 @@ from holdfast.health.tuning.advisor.slow_statements import STATEMENTS_MAX, Stopp
 from holdfast.health.tuning.advisor.types import ColumnStats, IndexProposal, TableIndex, TableStats
 
 ORDERS = TableStats(
-    "public", "orders", 1_000_000, 100_000_000, supports_concurrent_index=True,
+    "public",
+    "orders",
+    1_000_000,
+    100_000_000,
+    supports_concurrent_index=True,
     columns=(
         ColumnStats("id", "bigint", is_sortable=True, distinct_values=1_000_000, width_bytes=8),
         ColumnStats("customer", "integer", is_sortable=True, distinct_values=50_000, width_bytes=4),
         ColumnStats("state", "character varying", is_sortable=True, distinct_values=5, width_bytes=7),
         ColumnStats("shop", "integer", is_sortable=True, distinct_values=40, width_bytes=4),
         ColumnStats("at", "timestamp with time zone", is_sortable=True, distinct_values=900_000, width_bytes=8),
-        ColumnStats("done_at", "timestamp with time zone", is_sortable=True, distinct_values=900_000,
-                    null_fraction=0.001),
+        ColumnStats(
+            "done_at", "timestamp with time zone", is_sortable=True, distinct_values=900_000, null_fraction=0.001
+        ),
         ColumnStats("notes", "text", is_sortable=True, distinct_values=900_000, width_bytes=700),
         ColumnStats("place", "point", is_sortable=False, distinct_values=900_000, width_bytes=16),
     ),
     indexes=(TableIndex("orders_pkey", ("id",)),),
-)  # fmt: skip
+)
 EQUAL, RANGE = PredicateKind.EQUAL, PredicateKind.RANGE
 
 
 def scan(text: str, rows: float = 20, relationship: str = "Outer", *, workers: bool = False) -> dict[str, Any]:
     """Build a Seq Scan node in the EXPLAIN format of PostgreSQL 17."""
     return {
-        "Node Type": "Seq Scan", "Parallel Aware": workers, "Relation Name": "orders", "Schema": "public", "Alias": "o",
-        "Startup Cost": 0.0, "Total Cost": 24_707.0, "Plan Rows": rows, "Plan Width": 40, "Filter": text,
+        "Node Type": "Seq Scan",
+        "Parallel Aware": workers,
+        "Relation Name": "orders",
+        "Schema": "public",
+        "Alias": "o",
+        "Startup Cost": 0.0,
+        "Total Cost": 24_707.0,
+        "Plan Rows": rows,
+        "Plan Width": 40,
+        "Filter": text,
         "Parent Relationship": relationship,
-    }  # fmt: skip
+    }
 
 
 def proposed(text: str, rows: float = 20, table: TableStats = ORDERS) -> tuple[str, ...] | None:

@@ -21,9 +21,17 @@ POLICY = DEFAULT_POLICY.with_changes(
     }
 )
 SCAN = ActiveSession(
-    (1, "then", "now"), "bi", "shop", "tool", "10.0.0.1", is_active=True, elapsed_ms=1001, has_written=False,
-    is_waiting_for_standbys=False, query="select 1",
-)  # fmt: skip
+    (1, "then", "now"),
+    "bi",
+    "shop",
+    "tool",
+    "10.0.0.1",
+    is_active=True,
+    elapsed_ms=1001,
+    has_written=False,
+    is_waiting_for_standbys=False,
+    query="select 1",
+)
 IDLE = replace(SCAN, id=(2, "then", "now"), user="shop", is_active=False)
 
 

@@ -220,10 +220,16 @@ def test_member_is_needed_during_failover_but_other_incarnation_is_not() -> None
 
 def test_manifest_round_trips_and_incomplete_json_is_rejected() -> None:
     result = CaptureManifest(
-        node="n1", incarnation="00000001", epoch=2, control_file_digest="abc", trigger=CaptureTrigger.REWIND,
-        state=CaptureState.PARTIAL, started_at_ms=1, directory="/somewhere",
+        node="n1",
+        incarnation="00000001",
+        epoch=2,
+        control_file_digest="abc",
+        trigger=CaptureTrigger.REWIND,
+        state=CaptureState.PARTIAL,
+        started_at_ms=1,
+        directory="/somewhere",
         omitted=(OmittedItem("data/base", CaptureFileKind.DATA, OmissionReason.NOT_REQUESTED),),
-    )  # fmt: skip
+    )
     assert CaptureManifest.from_json(result.to_json()) == result
     assert result.missing_items == ()
     assert file_from_json(b'{"path": "data/PG_VER') is None

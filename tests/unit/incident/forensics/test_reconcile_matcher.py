@@ -178,9 +178,14 @@ def some_changes(draw: st.DrawFn) -> list[Change]:
 
 
 @given(
-    st.sampled_from([SPEC, KEY_ONLY]), some_entries, some_changes(), st.lists(some_rows, max_size=4), st.booleans(),
-    st.booleans(), st.randoms(use_true_random=False),
-)  # fmt: skip
+    st.sampled_from([SPEC, KEY_ONLY]),
+    some_entries,
+    some_changes(),
+    st.lists(some_rows, max_size=4),
+    st.booleans(),
+    st.booleans(),
+    st.randoms(use_true_random=False),
+)
 def test_every_item_gets_one_rule_regardless_of_order(
     spec: ReconcileSpec,
     entries: list[LedgerEntry],

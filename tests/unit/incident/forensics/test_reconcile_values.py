@@ -62,14 +62,30 @@ def test_equal_values_have_same_canonical_text(type_name: str, same: list[str]) 
 @pytest.mark.parametrize(
     ("type_name", "text"),
     [
-        ("numeric", "1,000.00"), ("numeric", ""), ("numeric", "1_000"), ("numeric", "٣"), ("numeric", "1e999999999"),
-        ("integer", "7.5"), ("integer", "2147483648"), ("smallint", "-32769"), ("bigint", "1e30"),
-        ("double precision", "1e400"), ("boolean", "maybe"), ("uuid", "a0eebc99"), (ZONED, "yesterday"),
-        (ZONED, "2026-02-30"), (ZONED, "2026-01-01 25:00"), (ZONED, "0000-01-01"), (ZONED, "999999-01-01"),
-        (UNZONED, "2026-11-21 11:06+01"), ("date", "2026-11-21 11:06"), ("text", "a\x00b"), ("text", "\ud800"),
+        ("numeric", "1,000.00"),
+        ("numeric", ""),
+        ("numeric", "1_000"),
+        ("numeric", "٣"),
+        ("numeric", "1e999999999"),
+        ("integer", "7.5"),
+        ("integer", "2147483648"),
+        ("smallint", "-32769"),
+        ("bigint", "1e30"),
+        ("double precision", "1e400"),
+        ("boolean", "maybe"),
+        ("uuid", "a0eebc99"),
+        (ZONED, "yesterday"),
+        (ZONED, "2026-02-30"),
+        (ZONED, "2026-01-01 25:00"),
+        (ZONED, "0000-01-01"),
+        (ZONED, "999999-01-01"),
+        (UNZONED, "2026-11-21 11:06+01"),
+        ("date", "2026-11-21 11:06"),
+        ("text", "a\x00b"),
+        ("text", "\ud800"),
         ("real", "0\x1f"),
     ],
-)  # fmt: skip
+)
 def test_invalid_value_has_no_canonical_text(type_name: str, text: str) -> None:
     assert canonicalize(text, type_name) is None
 

@@ -77,9 +77,12 @@ AHEAD = report(lost(999), lost(1005))
 """Report that starts before the divergence point of the current epoch."""
 NO_RECORD = replace(DIVERGED, epoch_starts=DIVERGED.epoch_starts[:1])
 ABANDONED = replace(
-    DIVERGED, current_epoch=3, epoch_starts=(DIVERGED.epoch_starts[0], EpochStart(3, Lsn(0x100), 1000)),
-    lost_reports=(), events=(Event(2, "n2", "epoch.serving", 2, None, {"leader": "n2"}),),
-)  # fmt: skip
+    DIVERGED,
+    current_epoch=3,
+    epoch_starts=(DIVERGED.epoch_starts[0], EpochStart(3, Lsn(0x100), 1000)),
+    lost_reports=(),
+    events=(Event(2, "n2", "epoch.serving", 2, None, {"leader": "n2"}),),
+)
 EPOCH_2_REPORT = replace(report(lost(1005), node="n2", timeline=2), epoch=3)
 ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, XactStatus.IN_PROGRESS
 
@@ -97,8 +100,12 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
         (1005, 1, DIVERGED, "lost.listed"),
         (1005, 1, with_status(XactStatus.UNREADABLE), "lost.listed"),
         (1005, 1, replace(DIVERGED, lost_reports=(AHEAD,)), "lost.listed"),
-        (999, 1, replace(DIVERGED, history=(TimelineSwitch(1, Lsn(0x118)),), lost_reports=(AHEAD,)),
-         "committed.confirmed"),
+        (
+            999,
+            1,
+            replace(DIVERGED, history=(TimelineSwitch(1, Lsn(0x118)),), lost_reports=(AHEAD,)),
+            "committed.confirmed",
+        ),
         (1006, 1, DIVERGED, "lost.listed"),
         (1005, 1, replace(DIVERGED, lost_reports=(report(lost(1005, prepared_gid="gid")),)), "lost.listed"),
         (1005, 1, replace(DIVERGED, lost_reports=(report(lost(1005), node="n3"),)), "lost.listed"),
@@ -149,8 +156,12 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
         (1007, None, replace(DIVERGED, lost_reports=(replace(COMPLETE_REPORT, next_xid=1008),)), "unknown.reused"),
         (1008, None, replace(DIVERGED, lost_reports=(replace(COMPLETE_REPORT, next_xid=1008),)), "committed.confirmed"),
         (1005, None, NOT_LISTED, "unknown.possibly-reused"),
-        (1009, None, replace(DIVERGED, lost_reports=(replace(COMPLETE_REPORT, read_error="a record is broken"),)),
-         "unknown.possibly-reused"),
+        (
+            1009,
+            None,
+            replace(DIVERGED, lost_reports=(replace(COMPLETE_REPORT, read_error="a record is broken"),)),
+            "unknown.possibly-reused",
+        ),
         (1005, None, replace(NOT_LISTED, events=(*SERVED, joined(2, "n1", 1, "0/100"))), "committed.confirmed"),
         (999, None, NOT_LISTED, "committed.confirmed"),
         (1005, None, ABANDONED, "unknown.possibly-reused"),
@@ -158,7 +169,7 @@ ABORTED, COMMITTED, IN_PROGRESS = XactStatus.ABORTED, XactStatus.COMMITTED, Xact
         (1005, None, with_status(XactStatus.FUTURE, replace(NOT_LISTED, events=())), "unknown.not-assigned"),
         (900, None, PREPARED, "committed.again"),
     ],
-)  # fmt: skip
+)
 def test_evidence_selects_rule(xid: int, epoch: int | None, evidence: OutcomeEvidence, rule: str) -> None:
     result = decide_outcome(xid, epoch, evidence)
     assert (result.rule, result.outcome) == (rule, RULES[rule][0])
@@ -306,9 +317,15 @@ class Cluster:
         serving = [Event(e, f"n{e}", "epoch.serving", e, None, {"leader": f"n{e}"}) for e in range(1, self.epoch + 1)]
         openings = [opened(e, ASYNC) for e in range(2, self.epoch + 1)]
         return OutcomeEvidence(
-            self.epoch, self._status(xid), True, tuple(starts), tuple(switches), tuple(self.reports), (),
+            self.epoch,
+            self._status(xid),
+            True,
+            tuple(starts),
+            tuple(switches),
+            tuple(self.reports),
+            (),
             (*serving, *openings),
-        )  # fmt: skip
+        )
 
     def _status(self, xid: int) -> XactStatus:
         if xid >= self.next_xid:
@@ -332,7 +349,7 @@ STEPS = st.lists(
         st.tuples(st.just("fork unlisted"), st.integers(0, 6)),
     ),
     max_size=40,
-)  # fmt: skip
+)
 
 
 def run_steps(first_xid: int, steps: list[tuple[str, int]]) -> Cluster:
@@ -415,12 +432,19 @@ def test_valid_xid_is_parsed(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "is not a transaction ID"), ("-5", "is not a transaction ID"), ("0x10", "is not a transaction ID"),
-        ("7.0", "is not a transaction ID"), ("٣", "is not a transaction ID"), (" 7", "is not a transaction ID"),
-        ("18446744073709551616", "more than 64 bits"), ("9" * 5000, "more than 64 bits"),
-        ("0", "reserved"), ("2", "reserved"), ("4294967296", "reserved"),
+        ("", "is not a transaction ID"),
+        ("-5", "is not a transaction ID"),
+        ("0x10", "is not a transaction ID"),
+        ("7.0", "is not a transaction ID"),
+        ("٣", "is not a transaction ID"),
+        (" 7", "is not a transaction ID"),
+        ("18446744073709551616", "more than 64 bits"),
+        ("9" * 5000, "more than 64 bits"),
+        ("0", "reserved"),
+        ("2", "reserved"),
+        ("4294967296", "reserved"),
     ],
-)  # fmt: skip
+)
 def test_invalid_xid_is_rejected(text: str, message: str) -> None:
     with pytest.raises(ConfigurationError, match=message) as refused:
         parse_xid(text)

@@ -38,9 +38,15 @@ WRITE = {"writer": "0", "sequence": "3", "sent_at": "then", "payload": make_payl
 
 def row(table: str, xid: int, before: dict[str, str] | None, after: dict[str, str] | None) -> SalvagedRow:
     return SalvagedRow(
-        f"app.{SCHEMA}.{table}", xid, "then", None, "insert" if before is None else "update", None,
-        None if before is None else dict(before), None if after is None else dict(after),
-    )  # fmt: skip
+        f"app.{SCHEMA}.{table}",
+        xid,
+        "then",
+        None,
+        "insert" if before is None else "update",
+        None,
+        None if before is None else dict(before),
+        None if after is None else dict(after),
+    )
 
 
 ROWS = [row(PROGRESS_TABLE, 70, BEFORE, AFTER), row(ENTRIES_TABLE, 70, None, ENTRY), row("writes", 71, None, WRITE)]

@@ -16,9 +16,13 @@ from holdfast.core.model.errors import HostEnvironmentError
 
 
 async def check_migration(
-    target: MigrationTarget, name: str, script: str, *, single_transaction: bool = False,
+    target: MigrationTarget,
+    name: str,
+    script: str,
+    *,
+    single_transaction: bool = False,
     rehearse: Callable[[RehearsalRequest], Awaitable[Rehearsal]] | None = None,
-) -> CheckReport:  # fmt: skip
+) -> CheckReport:
     """Lint and plan a file without changing the cluster, and pass it to ``rehearse``. Raises `HoldfastError`.
 
     A file that the preflight refuses is rehearsed too, unless it has statements that no plan could support.

@@ -69,9 +69,12 @@ async def read_top_queries(
 
 
 async def rehearse(
-    request: RehearsalRequest, repository: Repository, installation: Installation, work_dir: Path,
+    request: RehearsalRequest,
+    repository: Repository,
+    installation: Installation,
+    work_dir: Path,
     progress: StageCallback,
-) -> Rehearsal:  # fmt: skip
+) -> Rehearsal:
     """Restore the whole archive into ``work_dir``, which is removed afterwards, and run the statements as written.
 
     Raises `BackupError`, `HostEnvironmentError`, and `PostgresError` if the copy refuses the login.
@@ -105,9 +108,13 @@ async def _run_statements(
     results = list[RehearsedStatement]()
     # Unlike Holdfast's own sessions, this one has the settings of its role and database.
     async with await ClosableConnection.connect(
-        server.build_dsn(request.database), user=request.user, autocommit=True, prepare_threshold=None,
-        client_encoding="UTF8", options="-c statement_timeout=0",
-    ) as session:  # fmt: skip
+        server.build_dsn(request.database),
+        user=request.user,
+        autocommit=True,
+        prepare_threshold=None,
+        client_encoding="UTF8",
+        options="-c statement_timeout=0",
+    ) as session:
         observer = StatementObserver(session, monitor)
         for index, (line, text) in enumerate(request.statements):
             progress("Running the statements", index / len(request.statements))
@@ -128,9 +135,13 @@ async def _plan(server: IsolatedServer, query: StatementStats, text: str) -> Que
     if not text:
         return PlanFailure("its text is missing or too long")
     session = SuperuserSession(
-        lambda: str(server.socket_dir), server.port, lambda: "", REHEARSAL_PLANNING_TIMEOUT_MS,
-        database=query.database, settings=_PLANNING_SETTINGS,
-    )  # fmt: skip
+        lambda: str(server.socket_dir),
+        server.port,
+        lambda: "",
+        REHEARSAL_PLANNING_TIMEOUT_MS,
+        database=query.database,
+        settings=_PLANNING_SETTINGS,
+    )
     try:
         plan = await make_plan(session, query.user, restore_syntax(text), is_complete=True)
     except PlanUnavailableError as error:

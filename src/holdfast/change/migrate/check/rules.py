@@ -20,10 +20,15 @@ _ALWAYS_HANDLED: Final = {
     "require-concurrent-index-deletion": "it uses a short lock timeout with retries",
 }
 _BLOCKING_RULES: Final = (
-    "adding-field-with-default", "adding-foreign-key-constraint", "adding-not-nullable-field",
-    "adding-serial-primary-key-field", "changing-column-type", "constraint-missing-not-valid",
-    "disallowed-unique-constraint", "require-concurrent-index-creation",
-)  # fmt: skip
+    "adding-field-with-default",
+    "adding-foreign-key-constraint",
+    "adding-not-nullable-field",
+    "adding-serial-primary-key-field",
+    "changing-column-type",
+    "constraint-missing-not-valid",
+    "disallowed-unique-constraint",
+    "require-concurrent-index-creation",
+)
 _DROP_RULES: Final = ("ban-drop-column", "ban-drop-table")
 _TYPED_PARAMETER: Final = re.compile(
     r"\b(interval|date|time(?:stamp)?(?:tz| with(?:out)? time zone)?|uuid|jsonb?|numeric|text)\s+(\$\d+)", re.IGNORECASE

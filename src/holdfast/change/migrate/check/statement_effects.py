@@ -18,9 +18,15 @@ from holdfast.system.tasks import cancel_and_wait
 
 _SAMPLE_INTERVAL_S: Final = 0.002
 _LOCK_MODES: Final = (
-    "AccessShareLock", "RowShareLock", "RowExclusiveLock", "ShareUpdateExclusiveLock", "ShareLock",
-    "ShareRowExclusiveLock", "ExclusiveLock", "AccessExclusiveLock",
-)  # fmt: skip
+    "AccessShareLock",
+    "RowShareLock",
+    "RowExclusiveLock",
+    "ShareUpdateExclusiveLock",
+    "ShareLock",
+    "ShareRowExclusiveLock",
+    "ExclusiveLock",
+    "AccessExclusiveLock",
+)
 """From the weakest to the strongest (manual, "Table-Level Locks")."""
 _RELATIONS_QUERY: Final = """
 SELECT c.oid, pg_catalog.format('%I.%I', n.nspname, c.relname), c.relkind IN ('r', 'm'), c.relfilenode, i.indrelid

@@ -57,9 +57,14 @@ class Rewrite:
     _transfer: Transfer
 
     def __init__(
-        self, session: MigrationSession, shadow: Shadow, pacer: Pacer, definitions: list[Definition], version: Row,
+        self,
+        session: MigrationSession,
+        shadow: Shadow,
+        pacer: Pacer,
+        definitions: list[Definition],
+        version: Row,
         settings: dict[str, str],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.shadow = shadow
         self.table = shadow.table
         self.definitions = definitions

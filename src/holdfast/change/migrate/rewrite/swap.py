@@ -108,9 +108,13 @@ async def _hold(cluster: ClusterClient, session: MigrationSession) -> AsyncItera
     """
     try:
         async with hold_clients(
-            cluster, "the swap of a table", database=session.connection.info.dbname, reprepare=True,
-            exempt_application=session.application_name, must_drain=session.conflict_count < _DRAINING_HOLDS,
-        ):  # fmt: skip
+            cluster,
+            "the swap of a table",
+            database=session.connection.info.dbname,
+            reprepare=True,
+            exempt_application=session.application_name,
+            must_drain=session.conflict_count < _DRAINING_HOLDS,
+        ):
             yield
     except HoldError as error:
         raise ConflictError(str(error)) from error

@@ -37,9 +37,13 @@ _RULES: Final[tuple[Callable[[ClusterFacts], Iterable[Finding]], ...]] = (
     capacity_rules.check_partitioning,
 )
 _TABLE_CHECKS: Final = (
-    Check.AUTOVACUUM_DISABLED, Check.VACUUM_DEBT, Check.STALE_STATISTICS, Check.TABLE_BLOAT, Check.HOT_ROWS,
+    Check.AUTOVACUUM_DISABLED,
+    Check.VACUUM_DEBT,
+    Check.STALE_STATISTICS,
+    Check.TABLE_BLOAT,
+    Check.HOT_ROWS,
     Check.PARTITIONING,
-)  # fmt: skip
+)
 
 OpenReader = Callable[[str], Awaitable[FactReader]]
 

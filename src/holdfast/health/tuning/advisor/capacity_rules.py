@@ -75,13 +75,14 @@ def check_hot_rows(facts: ClusterFacts) -> Iterator[Finding]:
             mean = len(statements) / max(1, len(facts.samples))
             if mean >= ROW_WAITERS_MIN and len(set(statements)) >= 2 * mean:
                 yield Check.HOT_ROWS.describe(
-                    database.name, table.label,
+                    database.name,
+                    table.label,
                     f"on average {mean:.1f} sessions waited for its rows in {len(facts.samples)} samples; it has "
                     f"about {table.rows:,.0f} rows and {table.updates:,} recorded updates",
                     "Update such a row last in its transaction, spread a counter over several rows, or insert the "
                     "increments and add them up periodically (write-behind). For a queue, use SKIP LOCKED.",
                     commands=("holdfast traffic queries --sort total-time",),
-                )  # fmt: skip
+                )
 
 
 def check_checkpoints(facts: ClusterFacts) -> Iterator[Finding]:
@@ -91,12 +92,13 @@ def check_checkpoints(facts: ClusterFacts) -> Iterator[Finding]:
     timed = server.timed_checkpoints
     if requested >= max(CHECKPOINTS_MIN, timed) and server.wal_bytes / (requested + timed) >= server.max_wal_bytes / 4:
         yield Check.CHECKPOINTS.describe(
-            None, facts.primary,
+            None,
+            facts.primary,
             f"{requested:,} of {requested + timed:,} checkpoints came early, during {format_bytes(server.wal_bytes)} "
             f"of WAL with a max_wal_size of {format_bytes(server.max_wal_bytes)}; each causes full-page writes",
             "Every node needs that much space for WAL, and crash recovery takes longer.",
             commands=(f"holdfast config set max_wal_size={4 * server.max_wal_bytes // _MIB}MB",),
-        )  # fmt: skip
+        )
 
 
 def check_write_headroom(facts: ClusterFacts) -> Iterator[Finding]:
@@ -136,7 +138,8 @@ def check_partitioning(facts: ClusterFacts) -> Iterator[Finding]:
             table for table in database.tables if table.size_bytes >= PARTITION_BYTES and not table.is_system
         ):
             yield Check.PARTITIONING.describe(
-                database.name, table.label,
+                database.name,
+                table.label,
                 f"it occupies {format_bytes(table.size_bytes)}, which one VACUUM or index build must process",
                 "Partition it by a column that most statements filter on, or by which old rows are deleted. The query "
                 "lists the columns that follow the physical order. The table can become the first partition.",
@@ -145,4 +148,4 @@ def check_partitioning(facts: ClusterFacts) -> Iterator[Finding]:
                     f"'%I.%I', schemaname, tablename)) = {quote_regclass(table.schema, table.name)}::regclass",
                 ),
                 severity=Severity.NOTICE,
-            )  # fmt: skip
+            )

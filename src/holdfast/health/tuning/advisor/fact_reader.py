@@ -241,9 +241,13 @@ class FactReader:
         login = self._login
         deadline_ms = 2 * ADVICE_QUERY_TIMEOUT_MS
         return SuperuserSession(
-            lambda: login["host"], int(login["port"]), lambda: login["password"], deadline_ms,
-            database=database or login["dbname"], settings=settings,
-        )  # fmt: skip
+            lambda: login["host"],
+            int(login["port"]),
+            lambda: login["password"],
+            deadline_ms,
+            database=database or login["dbname"],
+            settings=settings,
+        )
 
     async def read_server(self) -> ServerFacts:
         fetch = self._session.fetch

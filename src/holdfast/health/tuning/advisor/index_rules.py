@@ -154,12 +154,14 @@ def check_missing_indexes(facts: ClusterFacts) -> Iterator[Finding]:
             has_large_scans = True
             if scans >= max(SCANS_MIN, index_scans[table.oid]):
                 yield Check.MISSING_INDEX.describe(
-                    database.name, table.label,
+                    database.name,
+                    table.label,
                     f"{scans:,} sequential scans on all nodes read {rows // scans:,} rows each, but no index follows "
                     "from the primary's most expensive statements",
                     "Find the statements, which may run on standbys, and examine them with EXPLAIN.",
-                    commands=("holdfast traffic queries",), severity=Severity.NOTICE,
-                )  # fmt: skip
+                    commands=("holdfast traffic queries",),
+                    severity=Severity.NOTICE,
+                )
         if has_large_scans and database.statements.failures:
             yield Check.MISSING_INDEX.describe_failure(
                 format_name(database.name), "; ".join(database.statements.failures)

@@ -64,10 +64,14 @@ async def read_table(fetch: Fetch, schema: str, name: str) -> TableStats | None:
     columns = await fetch(_COLUMNS_QUERY, (oid,))
     indexes = await fetch(_INDEXES_QUERY, (oid,))
     return TableStats(
-        schema, name, rows, size_bytes, is_indexable,
+        schema,
+        name,
+        rows,
+        size_bytes,
+        is_indexable,
         tuple(ColumnStats(*column) for column in columns),
         tuple(TableIndex(index, tuple(key), is_valid, is_plain) for index, is_plain, is_valid, key in indexes),
-    )  # fmt: skip
+    )
 
 
 async def suggest_index(instance: Instance, database: str, user: str, text: str) -> IndexProposal | None:

@@ -155,27 +155,32 @@ def _has_debt(table: Table) -> bool:
 def check_vacuum(facts: ClusterFacts) -> Iterator[Finding]:
     if not facts.server.is_autovacuum_on:
         yield Check.AUTOVACUUM_DISABLED.describe(
-            None, facts.primary, "autovacuum or track_counts is off",
+            None,
+            facts.primary,
+            "autovacuum or track_counts is off",
             "Also remove any value that ALTER SYSTEM or postgres.parameters sets on a node.",
             commands=("holdfast config set autovacuum=on track_counts=on",),
-        )  # fmt: skip
+        )
     for database in facts.databases.values():
         for table in database.tables:
             if not table.is_autovacuumed and not table.is_system:
                 yield Check.AUTOVACUUM_DISABLED.describe(
-                    database.name, table.label,
+                    database.name,
+                    table.label,
                     f"autovacuum_enabled is off, and the table has {table.dead_rows:,} dead rows",
                     "Keep the setting only if a job vacuums and analyzes the table.",
-                    (f"ALTER TABLE {table.quoted} RESET (autovacuum_enabled)",), severity=Severity.NOTICE,
-                )  # fmt: skip
+                    (f"ALTER TABLE {table.quoted} RESET (autovacuum_enabled)",),
+                    severity=Severity.NOTICE,
+                )
             if _has_debt(table):
                 yield Check.VACUUM_DEBT.describe(
-                    database.name, table.label,
+                    database.name,
+                    table.label,
                     f"it has {table.dead_rows:,} dead rows, and autovacuum starts at {table.vacuum_threshold:,.0f}; "
                     f"last vacuumed: {_format_ago(table.vacuumed_s_ago)}{_name_oldest_holder(facts)}",
                     "VACUUM blocks neither reads nor writes. If this recurs, raise autovacuum_vacuum_cost_limit.",
                     (f"VACUUM (TRUNCATE false) {table.quoted}",),
-                )  # fmt: skip
+                )
 
 
 def check_statistics(facts: ClusterFacts) -> Iterator[Finding]:

@@ -23,9 +23,13 @@ async def read_statements(
     async def fetch(node: str, **query: str) -> ClusterStatements:
         try:
             return await cluster.agent_client(node).call(
-                "GET", STATEMENTS_PATH, ClusterStatements.from_json, HoldfastError, STATEMENTS_REQUEST_TIMEOUT_MS,
+                "GET",
+                STATEMENTS_PATH,
+                ClusterStatements.from_json,
+                HoldfastError,
+                STATEMENTS_REQUEST_TIMEOUT_MS,
                 {"order": order.value, "limit": str(limit), **query},
-            )  # fmt: skip
+            )
         except ConfigurationError:
             raise
         except HoldfastError as error:

@@ -107,9 +107,15 @@ def merge_nodes(statements: Iterable[StatementStats]) -> list[StatementStats]:
         calls = a.calls + b.calls
         total_ms = a.total_ms + b.total_ms
         merged[b.id] = replace(
-            a, nodes=tuple(sorted(a.nodes + b.nodes)), calls=calls, rows=a.rows + b.rows, total_ms=total_ms,
-            mean_ms=total_ms / calls, io_bytes=a.io_bytes + b.io_bytes, wal_bytes=a.wal_bytes + b.wal_bytes,
-        )  # fmt: skip
+            a,
+            nodes=tuple(sorted(a.nodes + b.nodes)),
+            calls=calls,
+            rows=a.rows + b.rows,
+            total_ms=total_ms,
+            mean_ms=total_ms / calls,
+            io_bytes=a.io_bytes + b.io_bytes,
+            wal_bytes=a.wal_bytes + b.wal_bytes,
+        )
     return list(merged.values())
 
 

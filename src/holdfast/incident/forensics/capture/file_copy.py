@@ -140,9 +140,16 @@ def _copy_file(
     plain = reader.digest if destination.encryptor is not None else None
     method = "shared" if cloned else "copied"
     captured = CapturedFile(
-        item.path, item.kind, stored_path, size_bytes, writer.size_bytes, writer.digest, method,
-        offset=item.offset, plain_sha256=plain,
-    )  # fmt: skip
+        item.path,
+        item.kind,
+        stored_path,
+        size_bytes,
+        writer.size_bytes,
+        writer.digest,
+        method,
+        offset=item.offset,
+        plain_sha256=plain,
+    )
     return _with_mtime(captured, reader.initial_stat)
 
 

@@ -18,9 +18,17 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.wal.timelines import format_segment_name, list_segment_names
 
 _CONTROL_FILES = (
-    "global/pg_control", "PG_VERSION", "postmaster.opts", "postmaster.pid", "backup_label", "tablespace_map",
-    "standby.signal", "recovery.signal", "holdfast.incarnation", "current_logfiles",
-)  # fmt: skip
+    "global/pg_control",
+    "PG_VERSION",
+    "postmaster.opts",
+    "postmaster.pid",
+    "backup_label",
+    "tablespace_map",
+    "standby.signal",
+    "recovery.signal",
+    "holdfast.incarnation",
+    "current_logfiles",
+)
 _STATE_DIRS = ("pg_twophase", "pg_replslot", "pg_stat", "pg_xact", "pg_multixact", "pg_commit_ts", "pg_logical")
 _DATA_DIRS = ("global", "base", "pg_tblspc")
 _SEGMENT = re.compile(r"\A[0-9A-F]{24}(\.partial)?\Z")

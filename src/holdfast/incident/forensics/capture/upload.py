@@ -149,9 +149,13 @@ class SftpDestination:
     async def _start(self) -> asyncio.subprocess.Process:
         try:
             return await asyncio.create_subprocess_exec(
-                *self._command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.STDOUT, env=get_operator_environment(), start_new_session=True,
-            )  # fmt: skip
+                *self._command,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT,
+                env=get_operator_environment(),
+                start_new_session=True,
+            )
         except OSError as error:
             raise HostEnvironmentError(f"could not run sftp: {error.strerror}. Install the OpenSSH client") from error
 

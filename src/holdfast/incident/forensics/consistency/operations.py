@@ -125,10 +125,21 @@ class _StandbyComparison:
         except PostgresError as error:
             raise HoldfastError(f"could not compare {self.node} with {self.primary_name}: {error}") from error
         return ConsistencyReport(
-            self.node, self.primary_name, self.timeline, primary_lsn, replayed_lsn, self._tables, self._rows,
-            self._done_blocks * self._block_bytes, round(time.monotonic() - started_s, 3), tuple(self._mismatches),
-            self._undecided, tuple(self._skipped), self._indexes, tuple(self._damage),
-        )  # fmt: skip
+            self.node,
+            self.primary_name,
+            self.timeline,
+            primary_lsn,
+            replayed_lsn,
+            self._tables,
+            self._rows,
+            self._done_blocks * self._block_bytes,
+            round(time.monotonic() - started_s, 3),
+            tuple(self._mismatches),
+            self._undecided,
+            tuple(self._skipped),
+            self._indexes,
+            tuple(self._damage),
+        )
 
     async def _connect_both(self, database: str) -> tuple[ConsistencyReader, ConsistencyReader]:
         return await self._connect(self.primary_name, database), await self._connect(self.node, database)

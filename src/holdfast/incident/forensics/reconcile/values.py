@@ -226,10 +226,20 @@ def _format_date(number: int) -> str:
 
 
 _NORMALIZERS: Final[Mapping[str, Callable[[str, str], str | None]]] = {
-    "smallint": _normalize_integer, "integer": _normalize_integer, "bigint": _normalize_integer,
-    "numeric": _normalize_numeric, "real": _normalize_float, "double precision": _normalize_float,
-    "boolean": _normalize_boolean, "uuid": _normalize_uuid, "bpchar": _normalize_bpchar, "citext": _normalize_citext,
-    "date": _normalize_date, "timestamp with time zone": _normalize_timestamptz,
+    "smallint": _normalize_integer,
+    "integer": _normalize_integer,
+    "bigint": _normalize_integer,
+    "numeric": _normalize_numeric,
+    "real": _normalize_float,
+    "double precision": _normalize_float,
+    "boolean": _normalize_boolean,
+    "uuid": _normalize_uuid,
+    "bpchar": _normalize_bpchar,
+    "citext": _normalize_citext,
+    "date": _normalize_date,
+    "timestamp with time zone": _normalize_timestamptz,
     "timestamp without time zone": _normalize_timestamp,
-    "text": lambda text, _: text, "character varying": lambda text, _: text, "name": lambda text, _: text,
-    }  # fmt: skip
+    "text": lambda text, _: text,
+    "character varying": lambda text, _: text,
+    "name": lambda text, _: text,
+}

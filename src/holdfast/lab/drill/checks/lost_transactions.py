@@ -265,9 +265,11 @@ class LossVerifier:
         unrestored = sum(copies[(*key, self._workload.expected_payload(*key))] != 1 for key in lost)
         unlisted = {id(t) for t in missing if t.key not in listed}
         committed = [
-            t for client in self._workload.ledger_clients for t in client.transactions
+            t
+            for client in self._workload.ledger_clients
+            for t in client.transactions
             if id(t) not in unlisted and (t.key in listed or t.outcome is not WriteOutcome.ERROR or t.prepared)
-        ]  # fmt: skip
+        ]
         for table, expected in compute_expected_tables(committed).items() if self._workload.ledger_clients else ():
             actual = await self._read_table(connection, table)
             untouched = {key for key, row in actual.items() if table == PROGRESS_TABLE and row["sequence"] == "0"}

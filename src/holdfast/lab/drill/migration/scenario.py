@@ -218,9 +218,16 @@ class _Scenario:
         """Yield a running `holdfast migrate`, whose output is reported."""
         self._report(f"holdfast migrate {arguments[0]}")
         process = await asyncio.create_subprocess_exec(
-            *HOLDFAST, "migrate", *arguments, "--dbname", APP_DATABASE,
-            "--dir", self._cluster.layout.root, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
-        )  # fmt: skip
+            *HOLDFAST,
+            "migrate",
+            *arguments,
+            "--dbname",
+            APP_DATABASE,
+            "--dir",
+            self._cluster.layout.root,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
 
         async def relay(stream: asyncio.StreamReader) -> None:
             async for line in stream:

@@ -94,9 +94,17 @@ async def run_load(context: SoakContext) -> AsyncIterator[SoakLoad]:
     dsns = cluster.write_dsns
     seed = context.result.seed
     workload = Workload(
-        dsns, cluster.read_dsn, run_id="soak", writers=6, readers=1, idle=0, primary_readers=1, long_writers=1,
-        seed=seed, rate_per_s=_RATE_PER_S,
-    )  # fmt: skip
+        dsns,
+        cluster.read_dsn,
+        run_id="soak",
+        writers=6,
+        readers=1,
+        idle=0,
+        primary_readers=1,
+        long_writers=1,
+        seed=seed,
+        rate_per_s=_RATE_PER_S,
+    )
     pairs = ReadYourWritesChecker(dsns, clients=len(dsns), schema=workload.schema, think_ms=400, seed=seed)
     transfers = Transfers()
     async with contextlib.AsyncExitStack() as stack:

@@ -44,9 +44,13 @@ The planner would scan a table of moderate size once for each batch of locations
 """
 
 _STANDBY_SETTINGS = {
-    "log_min_messages": "fatal", "hot_standby": "on", "max_standby_archive_delay": "-1", "shared_buffers": "32MB",
-    "max_standby_streaming_delay": "-1", "wal_retrieve_retry_interval": "5",
-}  # fmt: skip
+    "log_min_messages": "fatal",
+    "hot_standby": "on",
+    "max_standby_archive_delay": "-1",
+    "shared_buffers": "32MB",
+    "max_standby_streaming_delay": "-1",
+    "wal_retrieve_retry_interval": "5",
+}
 
 
 class IsolatedCopy:
@@ -60,9 +64,14 @@ class IsolatedCopy:
         self._data_dir = self._work_dir / "data"
         self._socket_dir = instance.layout.socket_dir / "salvage"
         self._server = IsolatedServer(
-            "salvage", instance.installation, instance.user, self._data_dir, self._work_dir, self._socket_dir,
+            "salvage",
+            instance.installation,
+            instance.user,
+            self._data_dir,
+            self._work_dir,
+            self._socket_dir,
             instance.settings.port,
-        )  # fmt: skip
+        )
         self._copied_lsn = Lsn(0)
         self._replayed_lsn = Lsn(0)
         self._opened_segment = ""

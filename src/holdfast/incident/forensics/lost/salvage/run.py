@@ -43,9 +43,15 @@ class SalvageJob:
     """Extraction of the rows whose locations are in ``spool`` into the report's evidence directory."""
 
     def __init__(
-        self, instance: Instance, report: LostTransactionReport, wal: DivergentWalParser, spool: Spool,
-        control: ControlFile, encryptor: Encryptor | None, progress: ProgressCallback,
-    ) -> None:  # fmt: skip
+        self,
+        instance: Instance,
+        report: LostTransactionReport,
+        wal: DivergentWalParser,
+        spool: Spool,
+        control: ControlFile,
+        encryptor: Encryptor | None,
+        progress: ProgressCallback,
+    ) -> None:
         self._instance = instance
         self._report = report
         self._wal = wal
