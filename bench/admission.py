@@ -43,7 +43,7 @@ from rich.progress import track
 from rich.table import Table
 
 from holdfast.api.requests import send_request
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 BASELINE = "off"
 DEFAULT: dict[str, Any] = {"admission": None, "max_concurrent_statements": None, "classes": {"normal": None}}

@@ -37,15 +37,15 @@ from tls_failover import FailoverSample, compute_ratio, measure_failover, wait_u
 from holdfast.backup.engines.programs import find_program
 from holdfast.backup.recovery import change_owner
 from holdfast.backup.types import BackupRecord
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.configs import build_node_settings
-from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.incident.phases import PHASES
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import read_secret
 from holdfast.system.logging_setup import configure_quiet_logs
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.configs import build_node_settings
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 ROWS_PER_GIB = 2_000_000
 # A quarter of each row is random text, so that it compresses about as well as ordinary tables.

@@ -34,10 +34,10 @@ from rich.table import Table
 from holdfast.api.requests import send_request
 from holdfast.core.model.capture import CaptureFileKind, CaptureManifest, CaptureState
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import find_postmaster
-from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.incident.forensics.capture.repository import read_captures
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import find_postmaster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 MAX_ADDED_STALL_MS = 50
 MAX_MEMORY_BYTES = 150_000_000

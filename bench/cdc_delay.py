@@ -30,8 +30,8 @@ from rich.console import Console
 from rich.table import Table
 
 from holdfast.cluster.cdc.operations import read_slots
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 TARGET_P99_MS = 10.0
 DELIVERY_TIMEOUT_S = 15.0

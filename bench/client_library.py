@@ -32,7 +32,7 @@ from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "client/src"))
 from holdfast_client import AsyncDatabase, Database

@@ -29,9 +29,9 @@ from suite_base import ClientSuite, SuitePaths, SuiteTarget
 from suite_results import SuiteComparison, SuiteResults, compare, load_known_differences
 from suites import SUITES
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import LOOPBACK
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import LOOPBACK
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 ROLE = "suite"
 PARAMETERS = {"max_connections": "300", "max_prepared_transactions": "20"}

@@ -35,9 +35,9 @@ from rich.table import Table
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.core.model.cluster_state import EpochPhase
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.startup import temporary_cluster
-from holdfast.lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
+from holdfast_lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 SCALE = 10
 SCRIPTS = {

@@ -34,8 +34,8 @@ from rich.console import Console
 from rich.table import Table
 
 from holdfast.cluster.ops.switchover import switch_over
-from holdfast.lab.drill.faults.dcs import MoveDcsLeader
-from holdfast.lab.drill.faults.machines import (
+from holdfast_lab.drill.faults.dcs import MoveDcsLeader
+from holdfast_lab.drill.faults.machines import (
     CrashPostgres,
     FreezeHost,
     KillHost,
@@ -44,15 +44,15 @@ from holdfast.lab.drill.faults.machines import (
     ResumeProcesses,
     WaitForAllWriters,
 )
-from holdfast.lab.drill.faults.network import PartitionHost, RestoreNetwork
-from holdfast.lab.drill.faults.operator_actions import RunSwitchover
-from holdfast.lab.drill.hosts import namespaces
-from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast.lab.drill.observer import NullObserver
-from holdfast.lab.drill.options import DrillOptions
-from holdfast.lab.drill.results.result import DrillResult
-from holdfast.lab.drill.runner import run_drill
-from holdfast.lab.drill.scenario import (
+from holdfast_lab.drill.faults.network import PartitionHost, RestoreNetwork
+from holdfast_lab.drill.faults.operator_actions import RunSwitchover
+from holdfast_lab.drill.hosts import namespaces
+from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast_lab.drill.observer import NullObserver
+from holdfast_lab.drill.options import DrillOptions
+from holdfast_lab.drill.results.result import DrillResult
+from holdfast_lab.drill.runner import run_drill
+from holdfast_lab.drill.scenario import (
     Drill,
     DrillAction,
     DrillContext,

@@ -27,9 +27,9 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.deploy.sandbox.servers import find_etcd
-from holdfast.lab.drill.hosts import namespaces
-from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast_lab.drill.hosts import namespaces
+from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast_lab.sandbox.servers import find_etcd
 
 TARGET_RATIO = 0.3
 COMPONENTS = ("agents", "PostgreSQL", "etcd", "proxies")

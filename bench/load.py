@@ -15,7 +15,7 @@ from pgbench import Pgbench
 from poolers import Pooler, PoolerEnvironment
 from results import BenchCase, BenchSample, parse_pgbench_log, percentile
 
-from holdfast.deploy.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
+from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK
 
 SCRIPTS = {"select-only": ("-S",), "tpcb": (), "insert": ("-f", str(Path(__file__).resolve().with_name("insert.sql")))}
 """The pgbench options that select each script."""

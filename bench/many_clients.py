@@ -33,9 +33,9 @@ from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
 from holdfast.dcs.interface import KeyPut
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 FAILOVER = "failover"
 SWITCHOVER = "switchover"

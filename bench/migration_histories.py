@@ -34,7 +34,7 @@ from holdfast.change.migrate.operations import MigrationTarget, open_migration
 from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.change.migrate.types import MigrationLimits, MigrationRefusedError
 from holdfast.core.model.errors import HoldfastError
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.migrate.differential import dump

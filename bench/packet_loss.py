@@ -31,12 +31,12 @@ from pathlib import Path
 import psutil
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.lab.drill.hosts import namespaces
-from holdfast.lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
-from holdfast.lab.drill.observer import NullObserver
-from holdfast.lab.drill.options import DrillOptions
-from holdfast.lab.drill.runner import run_drill
-from holdfast.lab.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, WorkloadSpec
+from holdfast_lab.drill.hosts import namespaces
+from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
+from holdfast_lab.drill.observer import NullObserver
+from holdfast_lab.drill.options import DrillOptions
+from holdfast_lab.drill.runner import run_drill
+from holdfast_lab.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, WorkloadSpec
 
 SCALE = 20
 LOCAL_CLIENTS_PER_CORE = 4

@@ -6,7 +6,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 
 
 class Pgbench:

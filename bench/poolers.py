@@ -19,11 +19,11 @@ from peers import PeerProgram
 from results import COMPILED, HAPROXY, PGBOUNCER, RELAY, RELAY_URING
 
 from holdfast.core.config.toml_writer import to_toml
-from holdfast.deploy.sandbox import prerequisites
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.configs import build_proxy_settings
-from holdfast.deploy.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
-from holdfast.deploy.sandbox.ports import iter_free_ports
+from holdfast_lab.sandbox import prerequisites
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.configs import build_proxy_settings
+from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER, LOOPBACK, PROXY_NAME
+from holdfast_lab.sandbox.ports import iter_free_ports
 
 SOURCES = Path(__file__).resolve().parents[1] / "src"
 COMPILE = Path(__file__).resolve().parents[1] / "tools" / "compile.py"

@@ -33,12 +33,12 @@ from results import INTERPRETED
 from suite_base import run
 from suite_results import CaseOutcome, CaseResult, SuiteResults, compare, load_known_differences, parse_pg_regress
 
-from holdfast.deploy.sandbox import prerequisites
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.configs import build_proxy_settings
-from holdfast.deploy.sandbox.layout import LOOPBACK
-from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.postgres.installation import find_default_installation
+from holdfast_lab.sandbox import prerequisites
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.configs import build_proxy_settings
+from holdfast_lab.sandbox.layout import LOOPBACK
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 DIRECT = "direct"
 PARAMETERS = {"max_prepared_transactions": "10"}

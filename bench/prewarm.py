@@ -24,8 +24,8 @@ from rich.console import Console
 
 from holdfast.api.requests import send_request
 from holdfast.cluster.ops.switchover import switch_over
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 HEALTHY_TIMEOUT_S = 300.0
 READ_QUERY = "SELECT sum(length(filler)) FROM used"

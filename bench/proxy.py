@@ -52,7 +52,7 @@ from results import (
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 MODES = ("simple", "extended", "prepared")
 DEFAULT_POOLERS = (PGBOUNCER, COMPILED)

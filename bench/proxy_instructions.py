@@ -27,7 +27,7 @@ from pgbench import Pgbench
 from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources, wait_for_primary
 from results import COMPILED, PREVIOUS
 
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 CASES = {
     "session": (("select-only", "simple", 1), ("tpcb", "simple", 7), ("insert", "simple", 1)),

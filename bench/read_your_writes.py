@@ -25,9 +25,9 @@ import psycopg
 from rich.console import Console
 
 from holdfast.api.proxy_status import read_proxy_status
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.startup import temporary_cluster
-from holdfast.lab.drill.load.read_your_writes import ReadYourWritesChecker
+from holdfast_lab.drill.load.read_your_writes import ReadYourWritesChecker
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 APPLY_DELAY = "30ms"
 MAX_PAUSE_S = 2.0

@@ -31,14 +31,14 @@ from rich.console import Console
 
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import find_postmaster, open_process_group
-from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.incident.forensics.consistency.operations import Throttle, compare_standbys
-from holdfast.lab.drill.checks.history_checker import HistoryCheckResult
-from holdfast.lab.drill.evaluator import check_workload
-from holdfast.lab.drill.load.workload import Workload
 from holdfast.system.files import remove_durably
+from holdfast_lab.drill.checks.history_checker import HistoryCheckResult
+from holdfast_lab.drill.evaluator import check_workload
+from holdfast_lab.drill.load.workload import Workload
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import find_postmaster, open_process_group
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 CORRUPTED_FILE = "pg_ident.conf"
 """File that is replaced by a directory, which makes pg_rewind fail. The server does not need it here."""

@@ -26,7 +26,7 @@ from raw_clients import ScramLogin
 
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import FrameDecoder
-from holdfast.deploy.sandbox.layout import APP_DATABASE, APP_USER
+from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER
 
 BATCH_SIZES = (1, 1, 1, 20, 100, 200)
 """Numbers of statements sent before reading a response; one is chosen at random for each batch."""

@@ -30,16 +30,16 @@ from rejoin import DIVERGE_S, find_rejoin_method
 
 from holdfast.core.config.timeouts import FINDINGS_INTERVAL_S, DrillTimeouts
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.layout import APP_USER
-from holdfast.lab.drill.faults.machines import CrashPostgres, FreezeDatabase, FreezeScope
-from holdfast.lab.drill.hosts import namespaces
-from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast.lab.drill.hosts.probes import query_value, wait_until
-from holdfast.lab.drill.observer import NullObserver
-from holdfast.lab.drill.options import DrillOptions
-from holdfast.lab.drill.results.result import DrillResult
-from holdfast.lab.drill.runner import run_drill
-from holdfast.lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget
+from holdfast_lab.drill.faults.machines import CrashPostgres, FreezeDatabase, FreezeScope
+from holdfast_lab.drill.hosts import namespaces
+from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast_lab.drill.hosts.probes import query_value, wait_until
+from holdfast_lab.drill.observer import NullObserver
+from holdfast_lab.drill.options import DrillOptions
+from holdfast_lab.drill.results.result import DrillResult
+from holdfast_lab.drill.runner import run_drill
+from holdfast_lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget
+from holdfast_lab.sandbox.layout import APP_USER
 
 TARGET_RATIO = 1.5
 TIMEOUT_S = 600.0

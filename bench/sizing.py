@@ -35,10 +35,10 @@ from rich.console import Console
 from rich.table import Table
 from tls_failover import FailoverSample, measure_failover, wait_until_healthy
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import ETCD_NAME
-from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.incident.phases import PHASES
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import ETCD_NAME
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 POOL_MODES = ("session", "transaction")
 POOL_SIZE = 20

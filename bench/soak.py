@@ -34,14 +34,14 @@ from typing import Any
 
 from holdfast.core.config.settings import PoolMode
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
-from holdfast.lab.drill.catalogue import CATALOGUE
-from holdfast.lab.drill.checks.history_checker import HistoryCheckResult
-from holdfast.lab.drill.evaluator import check_workload
-from holdfast.lab.drill.hosts import namespaces
-from holdfast.lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
-from holdfast.lab.drill.load.workload import Workload
-from holdfast.lab.drill.overload.drills import OVERLOAD_DRILLS
-from holdfast.lab.drill.scenario import Drill, DrillContext
+from holdfast_lab.drill.catalogue import CATALOGUE
+from holdfast_lab.drill.checks.history_checker import HistoryCheckResult
+from holdfast_lab.drill.evaluator import check_workload
+from holdfast_lab.drill.hosts import namespaces
+from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
+from holdfast_lab.drill.load.workload import Workload
+from holdfast_lab.drill.overload.drills import OVERLOAD_DRILLS
+from holdfast_lab.drill.scenario import Drill, DrillContext
 
 RESPONSE_CHECK = Path(__file__).with_name("response_check.py")
 EXCLUDED_DRILLS = frozenset(

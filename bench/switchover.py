@@ -41,11 +41,11 @@ from rich.table import Table
 from holdfast.api.requests import send_request
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import APP_USER, ClusterLayout
-from holdfast.deploy.sandbox.startup import bring_up
 from holdfast.postgres.session import connect
 from holdfast.system.logging_setup import configure_quiet_logs
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import APP_USER, ClusterLayout
+from holdfast_lab.sandbox.startup import bring_up
 
 PHASE_END_EVENTS = {
     "switchover": {
@@ -236,7 +236,7 @@ async def measure_baseline(options: argparse.Namespace, directory: Path, output:
     """Run this script with the packages of the other checkout, which its agents and proxy inherit."""
     names = ("rounds", "faults", "clients", "warmup_s", "scale", "shared_buffers")
     arguments = [f"--{name.replace('_', '-')}={getattr(options, name)}" for name in names]
-    sources = os.pathsep.join(str(options.baseline.resolve() / path) for path in ("src", "client/src"))
+    sources = os.pathsep.join(str(options.baseline.resolve() / path) for path in ("src", "lab/src", "client/src"))
     console.print(f"baseline: {options.baseline}")
     process = await asyncio.create_subprocess_exec(
         sys.executable,

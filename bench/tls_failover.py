@@ -27,11 +27,11 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.incident.phases import PHASES, compute_phase_durations
-from holdfast.lab.drill.hosts.probes import wait_until
-from holdfast.lab.drill.load.workload import Workload
+from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.load.workload import Workload
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 MAX_RATIO = 1.15
 WARM_UP_S = 1.0

@@ -21,7 +21,7 @@ from poolers import PoolerEnvironment, PoolerLauncher, copy_sources
 from results import COMPILED
 from rich.console import Console
 
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 VARIANTS: dict[str, dict[str, Any]] = {BASELINE: {"transaction_replay": None}, "on": {"transaction_replay": "app"}}
 

@@ -26,7 +26,7 @@ from poolers import Pooler, PoolerEnvironment, PoolerLauncher, copy_sources, wai
 from results import COMPILED, BenchCase, BenchSample
 from sizing import POOL_MODES, POOL_SIZE, format_range, parse_count, report_progress
 
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 
 
 def limit_workers(controller: CpuController, proxy: Pooler, count: int, cores: float) -> AbstractContextManager[None]:

@@ -6,10 +6,10 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from holdfast.lab.drill.catalogue import CATALOGUE
-from holdfast.lab.drill.region.scenarios import REGION_DRILLS
-from holdfast.lab.drill.scenario import Drill
-from holdfast.lab.drill.standalone import StandaloneDrill
+from holdfast_lab.drill.catalogue import CATALOGUE
+from holdfast_lab.drill.region.scenarios import REGION_DRILLS
+from holdfast_lab.drill.scenario import Drill
+from holdfast_lab.drill.standalone import StandaloneDrill
 from shop_drills.catalogue import load_drills
 from shop_drills.trial import ShopDrill
 

@@ -28,7 +28,7 @@ from holdfast.core.model.compatibility import parse_release
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.deploy.provision.types import Inventory
-from holdfast.deploy.sandbox.layout import ClusterFile
+from holdfast_lab.sandbox.layout import ClusterFile
 
 ROOT = Path(__file__).resolve().parents[1]
 SNAPSHOT = ROOT / "tests/lint/released_formats.json"

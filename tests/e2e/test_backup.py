@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from holdfast.core.model.lsn import Lsn
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.lab.drill.hosts.probes import fetch
+from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 
 

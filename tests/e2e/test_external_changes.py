@@ -13,11 +13,11 @@ import pytest
 from holdfast.api.requests import send_request
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import _is_alive
 from holdfast.postgres.programs import run_program
 from holdfast.system.account import resolve_os_user
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.e2e.test_health import execute, wait_for_findings
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,

@@ -16,8 +16,8 @@ from holdfast.cluster.ops.status import ClusterStatus, read_status
 from holdfast.cluster.ops.switchover import dry_run_switchover
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.etcd_gateway import build_tls_context
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import children_named, connect, current_leader
 from tests.support.e2e.health import frozen, postmaster, walreceiver
 from tests.support.installations import oldest_and_newest, readable

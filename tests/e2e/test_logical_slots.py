@@ -15,7 +15,7 @@ from holdfast.cluster.cdc.operations import read_slots
 from holdfast.cluster.cdc.types import SlotsReport
 from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, other_node, wait_until_healthy
 from tests.support.e2e.health import wait_for_new_leader

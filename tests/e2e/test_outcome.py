@@ -13,9 +13,9 @@ import pytest
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.outcome import TransactionOutcome
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import kill_postgres
 from holdfast.incident.outcome.operations import find_outcome
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import kill_postgres
 from tests.e2e.shared.test_lost import wait_for_rows, walsender
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy

@@ -19,9 +19,9 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.sql.fingerprint import fingerprint
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import remove_cluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import remove_cluster
+from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.health import wait_for_health_state
 from tests.support.ports import next_window

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.e2e.shared.test_lost import walsender
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import ClusterLayout, remove_cluster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import ClusterLayout, remove_cluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, run_cluster
 from tests.support.regions import read_commands

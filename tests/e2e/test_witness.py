@@ -13,10 +13,10 @@ import pytest
 from holdfast.api.requests import send_request
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.node_report import HealthState
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import remove_cluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import remove_cluster
+from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

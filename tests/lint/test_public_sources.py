@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.project_files import ROOT, project_files, relative
 
-LOCKS = ("requirements.lock", *(f"requirements-{kind}.lock" for kind in ("dev", "build", "extras", "shop")))
+LOCKS = ("requirements/run.lock", *(f"requirements/{kind}.lock" for kind in ("dev", "build", "extras", "shop")))
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
 # The groups keep this pattern from matching its own source.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")
@@ -74,8 +74,8 @@ def test_locks_agree_with_each_other() -> None:
     versions = {package["name"]: package["version"] for package in uv_lock()["package"]}
     for lock in LOCKS:
         assert {n: v for n, v in pinned(lock).items() if versions.get(n) != v} == {}, f"{lock}: run tools/lock"
-    assert pinned("requirements.lock").items() <= pinned("requirements-shop.lock").items()
-    assert pinned("requirements-shop.lock").items() <= pinned("requirements-dev.lock").items()
+    assert pinned("requirements/run.lock").items() <= pinned("requirements/shop.lock").items()
+    assert pinned("requirements/shop.lock").items() <= pinned("requirements/dev.lock").items()
 
 
 def test_every_dependency_is_locked() -> None:
@@ -83,9 +83,9 @@ def test_every_dependency_is_locked() -> None:
     groups = project["dependency-groups"]
     included = [groups[entry["include-group"]] if isinstance(entry, dict) else [entry] for entry in groups["dev"]]
     wanted = {
-        "requirements.lock": project["project"]["dependencies"],
-        "requirements-dev.lock": [requirement for requirements in included for requirement in requirements],
-        "requirements-shop.lock": groups["shop"],
+        "requirements/run.lock": project["project"]["dependencies"],
+        "requirements/dev.lock": [requirement for requirements in included for requirement in requirements],
+        "requirements/shop.lock": groups["shop"],
     }
     for lock, requirements in wanted.items():
         names = {re.split(r"[\[<>=!~; ]", requirement)[0] for requirement in requirements}

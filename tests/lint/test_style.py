@@ -38,7 +38,7 @@ def test_mypy_passes() -> None:
 
 
 def test_independent_assignments_have_their_own_statements() -> None:
-    paths = [path for path in python_files() if not relative(path).startswith("tests/")]
+    paths = [path for path in python_files() if not relative(path).startswith(("tests/", "lab/tests/"))]
     finding = [finding for path in paths for finding in packed_assignments(path)]
     assert not finding, "\n".join(finding)
 

@@ -9,18 +9,18 @@ import pytest
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.server_view import ServerStatus, Upstream
-from holdfast.lab.sim import postgres as model
-from holdfast.lab.sim import server as face
-from holdfast.lab.sim.invariants import InvariantViolation
-from holdfast.lab.sim.postgres import (
+from holdfast_lab.sim import postgres as model
+from holdfast_lab.sim import server as face
+from holdfast_lab.sim.invariants import InvariantViolation
+from holdfast_lab.sim.postgres import (
     RETRY_MS,
     PendingCommit,
     SimulatedPostgres,
     SimulatedWalReceiver,
     SimulatedWalSender,
 )
-from holdfast.lab.sim.server import SimulatedServer
-from holdfast.lab.sim.standby_names import NO_SYNC_STANDBYS, quorum_to_names
+from holdfast_lab.sim.server import SimulatedServer
+from holdfast_lab.sim.standby_names import NO_SYNC_STANDBYS, quorum_to_names
 from tests.support.postgres import contracts, replay_contracts
 from tests.support.postgres.contracts import CONTRACTS, Contract
 from tests.support.postgres.model_environment import ModelEnvironment

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from holdfast.lab.sim.dcs import run_sync
-from holdfast.lab.sim.timeouts import SIMULATED_TIMEOUTS
-from holdfast.lab.sim.wiring import ComponentFactory
-from holdfast.lab.sim.world import World
+from holdfast_lab.sim.dcs import run_sync
+from holdfast_lab.sim.timeouts import SIMULATED_TIMEOUTS
+from holdfast_lab.sim.wiring import ComponentFactory
+from holdfast_lab.sim.world import World
 
 
 def test_deferred_write_with_expired_lease_has_no_effect() -> None:

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.plan import FaultPlan
-from holdfast.lab.sim.run import run_simulation
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FaultPlan
+from holdfast_lab.sim.run import run_simulation
 
 FAILING_MS = 20_000
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.plan import FaultPlan
-from holdfast.lab.sim.run import run_simulation
-from holdfast.lab.sim.server import SimulatedServer
 from holdfast.system.clock import monotonic_ms
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FaultPlan
+from holdfast_lab.sim.run import run_simulation
+from holdfast_lab.sim.server import SimulatedServer
 
 
 @pytest.mark.parametrize(("node", "rebooted"), [("n2", ["n2"]), ("n1", ["n1", "n2", "n3"])])

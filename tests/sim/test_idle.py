@@ -9,11 +9,11 @@ import pytest
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.server_view import ServerView
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.plan import FaultPlan
-from holdfast.lab.sim.postgres import SimulatedPostgres
-from holdfast.lab.sim.run import run_simulation
 from holdfast.system.pacing import Pacer
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FaultPlan
+from holdfast_lab.sim.postgres import SimulatedPostgres
+from holdfast_lab.sim.run import run_simulation
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (1, 2))]
 

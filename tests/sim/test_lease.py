@@ -7,10 +7,10 @@ import random
 import pytest
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.plan import FaultPlan
-from holdfast.lab.sim.run import SimulationResult, run_simulation
-from holdfast.lab.sim.scenario import format_trace
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FaultPlan
+from holdfast_lab.sim.run import SimulationResult, run_simulation
+from holdfast_lab.sim.scenario import format_trace
 
 ONLY_LEADER_SAW_NEWER_STATE = (
     "at 4000 back-up-dcs",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from holdfast.lab.sim.loop import SimulatedLoop, SimulatedProcess
+from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
 
 
 def make_loop() -> SimulatedLoop:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.lab.sim.campaign import run_seeds
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.plan import FIRST_MEMBERSHIP_SEED, FaultPlan
-from holdfast.lab.sim.run import run_simulation
+from holdfast_lab.sim.campaign import run_seeds
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FIRST_MEMBERSHIP_SEED, FaultPlan
+from holdfast_lab.sim.run import run_simulation
 
 
 def run_script(*lines: str, spares: tuple[str, ...] = ()) -> list[str]:

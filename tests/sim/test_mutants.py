@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.lab.sim.campaign import create_factory
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.invariants import PROPERTIES
-from holdfast.lab.sim.mutants import MUTANT_DESCRIPTIONS
-from holdfast.lab.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED, FaultPlan, generate_plan
-from holdfast.lab.sim.run import run_simulation
+from holdfast_lab.sim.campaign import create_factory
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.invariants import PROPERTIES
+from holdfast_lab.sim.mutants import MUTANT_DESCRIPTIONS
+from holdfast_lab.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED, FaultPlan, generate_plan
+from holdfast_lab.sim.run import run_simulation
 
 SEED_BY_RULE = {
     "intersect": 7539,

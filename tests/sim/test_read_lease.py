@@ -13,10 +13,10 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import NO_QUORUM, LeaderConfiguration, Member, NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsEntry, KeyPut
-from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
-from holdfast.lab.sim.loop import SimulatedLoop, SimulatedProcess
 from holdfast.proxy.routing.read_lease import ReadLease
 from holdfast.proxy.routing.router import Routing
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
+from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
 from tests.support.ha.builders import N1, N2, make_state
 
 KEYS = DcsKeys("main")

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from holdfast.ha import election, state_table
-from holdfast.lab.sim.invariants import InvariantViolation
+from holdfast_lab.sim.invariants import InvariantViolation
 from tests.support.sim.regions import RegionSimulation
 
 CHUNK = 20

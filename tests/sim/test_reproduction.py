@@ -15,12 +15,12 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli import main
-from holdfast.lab.sim.campaign import create_factory
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.mutants import MUTANT_DESCRIPTIONS
-from holdfast.lab.sim.plan import generate_plan
-from holdfast.lab.sim.run import run_simulation
-from holdfast.lab.sim.shrink import shrink
+from holdfast_lab.sim.campaign import create_factory
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.mutants import MUTANT_DESCRIPTIONS
+from holdfast_lab.sim.plan import generate_plan
+from holdfast_lab.sim.run import run_simulation
+from holdfast_lab.sim.shrink import shrink
 
 
 def digest(seed: int, hash_seed: str) -> str:

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 
 from holdfast.ha import wal_verification
-from holdfast.lab.sim.clients import DirectClient
-from holdfast.lab.sim.faults import FAULT_KINDS, Fault
-from holdfast.lab.sim.plan import FIRST_ROLLBACK_SEED, FaultPlan, generate_plan
-from holdfast.lab.sim.run import SimulationResult, run_simulation
-from holdfast.lab.sim.standby_names import quorum_to_names
-from holdfast.lab.sim.world import World
+from holdfast_lab.sim.clients import DirectClient
+from holdfast_lab.sim.faults import FAULT_KINDS, Fault
+from holdfast_lab.sim.plan import FIRST_ROLLBACK_SEED, FaultPlan, generate_plan
+from holdfast_lab.sim.run import SimulationResult, run_simulation
+from holdfast_lab.sim.standby_names import quorum_to_names
+from holdfast_lab.sim.world import World
 from tests.support.project_files import ROOT
 
 POWER_LOSS = ("at 3000 crash-host n2 for 500", "at 3000 crash-host n3 for 500")

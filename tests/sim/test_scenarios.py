@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.lab.sim.scenario import SimulationScenario
+from holdfast_lab.sim.scenario import SimulationScenario
 
 FILES = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 

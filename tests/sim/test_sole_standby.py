@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.plan import FaultPlan
-from holdfast.lab.sim.run import run_simulation
-from holdfast.lab.sim.scenario import format_trace
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FaultPlan
+from holdfast_lab.sim.run import run_simulation
+from holdfast_lab.sim.scenario import format_trace
 
 
 def simulate(nodes: int, *script: str) -> list[str]:

@@ -10,10 +10,10 @@ import random
 import pytest
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.plan import FaultPlan
-from holdfast.lab.sim.run import SimulationResult, run_simulation
-from holdfast.lab.sim.scenario import format_trace
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FaultPlan
+from holdfast_lab.sim.run import SimulationResult, run_simulation
+from holdfast_lab.sim.scenario import format_trace
 
 SEEDS = range(3)
 WATCHED_MS = 2 * Timeouts().leader_lease_ms

@@ -10,11 +10,11 @@ import pytest
 
 from holdfast.core.model.cluster_state import Member
 from holdfast.ha.zones import ZoneRule
-from holdfast.lab.sim.faults import Fault
-from holdfast.lab.sim.invariants import WRITE_IN_ONE_ZONE
-from holdfast.lab.sim.plan import FaultPlan, generate_plan
-from holdfast.lab.sim.run import SimulationResult, run_simulation
-from holdfast.lab.sim.scenario import format_trace
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.invariants import WRITE_IN_ONE_ZONE
+from holdfast_lab.sim.plan import FaultPlan, generate_plan
+from holdfast_lab.sim.run import SimulationResult, run_simulation
+from holdfast_lab.sim.scenario import format_trace
 
 
 def simulate(zones: str, *script: str, seed: int = 1) -> SimulationResult:

@@ -13,7 +13,7 @@ import secrets
 import socket
 from collections.abc import Iterator
 
-from holdfast.deploy.sandbox.ports import PORTS_ENV_VAR, is_port_free
+from holdfast_lab.sandbox.ports import PORTS_ENV_VAR, is_port_free
 
 _FIRST, _SIZE, _COUNT = 26_000, 400, 15
 _WINDOW = 60

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-CODE_DIRS = ("src", "client/src", "examples/shop", "tests", "tools", "bench")
+CODE_DIRS = ("src", "lab/src", "client/src", "examples/shop", "tests", "lab/tests", "tools", "bench")
 
 
 def project_files() -> list[Path]:

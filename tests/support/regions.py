@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from holdfast.change.region.operations import add_region
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.companion import open_standby_region
-from holdfast.deploy.sandbox.startup import temporary_cluster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.companion import open_standby_region
+from holdfast_lab.sandbox.startup import temporary_cluster
 from tests.support.e2e.fixtures import wait_until_healthy
 from tests.support.ports import next_window
 from tests.support.project_files import ROOT

@@ -7,13 +7,13 @@ import time
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 MARKER = "holdfast-environment.json"  # written last, so an environment without it is incomplete
-FORMAT = "2"  # increment when the layout of an environment changes
+FORMAT = "3"  # increment when the layout of an environment changes
 RUN = "run"
 DEV = "dev"
 BUILD = "build"
 SHOP = "shop"
-LOCKS = {RUN: "requirements.lock", **{kind: f"requirements-{kind}.lock" for kind in (DEV, BUILD, SHOP)}}
-EXTRAS_LOCK = "requirements-extras.lock"
+LOCKS = {RUN: "requirements/run.lock", **{kind: f"requirements/{kind}.lock" for kind in (DEV, BUILD, SHOP)}}
+EXTRAS_LOCK = "requirements/extras.lock"
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """Server programs, and the variables that override their location."""

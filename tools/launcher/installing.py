@@ -36,6 +36,7 @@ from tools.launcher.environment import (
 MIN_PYTHON = (3, 11)
 PYTHON_VERSIONS = ("3.13", "3.12", "3.11", "3.14")  # in the order of preference, when the default python3 is too old
 USER_PYTHON_PATTERNS = (".pyenv/versions/{}*/bin/python3", ".local/share/uv/python/cpython-{}*/bin/python3")
+SOURCE_DIRS = ("src", "lab/src", "client/src", "examples/shop")
 GET_UV = "uv (https://docs.astral.sh/uv/)"
 HINTS = {  # by pattern in the installer's output
     r"no space left|quota exceeded": "free disk space, or set HOLDFAST_ENV_DIR to a directory on another disk",
@@ -262,7 +263,9 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
 def link_sources(env: str, site: str) -> None:
     """Make the clone's packages, its compiled modules and the downloaded programs available in an environment."""
     with open(os.path.join(site, "holdfast.pth"), "w", encoding="utf-8") as stream:
-        stream.writelines(os.path.join(ROOT, sources) + "\n" for sources in ("src", "client/src", "examples/shop"))
+        stream.writelines(
+            os.path.join(ROOT, sources) + "\n" for sources in ("src", "lab/src", "client/src", "examples/shop")
+        )
         stream.write("import _holdfast_build_cache; _holdfast_build_cache.install()\n")
     os.symlink(os.path.join(ROOT, "tools/launcher/build_cache.py"), os.path.join(site, "_holdfast_build_cache.py"))
     os.symlink(os.path.join(os.pardir, PROGRAMS_DIR), os.path.join(env, PROGRAMS_LINK))

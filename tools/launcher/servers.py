@@ -97,10 +97,10 @@ def provide_servers(env: str) -> None:
 
 
 def read_inventory(env: str, *names: str) -> "dict[str, dict[str, str]]":
-    """Return the ``path`` and ``lacks`` of these programs, as reported by `holdfast.deploy.sandbox.inventory`."""
+    """Return the ``path`` and ``lacks`` of these programs, as reported by `holdfast_lab.sandbox.inventory`."""
     bin_dirs = [os.environ[variable] for variable in BIN_DIR_VARIABLES if os.environ.get(variable)]
     output = capture_output(
-        [python_path(env), "-P", "-m", "holdfast.deploy.sandbox.inventory", ",".join(names), *bin_dirs]
+        [python_path(env), "-P", "-m", "holdfast_lab.sandbox.inventory", ",".join(names), *bin_dirs]
     )
     # If the inventory fails, fetch nothing; the command itself reports the error.
     return dict(json.loads(output)) if output else {name: {"path": "", "lacks": ""} for name in names}

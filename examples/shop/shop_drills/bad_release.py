@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.probes import wait_until
 from shop_drills.deployment import APPS
 from shop_drills.load import Replies, Reply
 from shop_drills.trial import ShopDrill, Trial

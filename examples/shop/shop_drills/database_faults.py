@@ -8,10 +8,10 @@ import signal
 from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
-from holdfast.deploy.sandbox.ports import iter_free_ports
-from holdfast.deploy.sandbox.processes import ProcessHandle
-from holdfast.lab.drill.errors import FaultInjectionError
-from holdfast.lab.drill.hosts.probes import expect_stopped
+from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.hosts.probes import expect_stopped
+from holdfast_lab.sandbox.ports import iter_free_ports
+from holdfast_lab.sandbox.processes import ProcessHandle
 from shop_drills.deployment import Deployment, wait_for
 from shop_drills.load import send
 

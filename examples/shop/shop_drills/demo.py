@@ -13,8 +13,8 @@ from typing import Final
 import psycopg
 
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast.deploy.sandbox.processes import find_descendants, find_postmaster
-from holdfast.lab.drill.overload.cpu_affinity import pin_process
+from holdfast_lab.drill.overload.cpu_affinity import pin_process
+from holdfast_lab.sandbox.processes import find_descendants, find_postmaster
 from shop.models import PRODUCTS
 from shop.reconciliation import reconcile
 from shop_drills.customers import buy

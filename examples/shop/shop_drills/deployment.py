@@ -27,16 +27,16 @@ import psycopg
 from holdfast.api.requests import send_request
 from holdfast.core.config.toml_writer import to_toml
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.configs import build_proxy_settings
-from holdfast.deploy.sandbox.inventory import find_application_server
-from holdfast.deploy.sandbox.layout import LOOPBACK
-from holdfast.deploy.sandbox.ports import is_port_free
-from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
-from holdfast.deploy.sandbox.startup import temporary_cluster
-from holdfast.deploy.sandbox.supervisor import wait_for_exit
-from holdfast.lab.drill.errors import FaultInjectionError
-from holdfast.lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
+from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.hosts.probes import expect_stopped, probe_connection, wait_until
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.configs import build_proxy_settings
+from holdfast_lab.sandbox.inventory import find_application_server
+from holdfast_lab.sandbox.layout import LOOPBACK
+from holdfast_lab.sandbox.ports import is_port_free
+from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants, find_postmaster
+from holdfast_lab.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.supervisor import wait_for_exit
 from shop_drills.spawner import Spawner, open_spawner
 
 PROXIES: Final = ("proxy1", "proxy2")

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 import uvloop
 
-from holdfast.deploy.sandbox.layout import LOOPBACK
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.sandbox.layout import LOOPBACK
 from shop_drills.database_faults import wait_for_rows
 from shop_drills.deployment import PROVIDERS
 from shop_drills.trial import ShopDrill, Trial

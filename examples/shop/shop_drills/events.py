@@ -14,7 +14,7 @@ from typing import Any
 
 import aiohttp
 
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.probes import wait_until
 from shop.stream_client import FIRST_WINDOW_S, follow, jittered_delay_s
 from shop_drills.deployment import APPS
 from shop_drills.load import Reply

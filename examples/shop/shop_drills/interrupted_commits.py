@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import psycopg
 
-from holdfast.lab.drill.errors import FaultInjectionError
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.hosts.probes import wait_until
 from shop_drills.database_faults import list_walsenders, start_server, suspended
 from shop_drills.load import Reply
 from shop_drills.order_writer import CLIENTS

@@ -11,7 +11,7 @@ from typing import Any, Final
 import psycopg
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.probes import wait_until
 from shop_drills.database_faults import list_walsenders, suspended, wait_for_rows
 from shop_drills.deployment import APPS, PROVIDERS
 from shop_drills.load import Reply

@@ -19,7 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from holdfast import __version__
 from holdfast.core.model.errors import HoldfastError
 from holdfast.incident.html.page import compile_template, read_resource, read_stylesheet, write_report_file
-from holdfast.lab.drill.standalone import StandaloneOptions
+from holdfast_lab.drill.standalone import StandaloneOptions
 from shop_drills.deployment import Deployment, deploy
 from shop_drills.results import COLUMNS, TRIALS, DrillResult, TrialResult
 from shop_drills.trial import ShopDrill, Trial
@@ -59,7 +59,7 @@ class SeriesResult:
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """Drills that run in turn on one cluster; a `holdfast.lab.drill.standalone.StandaloneDrill`."""
+    """Drills that run in turn on one cluster; a `holdfast_lab.drill.standalone.StandaloneDrill`."""
 
     name: str
     drills: tuple[ShopDrill, ...]

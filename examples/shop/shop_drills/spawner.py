@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from holdfast.lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.errors import FaultInjectionError
 
 _LIBRARIES = """
     aiohttp.web cashews itsdangerous procrastinate psycopg psycopg_pool purgatory pydantic redis.asyncio

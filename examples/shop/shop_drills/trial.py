@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from holdfast.lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.errors import FaultInjectionError
 from shop.models import INITIAL_STOCK, PRODUCTS
 from shop_drills.deployment import APPS, PROVIDERS, Deployment
 from shop_drills.load import Replies, Reply, generate, percentile, send

@@ -98,8 +98,8 @@ def read_node_settings() -> NodeSettings | None:
 
     source, path = _select_source()
     if source == "--dir":
-        from holdfast.deploy.sandbox.configs import build_node_settings
-        from holdfast.deploy.sandbox.layout import ClusterLayout
+        from holdfast_lab.sandbox.configs import build_node_settings
+        from holdfast_lab.sandbox.layout import ClusterLayout
 
         layout = ClusterLayout.from_directory(path)
         return build_node_settings(layout, file := layout.load(), file.nodes[0])
@@ -140,7 +140,7 @@ def _select_source() -> tuple[str, Path]:
 
 def _open_cluster(source: str, path: Path) -> ClusterClient:
     if source == "--dir":
-        from holdfast.deploy.sandbox.cluster import LocalCluster
+        from holdfast_lab.sandbox.cluster import LocalCluster
 
         return LocalCluster.open(path)
     from holdfast.api.client import ClusterClient

@@ -220,7 +220,7 @@ def vip(config: Path, check: bool) -> None:
 def supervise(directory: Path, tied: bool, remove: bool) -> None:
     """Supervise the processes of a local cluster."""
 
-    from holdfast.deploy.sandbox.supervisor import AlreadySupervisedError, Supervisor
+    from holdfast_lab.sandbox.supervisor import AlreadySupervisedError, Supervisor
 
     try:
         asyncio.run(Supervisor(directory / "run", tied=tied, remove=directory if remove else None).run())

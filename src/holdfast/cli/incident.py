@@ -25,8 +25,8 @@ from holdfast.cli.output import (
     print_json,
 )
 from holdfast.cli.playbook import render_steps
-from holdfast.cli.rules import print_timeline
 from holdfast.core.model.formatting import format_duration
+from holdfast_lab.cli.rules import print_timeline
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient

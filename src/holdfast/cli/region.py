@@ -58,8 +58,8 @@ async def _add(
     from holdfast.api.client import ClusterClient
     from holdfast.change.region.operations import add_region
     from holdfast.core.config.settings import parse_client_settings
-    from holdfast.deploy.sandbox.cluster import LocalCluster
-    from holdfast.deploy.sandbox.companion import open_standby_region
+    from holdfast_lab.sandbox.cluster import LocalCluster
+    from holdfast_lab.sandbox.companion import open_standby_region
 
     if standby is not None and name is None:
         client = ClusterClient(parse_client_settings(read_config(standby, "--standby"), standby))

@@ -211,7 +211,7 @@ def _find_installation(bin_dir: Path | None, scratch_dir: Path, major: int | Non
 
 
 def _check_directory(directory: Path) -> None:
-    from holdfast.deploy.sandbox.layout import ClusterLayout
+    from holdfast_lab.sandbox.layout import ClusterLayout
 
     layout = ClusterLayout.from_directory(directory)
     if layout.root.is_dir() and not layout.restore_marker.exists() and any(layout.root.iterdir()):
@@ -222,9 +222,9 @@ def _check_directory(directory: Path) -> None:
 async def _create_local_cluster(options: _Options, repository: Repository) -> AsyncIterator[NodeSettings]:
     """Yield the first node of a new local cluster, or of an unfinished one. A failure removes the cluster."""
     from holdfast.deploy.adoption.restore import RestoreInProgressError
-    from holdfast.deploy.sandbox.cluster import LocalCluster
-    from holdfast.deploy.sandbox.configs import build_node_settings
-    from holdfast.deploy.sandbox.layout import ClusterLayout, remove_cluster
+    from holdfast_lab.sandbox.cluster import LocalCluster
+    from holdfast_lab.sandbox.configs import build_node_settings
+    from holdfast_lab.sandbox.layout import ClusterLayout, remove_cluster
 
     assert options.directory is not None
     layout = ClusterLayout.from_directory(options.directory)
@@ -254,8 +254,8 @@ def read_backup_settings(
     from pydantic import ValidationError, create_model
 
     from holdfast.core.config.settings import BackupSettings, RepositorySettings, parse_settings
-    from holdfast.deploy.sandbox.configs import build_node_settings
-    from holdfast.deploy.sandbox.layout import ClusterLayout
+    from holdfast_lab.sandbox.configs import build_node_settings
+    from holdfast_lab.sandbox.layout import ClusterLayout
 
     def read_section(path: Path, environment: Mapping[str, str] | None = None) -> BackupSettings:
         model = create_model("File", backup=(BackupSettings, BackupSettings()))  # ignores the other sections

@@ -88,7 +88,7 @@ def start(
     """Build the target from a copy of the source, and replicate all changes. The clients stay on the source."""
     from holdfast.change.upgrade import operations
     from holdfast.change.upgrade.context import Upgrade
-    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast_lab.sandbox.cluster import LocalCluster
 
     progress = StepPrinter(quiet=as_json)
 
@@ -124,10 +124,10 @@ async def _open_destination(
 ) -> AsyncIterator[tuple[Path, ClusterClient]]:
     """Yield the target of ``start``. A local one is created if necessary, and removed unless it is detached."""
     from holdfast.change.upgrade.operations import read_plan
-    from holdfast.deploy.sandbox.cluster import LocalCluster
-    from holdfast.deploy.sandbox.companion import ensure_running, remove_companion
-    from holdfast.deploy.sandbox.upgrade import create_target
     from holdfast.postgres.installation import find_installation
+    from holdfast_lab.sandbox.cluster import LocalCluster
+    from holdfast_lab.sandbox.companion import ensure_running, remove_companion
+    from holdfast_lab.sandbox.upgrade import create_target
 
     if not procedure.is_new or (target is not None and bin_dir is None):
         location = (target or Path(read_plan(procedure.record).target_config)).absolute()
@@ -158,7 +158,7 @@ def _open_target(location: Path, name: str | None) -> ClusterClient:
     """Return a client for the target, whose stored path may belong to another cluster on this host."""
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import parse_client_settings
-    from holdfast.deploy.sandbox.cluster import LocalCluster
+    from holdfast_lab.sandbox.cluster import LocalCluster
 
     if location.is_dir():
         return LocalCluster.open(location)
@@ -177,8 +177,8 @@ def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | No
     from holdfast.change.upgrade.operations import TargetHost
     from holdfast.core.config.settings import NodeSettings, parse_voter_settings
     from holdfast.deploy.adoption.restore import register_first_node, require_agent_user
-    from holdfast.deploy.sandbox.cluster import LocalCluster
     from holdfast.postgres.installation import find_installation
+    from holdfast_lab.sandbox.cluster import LocalCluster
 
     if isinstance(target, LocalCluster):
         location = target.layout.node_config(target.nodes[0])
@@ -375,8 +375,8 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
 def finish(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
     """End the replication after the cutover, and allow schema changes. A rollback is then no longer possible."""
     from holdfast.change.upgrade.operations import finish_upgrade
-    from holdfast.deploy.sandbox.cluster import LocalCluster
-    from holdfast.deploy.sandbox.upgrade import retire
+    from holdfast_lab.sandbox.cluster import LocalCluster
+    from holdfast_lab.sandbox.upgrade import retire
 
     async def work(procedure: Procedure, context: Upgrade) -> tuple[list[ProcedureStep], list[str], str]:
         source = context.source
@@ -412,8 +412,8 @@ def abort(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bo
     from holdfast.change.upgrade import operations
     from holdfast.change.upgrade.context import Upgrade
     from holdfast.core.config.settings import ClusterSettings
-    from holdfast.deploy.sandbox.cluster import LocalCluster
-    from holdfast.deploy.sandbox.companion import remove_companion
+    from holdfast_lab.sandbox.cluster import LocalCluster
+    from holdfast_lab.sandbox.companion import remove_companion
 
     progress = StepPrinter(quiet=as_json)
 

@@ -36,9 +36,9 @@ from holdfast.core.model.lost_transactions import (
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.sql.fingerprint import fingerprint
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import OPERATOR_NAME
-from holdfast.deploy.sandbox.processes import ProcessHandle, find_postmaster
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import OPERATOR_NAME
+from holdfast_lab.sandbox.processes import ProcessHandle, find_postmaster
 from tests.support.cli.runner import DEADLINE_S, assert_refused, holdfast
 from tests.support.ports import free_port
 from tests.support.sandbox.fixtures import processes_below

@@ -17,9 +17,9 @@ import pytest
 
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import NodeReport
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, run_cluster, wait_until_healthy
 from tests.support.e2e.scenarios import restore_default_policy, wait_for_report
 

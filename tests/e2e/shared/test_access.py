@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from holdfast.dcs.etcd_gateway import build_tls_context
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.configs import build_topology
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.configs import build_topology
 from tests.support.e2e.fixtures import connect, current_leader
 
 

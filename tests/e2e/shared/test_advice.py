@@ -11,11 +11,11 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.api.requests import send_request
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.health.tuning.advisor.advice import advise
 from holdfast.health.tuning.advisor.facts import Check
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import StatementOrder
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, wait_for_events
 

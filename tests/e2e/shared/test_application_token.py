@@ -16,10 +16,10 @@ from holdfast.api.requests import send_request
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.outcome import AppTokenQuery, OutcomeResult, TransactionOutcome
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import kill_postgres
 from holdfast.incident.forensics.lost.operations import read_lost_reports
 from holdfast.incident.outcome.operations import find_outcome_by_token
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import kill_postgres
 from tests.e2e.shared.test_lost import walsender
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy

@@ -20,7 +20,7 @@ from holdfast.cluster.apply import operations
 from holdfast.cluster.apply.types import Declaration
 from holdfast.cluster.ops.cluster_config import change_config, read_config
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.apply import apply, try_apply, write_config
 from tests.support.e2e.fixtures import connect, current_leader, other_node, wait_for_events

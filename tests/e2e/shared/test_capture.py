@@ -10,10 +10,10 @@ import pytest
 
 from holdfast.api.requests import send_request
 from holdfast.core.model.capture import CaptureFileKind, CaptureState, CaptureTrigger
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.incident.analysis import build_incidents
 from holdfast.incident.forensics.capture.operations import read_captures
 from holdfast.incident.forensics.capture.repository import FILES_DIR, verify_capture
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     children_named,

@@ -15,7 +15,7 @@ from psycopg.conninfo import make_conninfo
 from holdfast.api.requests import send_request
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import connect, current_leader, other_node, wait_for_events
 from tests.support.installations import oldest_and_newest, version_id

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast_client import OutcomeApi, Unavailable, UsageError
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.client.fixtures import execute, open_app
 from tests.support.e2e.scenarios import NEWEST, policy_cluster
 from tests.support.installations import version_id

@@ -10,8 +10,8 @@ import pytest
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.core.model.cluster_state import EpochPhase
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
+from holdfast_lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, policy_cluster, wait_for_state
 from tests.support.installations import version_id

@@ -20,10 +20,10 @@ from holdfast.api.requests import send_request
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.quoting import format_name
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user
 from holdfast.incident.forensics.consistency.operations import ComparisonProgress, Throttle, compare_standbys
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.prerequisites import find_server_user
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, other_node, wait_until_healthy
 from tests.support.e2e.scenarios import wait_for_report

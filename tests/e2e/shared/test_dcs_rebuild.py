@@ -14,10 +14,10 @@ import psycopg
 import pytest
 
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, PolicyCopy
 from holdfast.ha.observation import ClusterStateProblem
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.e2e.shared.test_failover import wait_until_epoch_serves
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (

@@ -10,9 +10,9 @@ import psycopg
 import pytest
 
 from holdfast.core.model.findings import Finding
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.health.checks.operations import collect_findings
 from holdfast.health.response.operations import diagnose
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, wait_until_healthy
 from tests.support.installations import oldest_and_newest, version_id

@@ -11,11 +11,11 @@ import pytest
 
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.lab.drill.observer import NullObserver
-from holdfast.lab.drill.options import DrillOptions
-from holdfast.lab.drill.primary_crash import run_primary_crash
-from holdfast.lab.drill.scenario import WorkloadSpec
+from holdfast_lab.drill.observer import NullObserver
+from holdfast_lab.drill.options import DrillOptions
+from holdfast_lab.drill.primary_crash import run_primary_crash
+from holdfast_lab.drill.scenario import WorkloadSpec
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

@@ -14,7 +14,7 @@ import psutil
 import pytest
 from aiohttp import web
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.e2e.shared.test_failover import wait_until_epoch_serves
 from tests.e2e.shared.test_switchover import wait_for_event
 from tests.support.e2e.fixtures import TIMEOUT_S, current_leader, read_cluster_state, wait_until_healthy

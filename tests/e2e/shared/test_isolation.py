@@ -17,10 +17,10 @@ from holdfast.cluster.ops.status import read_status
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import APP_USER
 from holdfast.incident.analysis import build_incidents
 from holdfast.incident.playbook import IsolationEvidence
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import APP_USER
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,

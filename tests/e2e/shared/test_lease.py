@@ -14,9 +14,9 @@ from holdfast.api.requests import send_request
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import find_postmaster
-from holdfast.deploy.sandbox.supervisor import wait_for_exit
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import find_postmaster
+from holdfast_lab.sandbox.supervisor import wait_for_exit
 from tests.e2e.shared.test_dcs_rebuild import rebuild_dcs, wait_until_alarmed
 from tests.support.e2e.fixtures import children_named, connect, other_node, read_cluster_state, wait_until_healthy
 from tests.support.e2e.processes import kill_process, reconfigured, status_at

@@ -9,7 +9,6 @@ import psutil
 import psycopg
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
 from holdfast.incident.forensics.lost.operations import (
     drop_duplicate_reports,
@@ -17,6 +16,7 @@ from holdfast.incident.forensics.lost.operations import (
     read_salvaged_rows,
     read_script,
 )
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.installations import version_id

@@ -11,8 +11,8 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.change.migrate.types import Method
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli import runner
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
 from tests.support.migrate.schemas import APPS, apply_django_migrations, dump_schema

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import connect, current_leader, wait_until_healthy
 from tests.support.migrate.frameworks import TABLES, finish, start_command, wait_for_output, write_project
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from aiohttp import ClientTimeout
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import run_json
 from tests.support.cli.runner import holdfast
 

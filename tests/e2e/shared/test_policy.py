@@ -17,9 +17,9 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.event import Event
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import WatchResync
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.incident.analysis import build_incidents
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

@@ -13,7 +13,7 @@ from holdfast.cluster.ops.status import read_status
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import CacheReport
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

@@ -13,7 +13,7 @@ import pytest
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.cluster.ops.switchover import switch_over
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect
 from tests.support.installations import oldest_and_newest, version_id

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state
 from tests.support.e2e.scenarios import frozen, process_of
 from tests.support.installations import oldest_and_newest, version_id

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state
 
 

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 import aiohttp
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast_client.http import MAX_BODY_BYTES
+from holdfast_lab.sandbox.cluster import LocalCluster
 from shop import schema
 from shop.reconciliation import reconcile
 from shop_drills.customers import buy

@@ -18,7 +18,7 @@ from holdfast.cluster.ops.switchover import (
 )
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader
 from tests.support.installations import oldest_and_newest, version_id
 

@@ -19,10 +19,6 @@ from holdfast.backup.verification import verify_backup
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.lsn import WalPosition
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import ClusterLayout, remove_cluster
-from holdfast.lab.drill.adoption.hosts import wait_for
-from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.postgres.config_files import ServerFiles
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE
 from holdfast.postgres.layout import WORK_DIR
@@ -30,6 +26,10 @@ from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.volumes import remove_entry
 from holdfast.system.account import resolve_os_user
 from holdfast.system.files import write_durably
+from holdfast_lab.drill.adoption.hosts import wait_for
+from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import ClusterLayout, remove_cluster
 from tests.support.backup.commands import run_json
 from tests.support.backup.plain import Shell, list_files
 from tests.support.backup.source import Source, ignore, start_restore

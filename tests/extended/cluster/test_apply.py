@@ -15,9 +15,9 @@ from holdfast.cluster.apply.operations import apply_declaration
 from holdfast.cluster.apply.types import Declaration
 from holdfast.cluster.ops.cluster_config import read_config
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused
 from tests.support.e2e.apply import apply, try_apply
 from tests.support.e2e.fixtures import (

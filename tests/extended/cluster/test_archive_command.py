@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, wait_for_events, wait_until_healthy
 from tests.support.e2e.scenarios import force_failover, wait_for_report
 from tests.support.installations import oldest_and_newest, readable

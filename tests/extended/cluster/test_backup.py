@@ -13,9 +13,9 @@ from holdfast.api.requests import send_request
 from holdfast.backup.operations import create_backup, list_jobs
 from holdfast.backup.types import BackupKind
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json, suspend_engine, wait_for_summary
 from tests.support.cli.runner import assert_refused
 from tests.support.e2e.fixtures import connect, current_leader, run_cluster, wait_for_events, wait_until_healthy

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import run_json, suspend_engine, wait_for_summary
 from tests.support.e2e.fixtures import current_leader, run_cluster, wait_for_events
 

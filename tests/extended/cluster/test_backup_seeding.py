@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from holdfast.api.requests import send_request
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import run_json
 from tests.support.e2e.fixtures import connect, current_leader, other_node, wait_for_events, wait_until_healthy
 

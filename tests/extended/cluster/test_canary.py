@@ -20,9 +20,9 @@ from holdfast.cluster.ops.cluster_config import read_config
 from holdfast.cluster.ops.status import read_status
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, wait_until_healthy
 from tests.support.e2e.scenarios import postmaster, process_of

@@ -16,7 +16,7 @@ from holdfast.cluster.ops.restart import restart_agents, restart_node, restart_r
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.e2e.fixtures import (
     connect,

@@ -11,9 +11,9 @@ import pyrage
 import pytest
 
 from holdfast.core.config.settings import CaptureSettings, NodeSettings
-from holdfast.deploy.sandbox import configs
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox import configs
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.startup import temporary_cluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import children_named, connect, wait_for_events, wait_until_healthy
 from tests.support.e2e.scenarios import force_failover, frozen, make_asynchronous, postmaster

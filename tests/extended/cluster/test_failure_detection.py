@@ -19,12 +19,12 @@ from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_report import HealthState
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import remove_cluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
 from holdfast.incident.forensics.capture.symptoms import parse_symptoms
 from holdfast.incident.operations import read_incident_log
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import remove_cluster
+from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

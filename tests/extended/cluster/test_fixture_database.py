@@ -17,9 +17,9 @@ from holdfast.cluster.ops.restart import restart_rolling
 from holdfast.cluster.ops.switchover import dry_run_switchover, schedule_switchover, switch_over
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from holdfast.postgres.installation import Installation
+from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.e2e.fixtures import (
     connect,

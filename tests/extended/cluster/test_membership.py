@@ -9,11 +9,11 @@ import pytest
 
 from holdfast.api.requests import send_request
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import remove_cluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
-from holdfast.deploy.sandbox.processes import find_postmaster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import remove_cluster
+from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
+from holdfast_lab.sandbox.processes import find_postmaster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.ports import next_window

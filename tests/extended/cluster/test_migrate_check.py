@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.lab.drill.hosts.probes import fetch
+from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 
 LONG_QUERY = f"SELECT note, {', '.join(f'id AS column_{n}' for n in range(100))} FROM orders WHERE id = 1 ORDER BY 2"

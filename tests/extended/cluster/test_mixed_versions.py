@@ -14,8 +14,8 @@ import pytest
 
 from holdfast.cluster.ops.cluster_config import read_config
 from holdfast.cluster.ops.status import read_status
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import PROXY_NAME
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import PROXY_NAME
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.processes import kill_process, postmaster_pid
 from tests.support.e2e.releases import CURRENT, Release, build_next, extract_previous, run_release

@@ -17,8 +17,8 @@ from holdfast.cluster.ops.restart import restart_agents, restart_rolling
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_config import NEW_BINARIES
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import (
     connect,

@@ -17,10 +17,10 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.interface import KeyDeleted
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
-from holdfast.deploy.sandbox.supervisor import wait_for_exit
 from holdfast.system.files import write_atomically
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
+from holdfast_lab.sandbox.supervisor import wait_for_exit
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     connect,

@@ -15,11 +15,11 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH
-from holdfast.deploy.sandbox import prerequisites
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import PROXY_NAME, remove_cluster
-from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.postgres.installation import Installation
+from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.sandbox import prerequisites
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import PROXY_NAME, remove_cluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, read_cluster_state, wait_until_healthy

@@ -12,9 +12,9 @@ import psycopg
 import pytest
 
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.config import REPLICATION_ROLE, get_slot_name
 from holdfast.system.files import remove_durably
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     children_named,

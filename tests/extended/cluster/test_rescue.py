@@ -11,9 +11,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import PidFile, find_server_processes
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.cli.runner import assert_refused
 from tests.support.e2e.fixtures import connect, current_leader, run_cluster

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.lsn import Lsn
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.lab.drill.hosts.probes import fetch
 from holdfast.postgres.installation import Installation
+from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.e2e.fixtures import current_leader, run_cluster, wait_until_healthy
 from tests.support.e2e.scenarios import wait_for_report

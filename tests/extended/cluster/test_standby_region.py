@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.cluster.ops.cluster_config import read_config
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, read_cluster_state, wait_until_healthy
 from tests.support.regions import regions

@@ -12,11 +12,11 @@ import pytest
 
 from holdfast.api.requests import record_audit_event, send_request
 from holdfast.cluster.ops.status import read_status
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import remove_cluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.pki import CertificateAuthority
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import remove_cluster
+from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.e2e.fixtures import TIMEOUT_S, connect, current_leader, wait_for_events, wait_until_healthy
 from tests.support.ports import next_window
 from tests.support.tls import write_credentials

@@ -22,12 +22,12 @@ from cpu_limit import find_controller, limit_each
 from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
 from holdfast.core.config.settings import parse_client_settings
-from holdfast.deploy.sandbox.etcd_installation import find_etcd
-from holdfast.lab.drill.hosts.probes import fetch, wait_until
 from holdfast.postgres.process import PidFile, find_server_processes
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
 from holdfast.system.security.pki import CertificateAuthority
 from holdfast.system.security.tls import PROXY_NAME
+from holdfast_lab.drill.hosts.probes import fetch, wait_until
+from holdfast_lab.sandbox.etcd_installation import find_etcd
 from tests.support.installations import any_bin_dir
 from tests.support.ports import free_port
 from tests.support.tls import write_credentials

@@ -19,10 +19,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.core.model.finding_codes import Area, get_group
 from holdfast.core.model.quoting import quote_literal
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.health.checks.operations import collect_findings
 from holdfast.postgres.installation import Installation
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.console import open_console
 from tests.support.e2e.fixtures import cluster, connect, current_leader, installation, other_node, running

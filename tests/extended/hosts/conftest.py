@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast.lab.drill.hosts.namespaces import private_network
+from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast_lab.drill.hosts.namespaces import private_network
 
 
 @pytest.fixture(autouse=True)

@@ -15,8 +15,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.lab.drill.hosts.cluster import READ_PORT, WRITE_PORT, HostCluster, host_cluster
 from holdfast.system.security.pki import CertificateAuthority
+from holdfast_lab.drill.hosts.cluster import READ_PORT, WRITE_PORT, HostCluster, host_cluster
 from tests.support.e2e.fixtures import connect
 from tests.support.logins import CompanyCa, Directory, needs_slapd, present
 from tests.support.project_files import ROOT

@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.lab.drill.hosts.bed import MANAGER_VARIABLE
-from holdfast.lab.drill.hosts.cleanup import find_processes_under, list_cgroups
-from holdfast.lab.drill.hosts.cluster import HostCluster
+from holdfast_lab.drill.hosts.bed import MANAGER_VARIABLE
+from holdfast_lab.drill.hosts.cleanup import find_processes_under, list_cgroups
+from holdfast_lab.drill.hosts.cluster import HostCluster
 
 pytestmark = pytest.mark.live
 
 OWNER = """
 import signal
-from holdfast.lab.drill.hosts.bed import open_bed
-from holdfast.lab.drill.hosts.namespaces import private_network
+from holdfast_lab.drill.hosts.bed import open_bed
+from holdfast_lab.drill.hosts.namespaces import private_network
 with private_network(), open_bed(lambda line: None) as bed:
     bed.add_host("n1", "10.77.1.1").freeze()
     print(bed.root, flush=True)

@@ -11,10 +11,10 @@ import psycopg
 import pytest
 
 from holdfast.api.agent_client import AgentUnavailableError
-from holdfast.lab.drill.hosts.cluster import DCS_DIR, WRITE_PORT, HostCluster, host_cluster
-from holdfast.lab.drill.hosts.namespaces import SUBNETS
-from holdfast.lab.drill.hosts.probes import fetch, wait_until
-from holdfast.lab.drill.majority_loss import list_dcs_members
+from holdfast_lab.drill.hosts.cluster import DCS_DIR, WRITE_PORT, HostCluster, host_cluster
+from holdfast_lab.drill.hosts.namespaces import SUBNETS
+from holdfast_lab.drill.hosts.probes import fetch, wait_until
+from holdfast_lab.drill.majority_loss import list_dcs_members
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 

@@ -11,11 +11,11 @@ import psycopg
 import pytest
 
 from holdfast.core.config.connection_strings import build_connection_strings
-from holdfast.lab.drill.adoption.hosts import wait_for
-from holdfast.lab.drill.hosts.cluster import HostCluster
-from holdfast.lab.drill.hosts.host import Host
-from holdfast.lab.drill.hosts.probes import fetch, probe_connection
 from holdfast.postgres.session import ClosableConnection
+from holdfast_lab.drill.adoption.hosts import wait_for
+from holdfast_lab.drill.hosts.cluster import HostCluster
+from holdfast_lab.drill.hosts.host import Host
+from holdfast_lab.drill.hosts.probes import fetch, probe_connection
 from tests.support.project_files import ROOT
 
 pytestmark = [

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from holdfast.api.procedure.hold import hold_clients
-from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast_lab.drill.hosts.probes import wait_until
 from tests.support.project_files import ROOT
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]

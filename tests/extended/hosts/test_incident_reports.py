@@ -14,9 +14,9 @@ import pytest
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.incident.operations import read_incident_log
 from holdfast.incident.outage import LostProxy, OutageBasis
-from holdfast.lab.drill.hosts.cluster import WRITE_PORT, HostCluster
-from holdfast.lab.drill.hosts.probes import fetch, wait_until
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster
+from holdfast_lab.drill.hosts.probes import fetch, wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1200)]
 

@@ -7,9 +7,9 @@ import signal
 import psycopg
 import pytest
 
-from holdfast.lab.drill.hosts.cluster import DATA_DIR, HostCluster
-from holdfast.lab.drill.hosts.probes import wait_until
-from holdfast.lab.drill.hosts.snapshots import restore_snapshot, take_snapshot
+from holdfast_lab.drill.hosts.cluster import DATA_DIR, HostCluster
+from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.snapshots import restore_snapshot, take_snapshot
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 COUNT = "SELECT count(*) FROM t"

@@ -10,8 +10,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.lab.drill.hosts.cluster import WRITE_PORT, HostCluster
-from holdfast.lab.drill.hosts.host import ServiceManager
+from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster
+from holdfast_lab.drill.hosts.host import ServiceManager
 
 PAGE = Path(__file__).parents[3] / "docs/admin/proxy-workers.md"
 COUNT_CHILDREN = "pid=$(systemctl show -p MainPID --value holdfast-proxy); wc -w < /proc/$pid/task/$pid/children"

@@ -7,8 +7,8 @@ import signal
 
 import psycopg
 
-from holdfast.lab.drill.hosts.cluster import HostCluster
-from holdfast.lab.drill.hosts.probes import fetch, wait_until
+from holdfast_lab.drill.hosts.cluster import HostCluster
+from holdfast_lab.drill.hosts.probes import fetch, wait_until
 
 TIMEOUT_S = 180
 

@@ -8,8 +8,8 @@ import signal
 import psycopg
 
 from holdfast.core.model.event import Event
-from holdfast.lab.drill.hosts.cluster import HostCluster
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.cluster import HostCluster
+from holdfast_lab.drill.hosts.probes import wait_until
 
 TIMEOUT_S = 180
 STANDBYS = ("n2", "n3")

@@ -19,11 +19,11 @@ import pytest
 from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.deploy.vip.network import run_program
 from holdfast.deploy.vip.rules import ESTABLISHED_PRIORITY, identify_router
-from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast.lab.drill.hosts.host import Host, ServiceManager
-from holdfast.lab.drill.hosts.namespaces import TrafficDirection
-from holdfast.lab.drill.hosts.probes import fetch, wait_until
 from holdfast.postgres.session import ClosableConnection
+from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
+from holdfast_lab.drill.hosts.host import Host, ServiceManager
+from holdfast_lab.drill.hosts.namespaces import TrafficDirection
+from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from tests.support.regions import read_commands
 
 pytestmark = [

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants
+from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants
 from tests.support.launcher.fixtures import Clone
 
 

@@ -67,7 +67,7 @@ def test_test_command_runs_pytest_in_repository_root(clone: Clone) -> None:
 
 def test_changed_lock_file_creates_new_environment(clone: Clone) -> None:
     before = clone.run("status").invocation["prefix"]
-    lock = clone.root / "requirements.lock"
+    lock = clone.root / "requirements/run.lock"
     lock.write_text(lock.read_text() + "\n# newer\n")
     assert clone.run("status").invocation["prefix"] != before
 
@@ -132,7 +132,7 @@ def test_home_directory_is_not_required(clone: Clone, home: str) -> None:
 
 
 def test_wrong_hash_fails_and_leaves_no_environment(clone: Clone) -> None:
-    clone.lock("requirements.lock", stubruntime="0" * 64)
+    clone.lock("requirements/run.lock", stubruntime="0" * 64)
     outcome = clone.run("status")
     assert outcome.status == 2
     assert "installing packages failed" in outcome.errors
@@ -162,10 +162,10 @@ def test_invalid_environment_variable_is_named_in_error(clone: Clone, setting: s
 
 
 def test_missing_lock_file_is_reported(clone: Clone) -> None:
-    (clone.root / "requirements.lock").unlink()
+    (clone.root / "requirements/run.lock").unlink()
     outcome = clone.run("status")
     assert outcome.status == 2
-    assert "requirements.lock" in outcome.errors
+    assert "requirements/run.lock" in outcome.errors
 
 
 def test_launcher_parses_on_python_3_6() -> None:

@@ -109,7 +109,7 @@ def test_missing_server_is_downloaded_once(clone: Clone, fetchers: Fetchers) -> 
     assert sorted(path.name for path in (clone.programs / "etcd").iterdir()) == ["bin", "usr"]
     assert clone.run("demo").errors == NO_COMPILER
 
-    lock = clone.root / "requirements.lock"
+    lock = clone.root / "requirements/run.lock"
     lock.write_text(lock.read_text() + "\n# newer\n")
     assert "fetching" not in clone.run("demo").errors, "environments share downloads"
     assert {version_of(env / "holdfast-programs/etcd/bin/etcd") for env in clone.environments} == {

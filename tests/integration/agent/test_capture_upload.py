@@ -20,10 +20,10 @@ import pytest
 from holdfast.core.config.settings import CaptureSettings
 from holdfast.core.model.capture import CapturedFile, CaptureFileKind, CaptureManifest, CaptureState, CaptureTrigger
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
-from holdfast.deploy.sandbox.prerequisites import find_server_user
 from holdfast.incident.forensics.capture.repository import FILES_DIR, MANIFEST_FILE, read_capture, verify_capture
 from holdfast.incident.forensics.capture.upload import CaptureUploader, create_uploader
 from holdfast.system.storage.s3 import PART_BYTES, S3Bucket, S3Credentials
+from holdfast_lab.sandbox.prerequisites import find_server_user
 from tests.support.agent.object_storage import KEY, FakeStorage, build_authorization_header, storage
 from tests.support.ports import free_port
 

@@ -22,8 +22,8 @@ from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import BackupKind, BackupRecord, BackupSource, ClusterIdentity
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
-from holdfast.deploy.sandbox.s3_server import S3Server
 from holdfast.postgres.wal.timelines import format_segment_name
+from holdfast_lab.sandbox.s3_server import S3Server
 from tests.support.drill.servers import Server
 from tests.support.installations import oldest_and_newest, readable
 from tests.support.ports import free_port

@@ -15,7 +15,7 @@ from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import UNLOGGED_ON_STANDBY
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError
-from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
+from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database, read_fingerprint
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab, ignore_progress
 

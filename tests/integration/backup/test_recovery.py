@@ -27,8 +27,8 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.incident.forensics.capture.inventory import CaptureWalRange
 from holdfast.incident.forensics.capture.repository import verify_capture
 from holdfast.incident.forensics.capture.worker import CaptureJob, CaptureWorker
-from holdfast.lab.drill.hosts import probes
 from holdfast.system.files import make_directory
+from holdfast_lab.drill.hosts import probes
 from tests.support.backup.plain import list_files
 from tests.support.backup.source import Source, ignore, start_restore
 from tests.support.postgres.fixtures import installation, lab, template

@@ -25,11 +25,11 @@ from holdfast.core.model.errors import BackupError
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from holdfast.system.files import make_directory
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.drill.fixture_database import FIXTURE_DATABASE, create_fixture_database
 from tests.support.backup.source import Source, ignore
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import Lab

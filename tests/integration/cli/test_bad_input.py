@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.deploy.sandbox import prerequisites
-from holdfast.deploy.sandbox.configs import write_configs
-from holdfast.deploy.sandbox.layout import ClusterLayout, make_directories
-from holdfast.deploy.sandbox.servers import find_servers
 from holdfast.postgres.installation import PROGRAMS
+from holdfast_lab.sandbox import prerequisites
+from holdfast_lab.sandbox.configs import write_configs
+from holdfast_lab.sandbox.layout import ClusterLayout, make_directories
+from holdfast_lab.sandbox.servers import find_servers
+from lab.tests.unit.sandbox.test_layout import cluster_file
 from tests.support.cli.runner import assert_refused, holdfast
 from tests.support.sandbox.fixtures import processes_below
-from tests.unit.deploy.sandbox.test_layout import cluster_file
 
 
 @pytest.fixture

@@ -17,11 +17,11 @@ import pytest
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
-from holdfast.deploy.sandbox.inventory import find_application_server
 from holdfast_client import cache as module
 from holdfast_client.cache import Cache
 from holdfast_client.context import current_request
 from holdfast_client.errors import Overloaded
+from holdfast_lab.sandbox.inventory import find_application_server
 from tests.support.ports import free_port
 from tests.support.proxy.servers import frozen
 

@@ -21,7 +21,7 @@ from holdfast.core.model.event import Event
 from holdfast.dcs.etcd import EtcdDcs, build_dry_run_settings
 from holdfast.dcs.etcd_inspection import inspect_endpoint
 from holdfast.dcs.interface import APPENDS_PER_TRIM, WatchEvent, WatchResync
-from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
+from holdfast_lab.sandbox.etcd_installation import EtcdInstallation
 from tests.support.dcs.harness import TIMEOUT_S, EtcdProcess, Watcher
 
 Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]

@@ -21,7 +21,7 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.core.model.event import Event
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import MAX_EVENTS, KeyDeleted, KeyPut, WatchDisconnected, WatchEvent, WatchResync
-from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
+from holdfast_lab.sandbox.etcd_installation import EtcdInstallation
 from tests.support.dcs.harness import EtcdProcess, Watcher
 from tests.support.ports import free_port
 

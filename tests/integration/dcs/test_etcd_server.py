@@ -21,9 +21,9 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
-from holdfast.deploy.sandbox import etcd_installation
-from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation, find_etcd
-from holdfast.deploy.sandbox.etcd_server import PrivateEtcd, check_port_free
+from holdfast_lab.sandbox import etcd_installation
+from holdfast_lab.sandbox.etcd_installation import EtcdInstallation, find_etcd
+from holdfast_lab.sandbox.etcd_server import PrivateEtcd, check_port_free
 from tests.support.dcs.harness import TIMEOUT_S
 from tests.support.ports import free_port
 

@@ -22,9 +22,9 @@ from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.etcd_gateway import EtcdGateway, GatewayStream
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.interface import WatchResync
-from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
 from holdfast.ha.dcs_members import rank_leaders
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.sandbox.etcd_installation import EtcdInstallation
 from tests.integration.dcs.test_access import enable_auth
 from tests.integration.dcs.test_etcd import MakeClient, Watching
 from tests.support.dcs.harness import EtcdProcess

@@ -11,8 +11,8 @@ import pytest
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.local_member import LocalMember, prepare_start
-from holdfast.lab.drill.hosts.probes import wait_until
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.drill.hosts.probes import wait_until
 from tests.support.dcs.harness import EtcdProcess
 
 pytestmark = pytest.mark.live

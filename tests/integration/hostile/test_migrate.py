@@ -15,7 +15,7 @@ from holdfast.change.migrate.scratch import open_scratch_server
 from holdfast.change.migrate.types import MigrationLimits, MigrationRefusedError
 from holdfast.health.tuning.advisor.index_rules import build_migration
 from holdfast.health.tuning.advisor.types import IndexProposal
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.backup.source import Source, ignore
 from tests.support.dcs.cluster_client import create_client
 from tests.support.postgres.hostile import HostileDatabase

@@ -17,9 +17,9 @@ from holdfast.core.model.cluster_state import NO_QUORUM
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha.observation import Observation
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.system.clock import monotonic_ms
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.firewall_probe import CONFIG
 from tests.support.postgres.lab import PASSWORD, Lab
 from tests.unit.ha.test_isolation import REJOINED, seen_by_n1

@@ -18,11 +18,11 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import Member, Quorum
 from holdfast.core.model.node_report import HealthState, HealthStatus
 from holdfast.dcs.event_log import EventLog
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY
 from holdfast.postgres.server import Server
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import make_state, observation, peer
 from tests.support.postgres.lab import Lab, new_incarnation
 from tests.support.postgres.tcp_relay import Relay

@@ -14,11 +14,11 @@ import pytest
 from holdfast.core.model.proxy_peers import CancelKey, PeerReply, PeerRequest
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.core.pgwire import messages as m
-from holdfast.lab.memory_dcs import DcsFault
 from holdfast.proxy.cancellation import Cancellation
 from holdfast.proxy.peers import PeerTokens
 from holdfast.proxy.run import Proxy
 from holdfast.system.security.tls import create_verifying_context, get_client_context
+from holdfast_lab.memory_dcs import DcsFault
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, until, wait_until_active
 from tests.support.proxy.peers import Proxies
 from tests.support.proxy.servers import Server

@@ -38,10 +38,10 @@ from holdfast.core.model.cluster_state import (
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.interface import Dcs
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.integration.proxy.test_encryption import write_certificate
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import KEYS, Cluster, fetch, member, until, wait_until_active

@@ -10,9 +10,9 @@ import psycopg
 import pytest
 
 from holdfast.core.model.cluster_state import NodeState
-from holdfast.lab.memory_dcs import DcsFault
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.run import Proxy
+from holdfast_lab.memory_dcs import DcsFault
 from tests.support.proxy.cluster import Cluster, fetch, until
 from tests.support.proxy.fixtures import ServerMaker
 from tests.support.proxy.peers import Connection, Proxies

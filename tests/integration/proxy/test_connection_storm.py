@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trustme
 
-from holdfast.lab.drill.load.client_group import CONNECTION_LOST, UNFINISHED
-from holdfast.lab.drill.overload.logins import LoginStorm
+from holdfast_lab.drill.load.client_group import CONNECTION_LOST, UNFINISHED
+from holdfast_lab.drill.overload.logins import LoginStorm
 from tests.integration.proxy.test_encryption import write_certificate
 from tests.support.proxy.cluster import Cluster, until
 from tests.support.proxy.servers import Server

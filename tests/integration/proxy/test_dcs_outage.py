@@ -7,7 +7,7 @@ import pytest
 from holdfast.api.proxy_status import ProxyResponse
 from holdfast.cluster.ops import status
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.lab.memory_dcs import DcsFault
+from holdfast_lab.memory_dcs import DcsFault
 from tests.support.proxy.cluster import until
 from tests.support.proxy.peers import Proxies
 

@@ -13,9 +13,9 @@ import pytest
 import trustme
 
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.deploy.sandbox.prerequisites import find_server_user
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from holdfast_lab.sandbox.prerequisites import find_server_user
 from tests.support.proxy.cluster import Cluster, fetch
 from tests.support.proxy.servers import Server
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from holdfast.dcs.interface import KeyDeleted, KeyPut
-from holdfast.lab.memory_dcs import DcsFault
+from holdfast_lab.memory_dcs import DcsFault
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 

@@ -9,7 +9,7 @@ import pytest
 from redis.asyncio import Redis
 from starlette.exceptions import HTTPException
 
-from holdfast.lab.drill.hosts.probes import wait_until
+from holdfast_lab.drill.hosts.probes import wait_until
 from shop import order_queue
 from tests.integration.client.test_cache import PROGRAM, Valkey
 

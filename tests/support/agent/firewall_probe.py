@@ -14,7 +14,7 @@ from holdfast.agent.fencing.isolation import NodeIsolation
 from holdfast.core.config.settings import IsolationSettings, NodeSettings, parse_settings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.dcs.event_log import EventLog
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.unit.ha.test_isolation import REJOINED, seen_by_n1
 
 NODE, INVESTIGATOR, CLIENT, NEIGHBOUR = (f"10.99.0.{n}" for n in (1, 2, 3, 4))

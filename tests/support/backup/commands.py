@@ -13,7 +13,7 @@ import psutil
 
 from holdfast.backup.operations import read_summary
 from holdfast.backup.summary import BackupSummary
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S
 from tests.support.e2e.scenarios import process_of

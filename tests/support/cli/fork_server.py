@@ -18,7 +18,7 @@ import sys
 import time
 
 REQUEST_BYTES_MAX = 1 << 17
-NOT_PRELOADED = "holdfast.lab.sim"
+NOT_PRELOADED = "holdfast_lab.sim"
 """Package that is not preloaded, because only one command needs it."""
 
 

@@ -10,7 +10,7 @@ from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import WatchEvent
-from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation, find_etcd
+from holdfast_lab.sandbox.etcd_installation import EtcdInstallation, find_etcd
 from tests.support.dcs.harness import DcsHarness, EtcdHarness, EtcdProcess, MemoryHarness, Watcher
 from tests.support.ports import free_port
 

@@ -19,9 +19,9 @@ from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.interface import Dcs, KeyDeleted, KeyPut, WatchConnected, WatchDisconnected, WatchEvent, WatchResync
-from holdfast.deploy.sandbox.etcd_installation import EtcdInstallation
-from holdfast.deploy.sandbox.etcd_server import PrivateEtcd
-from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
+from holdfast_lab.sandbox.etcd_installation import EtcdInstallation
+from holdfast_lab.sandbox.etcd_server import PrivateEtcd
 from tests.support.ports import free_port
 
 TIMEOUT_S = 60

@@ -17,7 +17,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from holdfast.backup.engines.programs import FETCHED_DIR
-from holdfast.lab.drill.cdc.checks import Change
+from holdfast_lab.drill.cdc.checks import Change
 from tests.support.packages import install_packages
 from tests.support.project_files import ROOT
 

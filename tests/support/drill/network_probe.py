@@ -9,10 +9,10 @@ import subprocess
 import sys
 import time
 
-from holdfast.lab.drill.hosts import namespaces
-from holdfast.lab.drill.hosts.delay_link import LinkDelayProcess
-from holdfast.lab.drill.hosts.namespaces import NamespaceHost, TrafficDirection
-from holdfast.lab.drill.hosts.probes import expect_stopped, probe_connection, read_process_state
+from holdfast_lab.drill.hosts import namespaces
+from holdfast_lab.drill.hosts.delay_link import LinkDelayProcess
+from holdfast_lab.drill.hosts.namespaces import NamespaceHost, TrafficDirection
+from holdfast_lab.drill.hosts.probes import expect_stopped, probe_connection, read_process_state
 
 PORT = 5000
 SERVER = f"import socket; s = socket.create_server(('', {PORT})); print('ready', flush=True)\nwhile True: s.accept()"

@@ -23,9 +23,9 @@ from holdfast.core.model.cluster_state import (
     Quorum,
 )
 from holdfast.core.model.event import Event
-from holdfast.deploy.sandbox.prerequisites import find_server_user
-from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, remove_shared_memory
+from holdfast_lab.sandbox.prerequisites import find_server_user
+from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants
 from tests.support.ports import free_port
 
 

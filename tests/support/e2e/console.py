@@ -13,7 +13,7 @@ import psycopg
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import ConsoleMessage, Locator, Page, Request, async_playwright, expect
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.browser import require_browser
 from tests.support.e2e.fixtures import TIMEOUT_S, connect
 from tests.support.e2e.scenarios import frozen, process_of

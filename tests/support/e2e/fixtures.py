@@ -18,11 +18,11 @@ from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.event import Event
 from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import remove_cluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.session import ClosableConnection
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import remove_cluster
+from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.installations import oldest_and_newest, readable, version_id
 from tests.support.ports import next_window
 from tools.launcher.building import build, has_compiler

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import psutil
 
 from holdfast.core.model.node_report import HealthState
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import find_postmaster
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import find_postmaster
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     children_named,

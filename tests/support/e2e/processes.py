@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 
 from aiohttp import ClientError
 
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.supervisor import wait_for_exit
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.supervisor import wait_for_exit
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
 )

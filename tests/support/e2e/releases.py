@@ -19,9 +19,9 @@ from unittest import mock
 import pytest
 
 from holdfast import __version__
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import PROXY_NAME, ClusterLayout, remove_cluster
-from holdfast.deploy.sandbox.prerequisites import find_server_user, make_temporary_root
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import PROXY_NAME, ClusterLayout, remove_cluster
+from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.cli.runner import DEADLINE_S
 from tests.support.e2e.fixtures import wait_until_healthy
 from tests.support.installations import any_bin_dir

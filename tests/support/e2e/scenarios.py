@@ -14,8 +14,8 @@ from holdfast.api.requests import send_request
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.node_report import NodeReport
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import kill_postgres
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import kill_postgres
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     watch_cluster_state,

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from holdfast.deploy.sandbox.etcd_installation import find_etcd
+from holdfast_lab.sandbox.etcd_installation import find_etcd
 from tests.support.ci import NOT_APPLICABLE
 from tests.support.kubernetes.supervisor import list_cgroups
 from tools.launcher.environment import PROGRAMS_DIR

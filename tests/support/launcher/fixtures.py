@@ -30,10 +30,10 @@ print(json.dumps({"argv": sys.argv[1:], "pid": os.getpid(), "prefix": sys.prefix
 sys.exit(3 if "fail" in sys.argv else 0)
 """
 LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> modules
-    "requirements.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic")},
-    "requirements-extras.lock": {"stubextras": ("obstore", "pyrage")},
-    "requirements-shop.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic"), "stubshop": ("uvicorn",)},
-    "requirements-dev.lock": {
+    "requirements/run.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic")},
+    "requirements/extras.lock": {"stubextras": ("obstore", "pyrage")},
+    "requirements/shop.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic"), "stubshop": ("uvicorn",)},
+    "requirements/dev.lock": {
         "stubruntime": ("aiohttp", "click", "psycopg", "pydantic"),
         "stubdev": ("pytest",),
     },

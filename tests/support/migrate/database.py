@@ -18,8 +18,8 @@ from holdfast.change.migrate import operations
 from holdfast.change.migrate.operations import Migration, MigrationTarget, open_migration
 from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.change.migrate.types import MigrationLimits, MigrationResult
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres import subscription_trigger
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client
 from tests.support.proxy.servers import USER, Server
 

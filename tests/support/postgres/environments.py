@@ -12,8 +12,8 @@ from typing import Any
 
 from holdfast.core.model.cluster_state import NO_QUORUM, Member
 from holdfast.core.model.server_view import ServerStatus, ServerView, Upstream
-from holdfast.lab.sim.server import SimulatedServer
 from holdfast.postgres.server import Server
+from holdfast_lab.sim.server import SimulatedServer
 from tests.support.postgres.lab import DEADLINE_S, new_incarnation
 
 NODES = ("a", "b", "c")

@@ -8,13 +8,13 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from holdfast.core.model.server_view import Upstream
-from holdfast.lab.sim.data_directory import SimulatedWalRecord
-from holdfast.lab.sim.invariants import InvariantChecker, ObservedServer
-from holdfast.lab.sim.loop import SimulatedLoop, SimulatedProcess
-from holdfast.lab.sim.network import OrderedChannel, SimulatedNetwork
-from holdfast.lab.sim.postgres import PendingCommit, SimulatedCommitResult, SimulatedPostgres
-from holdfast.lab.sim.server import SimulatedServer, create_initial_directory
-from holdfast.lab.sim.timeouts import SIMULATED_TIMEOUTS
+from holdfast_lab.sim.data_directory import SimulatedWalRecord
+from holdfast_lab.sim.invariants import InvariantChecker, ObservedServer
+from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
+from holdfast_lab.sim.network import OrderedChannel, SimulatedNetwork
+from holdfast_lab.sim.postgres import PendingCommit, SimulatedCommitResult, SimulatedPostgres
+from holdfast_lab.sim.server import SimulatedServer, create_initial_directory
+from holdfast_lab.sim.timeouts import SIMULATED_TIMEOUTS
 from tests.support.postgres.environments import NODES, AnyServer, Environment, FeedbackLink, Write
 from tests.support.postgres.lab import DEADLINE_S, ignore_progress
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.lab.drill.hosts.bed import Bed, open_bed
-from holdfast.lab.drill.hosts.host import ServiceManager
-from holdfast.lab.drill.hosts.namespaces import private_network
+from holdfast_lab.drill.hosts.bed import Bed, open_bed
+from holdfast_lab.drill.hosts.host import ServiceManager
+from holdfast_lab.drill.hosts.namespaces import private_network
 from tests.support.provision.workstation import HOSTS, WORKSTATION, install_ssh
 from tools.debian_root import provide_root
 

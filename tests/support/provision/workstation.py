@@ -19,8 +19,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from holdfast.lab.drill.hosts.bed import Bed, open_bed
-from holdfast.lab.drill.hosts.namespaces import private_network
+from holdfast_lab.drill.hosts.bed import Bed, open_bed
+from holdfast_lab.drill.hosts.namespaces import private_network
 from tests.support.installations import any_bin_dir
 from tests.support.project_files import ROOT
 from tests.support.regions import read_commands
@@ -128,7 +128,7 @@ def _build_wheels(directory: Path) -> None:
     with tempfile.TemporaryDirectory() as environment:
         venv.create(environment, symlinks=True, with_pip=True)  # the tests' environment has no pip if uv created it
         pip = [f"{environment}/bin/pip", "--quiet", "--disable-pip-version-check"]
-        for requirements in (["-r", str(ROOT / "requirements.lock")], [f"pyrage=={version('pyrage')}"]):
+        for requirements in (["-r", str(ROOT / "requirements/run.lock")], [f"pyrage=={version('pyrage')}"]):
             subprocess.run([*pip, "download", "--no-deps", *requirements, "-d", directory], check=True)
         without_compiler = {**os.environ, "PATH": "/none"}
         subprocess.run([*pip, "wheel", "--no-deps", ROOT, "-w", directory], env=without_compiler, check=True)

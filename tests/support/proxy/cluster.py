@@ -24,11 +24,11 @@ from holdfast.core.model.cluster_state import (
 )
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.event import Event
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.session import ClosableConnection
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ports import free_port
 from tests.support.proxy.servers import PASSWORD, USER, Server
 

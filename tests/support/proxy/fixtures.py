@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from holdfast.core.model.cluster_state import NodeState
-from holdfast.deploy.sandbox.prerequisites import find_server_user
 from holdfast.proxy.net.loop import new_event_loop
 from holdfast.proxy.net.reactor import Reactor
+from holdfast_lab.sandbox.prerequisites import find_server_user
 from tests.support.installations import oldest_and_newest, readable, version_id
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import Cluster, Pair

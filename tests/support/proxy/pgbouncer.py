@@ -13,7 +13,7 @@ from typing import Any
 
 import psycopg
 
-from holdfast.deploy.sandbox.prerequisites import find_server_user
+from holdfast_lab.sandbox.prerequisites import find_server_user
 from tests.support.ports import free_port
 
 PGBOUNCER = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")

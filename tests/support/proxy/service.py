@@ -22,7 +22,7 @@ from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.toml_writer import to_toml
 from holdfast.dcs.etcd import EtcdDcs
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ports import free_port
 from tests.support.proxy.cluster import KEYS, Cluster, until
 from tests.support.proxy.servers import USER

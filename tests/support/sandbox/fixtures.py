@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.deploy.sandbox.processes import ProcessHandle, find_descendants
+from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants
 
 
 def processes_below(directory: Path) -> list[ProcessHandle]:

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from holdfast.deploy.sandbox.processes import ProcessHandle
-from holdfast.deploy.sandbox.supervisor_plan import ProcessSpec, RunFiles, SupervisorPlan, SupervisorState
+from holdfast_lab.sandbox.processes import ProcessHandle
+from holdfast_lab.sandbox.supervisor_plan import ProcessSpec, RunFiles, SupervisorPlan, SupervisorState
 
 DEADLINE_S = 60
 

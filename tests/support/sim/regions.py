@@ -21,12 +21,12 @@ from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.region import REGION_SLOT_NODE, RegionReport, build_standby_state
 from holdfast.core.model.server_view import ServerStatus, Upstream
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
-from holdfast.lab.sim.dcs import SimulatedDcsServer, run_sync
-from holdfast.lab.sim.environment import CLUSTER, Environment
-from holdfast.lab.sim.faults import FAULT_KINDS
-from holdfast.lab.sim.host import SimulatedHost
-from holdfast.lab.sim.invariants import (
+from holdfast_lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
+from holdfast_lab.sim.dcs import SimulatedDcsServer, run_sync
+from holdfast_lab.sim.environment import CLUSTER, Environment
+from holdfast_lab.sim.faults import FAULT_KINDS
+from holdfast_lab.sim.host import SimulatedHost
+from holdfast_lab.sim.invariants import (
     LIVENESS,
     SPLIT_BRAIN,
     WRITE_LOST,
@@ -34,12 +34,12 @@ from holdfast.lab.sim.invariants import (
     InvariantViolation,
     ObservedServer,
 )
-from holdfast.lab.sim.loop import SimulatedProcess, reject_future, resolve_future, wait_with_timeout
-from holdfast.lab.sim.postgres import SimulatedPostgres
-from holdfast.lab.sim.server import SimulatedServer
-from holdfast.lab.sim.timeouts import SIMULATED_TIMEOUTS
-from holdfast.lab.sim.wiring import ComponentFactory
-from holdfast.lab.sim.world import World
+from holdfast_lab.sim.loop import SimulatedProcess, reject_future, resolve_future, wait_with_timeout
+from holdfast_lab.sim.postgres import SimulatedPostgres
+from holdfast_lab.sim.server import SimulatedServer
+from holdfast_lab.sim.timeouts import SIMULATED_TIMEOUTS
+from holdfast_lab.sim.wiring import ComponentFactory
+from holdfast_lab.sim.world import World
 
 _HOST_FAULTS = ("kill-postgres", "kill-agent", "crash-host", "freeze-host", "freeze-agent", "isolate")
 _DCS_FAULTS = (("dcs-unresponsive",), ("dcs-down",), ("late-writes", "0.3"), ("drop-responses", "0.3"))

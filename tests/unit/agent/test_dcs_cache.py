@@ -43,9 +43,9 @@ from holdfast.dcs.interface import DcsEntry, KeyPut, WatchEvent, WatchResync
 from holdfast.ha import actions as a
 from holdfast.ha.candidate_selection import ChoiceReason
 from holdfast.ha.observation import PeerState
-from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from holdfast.postgres.server import Server
 from holdfast.system.disk import DiskExecutor
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from tests.support.ha.builders import BOTH, N2, N3, TIMEOUTS, make_state, observation, participant
 
 KEYS = DcsKeys("main")

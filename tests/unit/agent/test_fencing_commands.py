@@ -16,8 +16,8 @@ from holdfast.core.config.settings import FencingSettings, IsolationSettings
 from holdfast.core.model.cluster_state import ClusterState, Member, Quorum
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.event_log import EventLog
-from holdfast.lab.memory_dcs import MemoryDcs
-from holdfast.lab.sim.host import build_node_settings
+from holdfast_lab.memory_dcs import MemoryDcs
+from holdfast_lab.sim.host import build_node_settings
 from tests.support.ha.builders import (
     N1,
     N2,

@@ -7,7 +7,7 @@ from dataclasses import replace
 from holdfast.agent.findings import HealthFindings
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.dcs.event_log import EventLog
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import TIMEOUTS
 
 FULL = Finding("disk_full", Severity.ALARM, "the disk is full", "1 byte is free.", "Free space.")

@@ -7,7 +7,7 @@ import pytest
 from holdfast.agent.hooks import RoleChange, RoleChangeHooks
 from holdfast.core.config.settings import HookSettings
 from holdfast.dcs.event_log import EventLog
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import TIMEOUTS
 
 

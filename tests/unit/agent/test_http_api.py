@@ -19,7 +19,7 @@ from holdfast.agent.witness import Witness
 from holdfast.core.config.settings import WitnessSettings
 from holdfast.core.model.lsn import Lsn
 from holdfast.dcs.event_log import EventLog
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.flood import exchange, flood, read_until_closed
 from tests.support.ha.builders import N1, N2, at, observation, peer, report
 from tests.support.ports import free_port
@@ -57,7 +57,7 @@ WITNESS_WITH_FEW_FILES = """
 import asyncio, resource, sys
 from holdfast.core.config.settings import WitnessSettings
 from holdfast.agent.run import run_witness
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
 asyncio.run(run_witness(WitnessSettings.model_validate_json(sys.argv[1]), MemoryDcs("main")))
 """

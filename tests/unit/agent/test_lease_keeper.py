@@ -10,9 +10,9 @@ import pytest
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.fencing.lease import LeaseHolder, LeaseKeeper
 from holdfast.core.model.dcs_keys import DcsKeys
-from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
-from holdfast.lab.sim.loop import SimulatedLoop, SimulatedProcess
 from holdfast.system.clock import monotonic_ms
+from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
+from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
 from tests.support.ha.builders import N1, TIMEOUTS
 
 

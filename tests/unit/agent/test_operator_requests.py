@@ -22,7 +22,7 @@ from holdfast.dcs.event_log import EventLog
 from holdfast.ha import actions as a
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.state_table import decide
-from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
+from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
 from tests.support.ha.builders import N2, TIMEOUTS, make_state, observation, peer
 from tests.unit.ha.test_region import FINAL, leader, stopped
 from tests.unit.ha.test_switchover import leading

@@ -18,8 +18,8 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsEntry
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH, PolicyCopy
 from holdfast.ha.observation import ClusterStateProblem
-from holdfast.lab.drill.hosts.probes import wait_until
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.drill.hosts.probes import wait_until
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.ha.builders import make_state
 

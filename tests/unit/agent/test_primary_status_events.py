@@ -12,7 +12,7 @@ from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.core.model.node_report import HealthState, HealthStatus
 from holdfast.dcs.event_log import EventLog
 from holdfast.incident.causes import RECENT_MS
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N2, TIMEOUTS, make_health
 
 HEALTHY, SLOW, HUNG = (make_health(k) for k in (HealthState.HEALTHY, HealthState.OVERLOADED, HealthState.HUNG))

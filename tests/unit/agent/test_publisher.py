@@ -14,7 +14,7 @@ from holdfast.agent.publisher import NodePublisher
 from holdfast.core.model.cluster_state import NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.interface import DcsLease, KeyPut, WatchEvent, WatchResync
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N1, N2, TIMEOUTS
 
 KEYS = DcsKeys("main")

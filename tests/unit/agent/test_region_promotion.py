@@ -15,7 +15,7 @@ from holdfast.core.config.settings import BackupSettings
 from holdfast.core.config.timeouts import RegionCommandTimeouts
 from holdfast.core.model.archive import ArchiveFallbackReport, FallbackState
 from holdfast.ha.observation import Observation
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N1, N2, N3, TIMEOUTS, at, peer, report
 from tests.unit.agent.test_operator_requests import stale_control
 from tests.unit.ha.test_region import DR, relay, with_region

@@ -20,9 +20,9 @@ from holdfast.core.config.settings import (
 )
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres import installation
 from holdfast.postgres.layout import InstanceLayout
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ports import free_port
 from tests.unit.postgres.test_installation import make_fake_installation
 

@@ -13,7 +13,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.dcs.event_log import EventLog
-from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 
 KEYS = DcsKeys("main")
 TIMEOUTS = Timeouts(dcs_request_timeout_ms=100).model_copy(update={"loop_interval_ms": 20})

@@ -27,7 +27,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, StoredStateError
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 
 KEYS = DcsKeys("main")

@@ -19,7 +19,7 @@ from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.health.response.operations import diagnose
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.dcs.cluster_client import create_client
 from tests.support.ha.builders import N2, N3, make_state, report

@@ -14,9 +14,9 @@ from holdfast.backup.jobs import JobRunner
 from holdfast.backup.types import JobAccess, JobProgress
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import BackupError, ConfigurationError
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.system.services import OptionalServices
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.memory_dcs import MemoryDcs
 
 
 @dataclass(frozen=True)

@@ -21,9 +21,9 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.retention import RetentionSetting
 from holdfast.dcs.interface import DcsEntry
-from holdfast.lab.drill.hosts.probes import wait_until
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.drill.hosts.probes import wait_until
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.unit.agent.test_operator_requests import KEYS, stale_control
 from tests.unit.backup.test_rules import START_MS, entry
 

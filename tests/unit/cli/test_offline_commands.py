@@ -15,10 +15,10 @@ from holdfast import __version__
 from holdfast.cli import main
 from holdfast.cli.exit_status import report_errors
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
-from holdfast.deploy.sandbox import layout as sandbox_layout
-from holdfast.deploy.sandbox.layout import ClusterLayout
+from holdfast_lab.sandbox import layout as sandbox_layout
+from holdfast_lab.sandbox.layout import ClusterLayout
+from lab.tests.unit.sandbox.test_layout import cluster_file
 from tests.support.cli.runner import holdfast
-from tests.unit.deploy.sandbox.test_layout import cluster_file
 
 
 def test_version_is_printed_as_text_and_json() -> None:

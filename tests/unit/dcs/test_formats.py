@@ -10,7 +10,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.hash_chain import ChainEntry, compute_digest, get_head, seal, verify_chains
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 
 CLUSTER_STATE = (
     b'{"cluster":"main","cluster_id":"c","system_identifier":"1","epoch":1,"phase":"serving","candidate":null,'

@@ -10,7 +10,7 @@ import pytest
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.interface import KeyPut, WatchConnected, WatchDisconnected, WatchEvent, WatchResync
-from holdfast.lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
 from tests.support.dcs.harness import Watcher
 
 Watching = Callable[[AsyncIterator[WatchEvent]], Watcher]

@@ -17,7 +17,7 @@ from holdfast.incident.causes import _CAUSES_BY_RULE
 from holdfast.incident.failover_history import format_event
 from holdfast.incident.phases import PHASES
 from holdfast.incident.slo_impact import ServiceObjectives
-from holdfast.lab.drill.catalogue import CATALOGUE
+from holdfast_lab.drill.catalogue import CATALOGUE
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover, health_event
 
 

@@ -12,7 +12,7 @@ from holdfast.core.model.event import Event
 from holdfast.incident.analysis import build_incidents
 from holdfast.incident.outage import LostProxy, Outage, OutageBasis
 from holdfast.incident.report import render_incident_html, render_incident_markdown
-from holdfast.lab.drill.results.incident_reports import compare_outage
+from holdfast_lab.drill.results.incident_reports import compare_outage
 from tests.support.ha.event_histories import CREATED, SERVING, T0, event, failover, health_event
 
 HOUR_MS = 3_600_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 from holdfast.core.model.topology import ProxyRecord
-from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
 from holdfast.proxy.address_record import AddressPublisher
+from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
 
 
 def test_client_count_is_written_only_after_noticeable_change() -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.cli.drill_options import import_shop_catalogue
 from holdfast.core.model.errors import HostEnvironmentError
+from holdfast_lab.cli.drill_options import import_shop_catalogue
 from shop.settings import SWITCHES
 from shop_drills.catalogue import load_drills
 from shop_drills.load import Reply, generate

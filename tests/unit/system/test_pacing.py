@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from holdfast.lab.sim.loop import SimulatedLoop, SimulatedProcess
 from holdfast.system import pacing
+from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
 
 
 @pytest.mark.parametrize(

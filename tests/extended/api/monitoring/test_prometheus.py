@@ -15,9 +15,9 @@ import pytest
 from aiohttp import ClientSession
 
 from holdfast.api.requests import send_request
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.processes import kill_postgres
 from holdfast.postgres.installation import Installation
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.processes import kill_postgres
 from tests.support.backup.commands import run_json
 from tests.support.e2e.fixtures import cluster, connect, current_leader, installation, run_cluster
 from tests.support.e2e.scenarios import NEWEST, frozen, process_of

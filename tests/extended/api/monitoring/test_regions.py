@@ -10,9 +10,9 @@ from holdfast.change.region.operations import promote_region
 from holdfast.cluster.ops.status import ClusterStatus, read_status
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.findings import Severity
-from holdfast.deploy.sandbox.cluster import LocalCluster
 from holdfast.health.response.operations import diagnose
 from holdfast.incident.operations import read_incident_log
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.backup.commands import attempt, run_json
 from tests.support.e2e.console import open_console
 from tests.support.e2e.fixtures import installation

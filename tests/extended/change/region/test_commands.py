@@ -22,9 +22,9 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.core.model.region_health import RegionRole
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.companion import open_standby_region
-from holdfast.deploy.sandbox.startup import temporary_cluster
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.companion import open_standby_region
+from holdfast_lab.sandbox.startup import temporary_cluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import connect, current_leader, read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import wait_for_report, wait_for_state

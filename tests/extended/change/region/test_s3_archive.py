@@ -13,9 +13,9 @@ import pytest
 from holdfast.change.region import operations
 from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.errors import HoldfastError
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.deploy.sandbox.layout import PROXY_NAME
-from holdfast.deploy.sandbox.s3_server import run_s3_server
+from holdfast_lab.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.layout import PROXY_NAME
+from holdfast_lab.sandbox.s3_server import run_s3_server
 from tests.extended.change.region.test_commands import Pair, query
 from tests.extended.cluster.test_region_backups import wait_on_all_nodes
 from tests.support.backup.commands import run_json

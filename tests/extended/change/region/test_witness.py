@@ -7,7 +7,7 @@ import pytest
 from holdfast.api.requests import send_request
 from holdfast.change.region.operations import promote_region, read_regions, rejoin_region, switch_regions
 from holdfast.change.region.rules import choose_next_step
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.extended.change.region.test_commands import query
 from tests.extended.cluster.test_region_backups import wait_on_all_nodes
 from tests.support.backup.commands import run_json

@@ -18,10 +18,10 @@ from holdfast.change.upgrade import cutover, fence
 from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.types import UpgradePlan
 from holdfast.cluster.ops.cluster_config import change_config, read_config
-from holdfast.deploy.sandbox.cluster import LocalCluster
-from holdfast.lab.drill.adoption.hosts import wait_for
-from holdfast.lab.drill.cdc.scenario import wait_for_primary
-from holdfast.lab.drill.hosts.probes import fetch
+from holdfast_lab.drill.adoption.hosts import wait_for
+from holdfast_lab.drill.cdc.scenario import wait_for_primary
+from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import cluster, connect, run_cluster
 from tests.support.installations import oldest_and_newest, readable

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from holdfast.cluster.ops.cluster_config import read_config
-from holdfast.deploy.sandbox.cluster import LocalCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.cli.runner import holdfast
 from tests.support.e2e.fixtures import TIMEOUT_S, cluster, connect, current_leader, run_cluster
 from tests.support.installations import oldest_and_newest, readable

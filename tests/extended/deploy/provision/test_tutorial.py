@@ -15,8 +15,8 @@ import pyrage
 import pytest
 import trustme
 
-from holdfast.lab.drill.hosts.bed import Bed
 from holdfast.system.security.pki import CertificateAuthority
+from holdfast_lab.drill.hosts.bed import Bed
 from tests.support.project_files import ROOT
 from tests.support.provision import commands
 from tests.support.provision.workstation import (

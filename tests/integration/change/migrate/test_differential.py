@@ -19,7 +19,7 @@ from holdfast.change.migrate.operations import MigrationTarget, open_migration
 from holdfast.change.migrate.scratch import ScratchServer, open_scratch_server
 from holdfast.change.migrate.types import MigrationLimits, MigrationRefusedError
 from holdfast.core.model.errors import HoldfastError
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.dcs.cluster_client import create_client
 from tests.support.migrate.differential import FAULTS, Interruption, Traffic, dump, replay
 from tests.support.migrate.generator import SCHEMA, generate_transactions

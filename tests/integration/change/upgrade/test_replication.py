@@ -18,9 +18,9 @@ from holdfast.change.upgrade.service import FenceService
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import PostgresError
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.system.tasks import cancel_and_wait
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
 
 pytestmark = pytest.mark.live

@@ -22,9 +22,9 @@ from holdfast.incident.outcome import service
 from holdfast.incident.outcome.commit_token_rules import TokenScan
 from holdfast.incident.outcome.queries import read_transaction_status
 from holdfast.incident.outcome.token_queries import find_tokens
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.system.security.tokens import Tokens
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N1, make_state
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress
 

@@ -15,13 +15,13 @@ from unittest.mock import patch
 
 import structlog
 
-from holdfast.lab.sim.loop import SimulatedLoop
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.query_limit import ThrottlePermit
 from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.throttle.orphans import _OrphanedStatement
 from holdfast.system.security.http_client import create_session
+from holdfast_lab.sim.loop import SimulatedLoop
 from tests.support.proxy.generated.network import Link, Network
 from tests.support.proxy.generated.scenario import Scenario
 from tests.support.proxy.generated.statements import Violation

@@ -11,9 +11,9 @@ from random import Random
 from typing import Any, Protocol
 
 from holdfast.core.pgwire import messages as m
-from holdfast.lab.sim.loop import SimulatedLoop, resolve_future
 from holdfast.proxy.net.reactor import IN, OUT, Socket
 from holdfast.proxy.net.syscalls import READ_BYTES
+from holdfast_lab.sim.loop import SimulatedLoop, resolve_future
 
 
 class Peer(Protocol):

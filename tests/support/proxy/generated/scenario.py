@@ -15,10 +15,10 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import fingerprint
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.proxy.generated import statements as s
 from tests.support.proxy.generated.agent import Agent
 from tests.support.proxy.generated.client import Client

@@ -22,7 +22,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.dcs.clock import HybridClock
-from holdfast.lab.memory_dcs import DcsFault, MemoryDcs
+from holdfast_lab.memory_dcs import DcsFault, MemoryDcs
 
 KEYS = DcsKeys("shop")
 T0 = 20_000 * DAY_MS

@@ -19,7 +19,7 @@ from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.dcs.interface import DcsLease
-from holdfast.lab.memory_dcs import MemoryBackend, MemoryDcs
+from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
 from tests.support.dcs.cluster_client import create_client
 
 MIGRATION = ProcedureRecord(ProcedureKind.MIGRATION, "shop", "the migration", "go on", "give up")

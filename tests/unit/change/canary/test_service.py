@@ -15,8 +15,8 @@ from holdfast.change.canary.service import AgentControls, TrialService
 from holdfast.change.canary.types import TrialRequest, TrialStatus
 from holdfast.core.config.timeouts import CanaryTimeouts
 from holdfast.core.model.cluster_config import ClusterConfig, NodeConfigStatus
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.postgres.installation import Installation
+from holdfast_lab.memory_dcs import MemoryDcs
 
 CHANGE = {"shared_buffers": "1GB"}
 NEW, PREVIOUS = Installation(Path("/new"), (18, 2), "setting"), Installation(Path("/previous"), (18, 1), "setting")

@@ -21,7 +21,7 @@ from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.core.model.lsn import Lsn, WalPosition
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 
 OWN_SLOT = SlotStatus(get_slot_name("app"), "app", "pgoutput", "streaming", None, Lsn(0), 0, 0, (), {})
 FEED = replace(OWN_SLOT, name="feed")

@@ -10,8 +10,8 @@ from holdfast.change.upgrade import fence, objects
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
-from holdfast.lab.memory_dcs import MemoryDcs
 from holdfast.proxy.protocol.stateful_objects import Definition, HazardsBuilder
+from holdfast_lab.memory_dcs import MemoryDcs
 
 
 @pytest.mark.parametrize(("is_command_first", "active", "other"), [(True, "new", "old"), (False, "old", "new")])

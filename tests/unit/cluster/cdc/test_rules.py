@@ -13,7 +13,7 @@ from holdfast.cluster.cdc.types import Slot, SlotMarker, SlotRegistry, SyncRespo
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.lsn import Lsn
-from holdfast.lab.drill.cdc.checks import check_stream
+from holdfast_lab.drill.cdc.checks import check_stream
 from tests.support.ha.builders import N1, N2, N3, at, make_state, observation, primary, streaming
 
 MARKER = SlotMarker(at(1, 100), 2, True)

@@ -14,7 +14,7 @@ from holdfast.core.config.policy import DEFAULT_POLICY, MAX_BACKUP_RETENTION_DAY
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
 from holdfast.ha.dcs_rebuild import POLICY_COPY_FILE, POLICY_COPY_PATH, PolicyCopy
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
 from tests.unit.ha.test_dcs_rebuild import LEADING
 

@@ -15,7 +15,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import N2, make_state, report
 
 

@@ -24,7 +24,7 @@ from holdfast.health.slo.rules import evaluate_game_day
 from holdfast.health.slo.service import GameDayService
 from holdfast.health.slo.types import MAX_GAME_DAYS, GameDay, GameDayHistory, GameDayResult, GameDayTrigger
 from holdfast.incident.analysis import build_incidents
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.event_histories import CREATED, SERVING, event, failover
 
 TUESDAY_10_MS = 1000 * calendar.timegm((2026, 12, 22, 10, 0, 0))

@@ -15,7 +15,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.health.slo import inspection
-from holdfast.lab.memory_dcs import MemoryDcs
+from holdfast_lab.memory_dcs import MemoryDcs
 
 KEYS = DcsKeys("shop")
 BACKUP = JobStatus("1", "backup", None, JobAccess.WRITE, "n2", 0).to_json()

@@ -1,0 +1,63 @@
+"""Incident reports for the failovers that a drill caused."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import structlog
+
+from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
+from holdfast.incident.activity.operations import read_activity_before
+from holdfast.incident.html.page import write_report_file
+from holdfast.incident.operations import IncidentLog, read_incident_log
+from holdfast.incident.outage import Outage, OutageBasis
+from holdfast.incident.report import render_incident_html
+from holdfast_lab.drill.cluster import ClusterUnderTest
+from holdfast_lab.drill.hosts.cluster import HostCluster
+from holdfast_lab.sandbox.cluster import LocalCluster
+
+log = structlog.get_logger(__name__)
+
+OUTAGE_TOLERANCE_RATIO = 0.1
+OUTAGE_TOLERANCE_MS = 50.0
+"""Allowed difference between the reported outage and the clients' stall; the larger of the two applies."""
+
+
+def compare_outage(outage: Outage | None, stall_ms: float) -> str | None:
+    """Return a problem unless the cluster has measured an outage that agrees with the clients' stall."""
+    if outage is None or outage.basis is not OutageBasis.COMMITS:
+        return "the incident report has no measured outage"
+    if abs(outage.ms - stall_ms) <= max(OUTAGE_TOLERANCE_MS, OUTAGE_TOLERANCE_RATIO * stall_ms):
+        return None
+    return f"the incident report gives an outage of {outage.ms} ms, but the clients measured {stall_ms:.0f} ms"
+
+
+async def write_incident_reports(cluster: ClusterUnderTest, epoch_before: int, report_path: Path) -> tuple[str, ...]:
+    """Write an incident report for each failover after `epoch_before` and return the paths.
+
+    The files are named ``<report>-incident-<number>.html``, next to `report_path`. Errors are logged, not raised.
+    """
+    if not isinstance(cluster, LocalCluster | HostCluster):
+        return ()
+    try:
+        record = await read_incident_log(cluster)
+        return await _write(cluster, record, epoch_before, report_path)
+    except (HoldfastError, HostEnvironmentError) as error:
+        log.warning("could not write the incident reports", error=str(error))
+        return ()
+
+
+async def _write(
+    cluster: LocalCluster | HostCluster, record: IncidentLog, epoch_before: int, report_path: Path
+) -> tuple[str, ...]:
+    written: list[str] = []
+    for incident in record.incidents:
+        if incident.number <= epoch_before:
+            continue
+        path = report_path.with_name(f"{report_path.stem}-incident-{incident.number}.html")
+        activity = await read_activity_before(cluster, incident.history)
+        page = render_incident_html(incident, record.cluster, record.get_lost_reports(incident), activity=activity)
+        await asyncio.to_thread(write_report_file, path, page)
+        written.append(str(path))
+    return tuple(written)

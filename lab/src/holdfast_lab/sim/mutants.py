@@ -1,0 +1,372 @@
+"""Mutants: variants of the agent that each omit one protocol rule. The simulator must detect all of them.
+
+A mutant patches functions for the duration of a run, so production code needs no test switches.
+"""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from holdfast.agent import observation_builder
+from holdfast.agent.persistent_state import IdGenerator
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.cluster_state import ClusterState, ClusterStateVersion, Member, Quorum
+from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.server_view import ServerView, Upstream
+from holdfast.ha import (
+    candidate_selection,
+    discard_wal,
+    durability,
+    election,
+    membership,
+    quorum,
+    rules,
+    state_table,
+    sync_standbys,
+    wal_verification,
+)
+from holdfast.ha.failover_forecast import ClusterSnapshot
+from holdfast.ha.observation import ClusterStateProblem, Observation
+from holdfast_lab.sim import liveness
+from holdfast_lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
+from holdfast_lab.sim.environment import Environment
+from holdfast_lab.sim.postgres import SimulatedPostgres, SimulatedWalReceiver, SimulatedWalSender
+from holdfast_lab.sim.server import SimulatedServer
+from holdfast_lab.sim.standby_names import NO_SYNC_STANDBYS
+from holdfast_lab.sim.wiring import ComponentFactory, SequentialIdGenerator
+
+
+class Mutant(ComponentFactory):
+    """Base class of mutants. `patches` lists (object, attribute name, replacement)."""
+
+    patches: tuple[tuple[Any, str, Any], ...] = ()
+
+    @contextmanager
+    def apply_patches(self) -> Iterator[None]:
+        originals = [(target, name, vars(target).get(name)) for target, name, _ in self.patches]
+        for target, name, _ in self.patches:
+            if not hasattr(target, name) and not hasattr(builtins, name):
+                raise AttributeError(f"{type(self).__name__} patches {name}, which {target.__name__} does not define")
+        for target, name, replacement in self.patches:
+            setattr(target, name, replacement)
+        try:
+            yield
+        finally:
+            for target, name, original in originals:
+                if original is None:
+                    delattr(target, name)  # the patch shadowed a builtin
+                else:
+                    setattr(target, name, original)
+
+
+class NoQuorumIntersection(Mutant):
+    """Accept any election participants instead of the committed leader or all but num_sync - 1 synchronous standbys."""
+
+    patches = (
+        (candidate_selection, "has_enough_standbys", lambda committed, participants: bool(participants)),
+        (election, "has_enough_participants", lambda committed, participants, unverified: True),
+    )
+
+
+class NoDetachBeforeElection(Mutant):
+    """Report a standby's end of WAL before it stops streaming."""
+
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        return _UndetachedServer(postgres, timeouts)
+
+
+class _UndetachedServer(SimulatedServer):
+    async def stop_streaming(self) -> WalPosition:
+        directory = await self._simulate_statement()
+        postgres = self.postgres
+        postgres.schedule(postgres.random.uniform(100, 400), postgres.follow, None, "")
+        return directory.flushed_position()
+
+
+class PromoteLeastWal(Mutant):
+    """Promote the election participant with the least WAL instead of the most."""
+
+    patches = ((candidate_selection, "max", min),)
+
+
+def _accept_any_target(o: Observation, target: NodeReport) -> bool:
+    return target.position is not None
+
+
+class SwitchoverToLaggingStandby(Mutant):
+    """Switch over to a standby that has not received all WAL."""
+
+    patches = ((rules, "has_all_wal", _accept_any_target),)
+
+
+def _always_replicated(members: Quorum, flushed: object, lsn: Lsn) -> bool:
+    return True
+
+
+class NoBarrier(Mutant):
+    """Commit the new quorum before num_sync of its members have flushed the barrier record."""
+
+    patches = ((state_table, "is_flushed_by_quorum", _always_replicated),)
+
+
+class WritableOnPromotion(Mutant):
+    """Acknowledge commits immediately after promotion."""
+
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        return _ImmediatelyWritableServer(postgres, timeouts)
+
+
+class _ImmediatelyWritableServer(SimulatedServer):
+    async def promote(self, epoch: int) -> None:
+        """Report the barrier as set without enforcing it."""
+        self.postgres.effective_sync_names = NO_SYNC_STANDBYS
+        await super().promote(epoch)
+
+
+_real_check_cluster_state = observation_builder._check_cluster_state
+
+
+_STALE_STATE_PROBLEMS = (ClusterStateProblem.OLDER_THAN_PROMISED_EPOCH, ClusterStateProblem.OLDER_THAN_SEEN)
+
+
+def _ignore_stale_state(
+    poll: observation_builder.PollResult, newest: ClusterStateVersion
+) -> ClusterStateProblem | None:
+    problem = _real_check_cluster_state(poll, newest)
+    return None if problem in _STALE_STATE_PROBLEMS else problem
+
+
+def _ignore_stale_generation(
+    poll: observation_builder.PollResult, newest: ClusterStateVersion
+) -> ClusterStateProblem | None:
+    problem = _real_check_cluster_state(poll, newest)
+    return None if problem is ClusterStateProblem.OLDER_THAN_SEEN else problem
+
+
+class NoPromisedEpochCheck(Mutant):
+    """Follow a cluster state that is older than the promised epoch."""
+
+    patches = ((observation_builder, "_check_cluster_state", _ignore_stale_state),)
+
+
+class NoGenerationCheck(Mutant):
+    """Follow a cluster state that is older than one already seen in the same epoch."""
+
+    patches = ((observation_builder, "_check_cluster_state", _ignore_stale_generation),)
+
+
+def _always_implies(stronger: Quorum, weaker: Quorum) -> bool:
+    return True
+
+
+class NoQuorumImplicationCheck(Mutant):
+    """Allow a synchronous_standby_names that is weaker than the quorum in the cluster state."""
+
+    patches = ((quorum, "implies", _always_implies),)
+
+
+class NoCatchUpCheck(Mutant):
+    """Strengthen the quorum in the cluster state before its members have caught up."""
+
+    patches = ((quorum, "is_flushed_by_quorum", _always_replicated),)
+
+
+class NoReloadWait(Mutant):
+    """Strengthen the quorum in the cluster state before the checkpointer applies synchronous_standby_names."""
+
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        return _InstantReloadServer(postgres, timeouts)
+
+
+class _InstantReloadServer(SimulatedServer):
+    async def poll(self) -> ServerView:
+        return replace(await super().poll(), standby_names_applied=True)
+
+
+class NoIncarnations(Mutant):
+    """Let a reinitialized data directory stream under the former member's name, even during the base backup."""
+
+    def create_id_generator(self, env: Environment, node: str) -> IdGenerator:
+        return _ConstantIdGenerator(env, node)
+
+    def create_server(self, postgres: SimulatedPostgres, timeouts: Timeouts) -> SimulatedServer:
+        return _SameNameServer(postgres, timeouts)
+
+
+class _ConstantIdGenerator(SequentialIdGenerator):
+    def __init__(self, env: Environment, node: str) -> None:
+        super().__init__(env)
+        self._node = node
+
+    def new_incarnation(self) -> str:
+        return f"{int(self._node[1:]):08x}"
+
+
+class _SameNameServer(SimulatedServer):
+    async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:
+        """Stream WAL under the member's name and report flush positions during the base backup."""
+        upstream = self.postgres.servers[source.node]
+        receiver = _CopyingReceiver(self.postgres, upstream, member.application_name)
+        receiver.start(source_directory)
+        try:
+            await super()._copy(source_directory, source, member)
+        finally:
+            receiver.close()
+
+
+class _CopyingReceiver(SimulatedWalReceiver):
+    """WAL receiver of a base backup in progress."""
+
+    def start(self, source_directory: SimulatedDataDirectory) -> None:
+        self.streaming = True
+        self.sender = sender = SimulatedWalSender(self.upstream, self, self.name, source_directory.flushed_count)
+        self.upstream.walsenders.append(sender)
+
+    def _write(self, sender: SimulatedWalSender, records: list[SimulatedWalRecord]) -> None:
+        if self.is_open:
+            sender.to_upstream.send(self._deliver_feedback, sender, records[-1].end)
+
+
+def _discard_for_any_candidate(o: Observation, cluster_state: ClusterState) -> bool:
+    return (
+        cluster_state.candidate is not None
+        and discard_wal.get_promoted_report(o, cluster_state, cluster_state.candidate) is not None
+    )
+
+
+class DiscardWalForAnyCandidate(Mutant):
+    """Discard divergent WAL as soon as any candidate is promoted."""
+
+    patches = ((state_table, "should_discard_wal", _discard_for_any_candidate),)
+
+
+class NoSlotExclusion(Mutant):
+    """Stream without a replication slot per member, so that a standby that reconnects is counted twice."""
+
+    patches = ((SimulatedPostgres, "is_slot_available", lambda server, host: True),)
+
+
+class NoLeaseWait(Mutant):
+    """Replace an asynchronously replicating leader when its lease is revoked, without waiting for it to expire."""
+
+    patches = ((durability, "is_lease_expired", durability.is_lease_revoked),)
+
+
+def _always_holds_lease(o: Observation) -> bool:
+    return True
+
+
+class NoLease(Mutant):
+    """Switch to asynchronous replication and remain there without holding the lease."""
+
+    patches = ((sync_standbys, "holds_lease", _always_holds_lease), (state_table, "holds_lease", _always_holds_lease))
+
+
+class NoPreVote(Mutant):
+    """Start an election without a pre-vote."""
+
+    patches = ((election, "prevote_passes", lambda o, cluster_state, willing: True),)
+
+
+def _constant_timeout_ms(o: Observation, cluster_state: ClusterState) -> int:
+    return o.timeouts.election_timeout_ms
+
+
+class NoBackoff(Mutant):
+    """Use the same election timeout regardless of how many elections have failed."""
+
+    patches = ((election, "phase_timeout_ms", _constant_timeout_ms),)
+
+
+def _leaves_only_if_superseded(o: Observation, member: Member) -> bool:
+    return sync_standbys._is_superseded(o, member) or not o.policy.is_promotable(member.node)
+
+
+class KeepUnresponsiveStandbys(Mutant):
+    """Never remove a standby that stopped streaming from the synchronous standbys."""
+
+    patches = ((sync_standbys, "_is_leaving", _leaves_only_if_superseded),)
+
+
+class NeverDiscardWal(Mutant):
+    """Keep divergent WAL until a primary is writable, even if no other standby can confirm the barrier."""
+
+    patches = ((state_table, "should_discard_wal", lambda o, cluster_state: False),)
+
+
+def _report_no_blocker(now: ClusterSnapshot) -> None:
+    return None
+
+
+class NoBlockerReport(Mutant):
+    """Omit the reason for blocked writes from the status."""
+
+    patches = ((liveness, "find_cluster_blocker", _report_no_blocker),)
+
+
+class RemoveVoterFirst(Mutant):
+    """Remove a node from the voters while it is still in the quorum."""
+
+    patches = ((membership, "is_in_quorum", lambda o, cluster_state, node: False),)
+
+
+class NoMembershipCheck(Mutant):
+    """Let a node that is not a voter follow the primary and join elections."""
+
+    patches = ((Observation, "is_outside_cluster", False),)
+
+
+class TrustRestartedPrimary(Mutant):
+    """Restart a primary without comparing its WAL with that of the standbys."""
+
+    patches = ((wal_verification, "_has_most_wal", lambda o, cluster_state: True),)
+
+
+class TrustRestartedStandby(Mutant):
+    """Let a restarted standby vouch for a candidate before it has caught up."""
+
+    patches = ((wal_verification.WalVerifier, "_has_caught_up", lambda self, o, cluster_state, leader: True),)
+
+
+class TrustRestartedCandidate(Mutant):
+    """Promote a restarted node in an epoch that it had joined before the restart."""
+
+    patches = ((wal_verification, "_find_last_old_epoch", lambda o: o.cluster_state.committed.epoch),)
+
+
+MUTANTS: dict[str, Callable[[], Mutant]] = {
+    "intersect": NoQuorumIntersection,
+    "revoke-first": NoDetachBeforeElection,
+    "best-log": PromoteLeastWal,
+    "successor": SwitchoverToLaggingStandby,
+    "barrier": NoBarrier,
+    "closed-until-serving": WritableOnPromotion,
+    "promise": NoPromisedEpochCheck,
+    "generation": NoGenerationCheck,
+    "implied": NoQuorumImplicationCheck,
+    "caught-up": NoCatchUpCheck,
+    "names-taken": NoReloadWait,
+    "incarnation": NoIncarnations,
+    "log-kept": DiscardWalForAnyCandidate,
+    "slot": NoSlotExclusion,
+    "lease": NoLeaseWait,
+    "lease-first": NoLease,
+    "quorum-first": RemoveVoterFirst,
+    "voters-only": NoMembershipCheck,
+    "verify-primary": TrustRestartedPrimary,
+    "verify-participant": TrustRestartedStandby,
+    "verify-candidate": TrustRestartedCandidate,
+    "pre-vote": NoPreVote,
+    "back-off": NoBackoff,
+    "drop-unresponsive": KeepUnresponsiveStandbys,
+    "discard-wal": NeverDiscardWal,
+    "report-blocker": NoBlockerReport,
+}
+"""Mutants by the name of the omitted rule. Safety rules have the same names as in the protocol model."""
+
+MUTANT_DESCRIPTIONS = {name: (variant.__doc__ or "") for name, variant in MUTANTS.items()}

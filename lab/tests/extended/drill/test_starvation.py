@@ -1,0 +1,23 @@
+"""The drill `cpu-starvation`, which holds the scenario and its checks."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from lab.tests.extended.drill.test_hosts import start
+
+pytestmark = [pytest.mark.live, pytest.mark.exclusive, pytest.mark.timeout(1900)]
+
+
+def test_starved_cluster_forms_commits_and_fails_over(tmp_path: Path) -> None:
+    result_file = tmp_path / "result.json"
+    drill = start(tmp_path, "cpu-starvation", "--output", str(result_file))
+    try:
+        output, errors = drill.communicate(timeout=1800)
+    finally:
+        drill.kill()
+    assert drill.returncode == 0, output + errors
+    assert json.loads(result_file.read_text())["commands_checked"] > 0

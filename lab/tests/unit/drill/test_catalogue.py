@@ -1,0 +1,33 @@
+"""Descriptions and order of the drill catalogue."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from holdfast_lab.drill.catalogue import CATALOGUE
+from holdfast_lab.drill.scenario import Drill
+
+TOOL = Path(__file__).parents[4] / "tools" / "drills.py"
+
+
+def test_documentation_lists_every_drill() -> None:
+    process = subprocess.run([sys.executable, str(TOOL), "--check"], capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+
+
+@pytest.mark.parametrize("drill", CATALOGUE.values(), ids=list(CATALOGUE))
+def test_drill_has_well_formed_description_and_expectations(drill: Drill) -> None:
+    assert drill == CATALOGUE[drill.name]
+    assert drill.title[0].isupper()
+    assert not drill.title.endswith(".")
+    assert drill.proves[0].islower()
+    assert drill.fault
+    assert drill.expect.target_stall_ms <= drill.expect.max_stall_ms
+
+
+def test_first_drill_is_primary_crash() -> None:
+    assert next(iter(CATALOGUE)) == "primary-crash"
