@@ -22,6 +22,7 @@ from holdfast.backup.keys import DataKey, DecryptionError
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError, RepositoryDamageError
 from holdfast.postgres.environment import build_environment
+from holdfast.system import linux
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import make_directory, open_atomically, sync_directory
 from holdfast.system.storage.encryption import Readable, Writable
@@ -211,7 +212,7 @@ class _RemoteBackend(Backend):
 
 
 def _open_memory_file() -> IO[bytes]:
-    return open(os.memfd_create("holdfast"), "w+b")
+    return open(linux.memfd_create("holdfast"), "w+b")
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ import structlog
 
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_user_arguments
+from holdfast.system import linux
 from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
 from holdfast.system.disk import BOOT_ID, DiskExecutor, DiskTimeoutError
@@ -223,10 +224,10 @@ class Postmaster:
         loop = asyncio.get_running_loop()
         self.exited.clear()
         try:
-            self._pidfd = os.pidfd_open(self.pid)
+            self._pidfd = linux.pidfd_open(self.pid)
         except ProcessLookupError:
             self._on_exit()
-        except (OSError, AttributeError):  # an old kernel, or a sandbox that forbids it
+        except OSError:  # an old kernel, or a sandbox that forbids it
             self._poller = loop.create_task(self._poll())
         else:
             loop.add_reader(self._pidfd, self._on_exit)

@@ -15,6 +15,8 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from holdfast.system import linux
+
 
 def list_cgroups() -> dict[str, Path]:
     """Return this process's directory in each mounted hierarchy of cgroup v1."""
@@ -44,7 +46,7 @@ def _create_cgroups(stack: ExitStack) -> list[Path]:
 
 def _kill(descriptor: int) -> None:
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+        linux.pidfd_send_signal(descriptor, signal.SIGKILL)
 
 
 def _supervise(directory: Path, stack: ExitStack) -> None:
@@ -62,7 +64,7 @@ def _supervise(directory: Path, stack: ExitStack) -> None:
         if unshare.poll() is not None:
             return
         time.sleep(0.05)
-    init = os.pidfd_open(int(pid))
+    init = linux.pidfd_open(int(pid))
     stack.callback(_kill, init)
     (directory / "pid").write_bytes(pid)
     select.select([sys.stdin.fileno(), init], [], [])

@@ -137,7 +137,8 @@ async def test_a_record_that_was_tampered_with_ends_the_connection(pair: Encrypt
 async def test_ssl_object_is_released_on_close(pair: Encrypted) -> None:
     encryption = pair.stream.socket.raw_socket._sslobj  # type: ignore[attr-defined]
     pair.stream.abort()
-    assert sys.getrefcount(encryption) == 2, "it takes kilobytes, and the stream may be there for long"
+    unshared = object()  # the count of a local variable differs between Python versions
+    assert sys.getrefcount(encryption) == sys.getrefcount(unshared), "it takes kilobytes, and the stream can outlive it"
 
 
 async def test_canceled_handshake_closes_the_socket(

@@ -10,6 +10,7 @@ import tempfile
 from pathlib import Path
 
 from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.system import linux
 from holdfast_lab.sandbox.layout import ClusterFile, ClusterLayout
 from holdfast_lab.sandbox.ports import is_port_free
 
@@ -20,9 +21,9 @@ SPACE_PER_NODE_BYTES = 150 * 2**20
 def check_system() -> None:
     """Raise `HostEnvironmentError` unless pidfd_open(2) and /proc are available."""
     try:
-        os.close(os.pidfd_open(os.getpid()))
+        os.close(linux.pidfd_open(os.getpid()))
         Path("/proc/self/stat").read_text()
-    except (AttributeError, OSError) as error:
+    except OSError as error:
         raise HostEnvironmentError(
             f"Holdfast needs Linux 5.3 or newer with /proc ({error}): in a chroot, `mount -t proc proc /proc` there"
         ) from error

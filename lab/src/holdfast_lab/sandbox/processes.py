@@ -10,6 +10,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from holdfast.system import linux
+
 _BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -66,7 +68,7 @@ class ProcessHandle:
         Raises `OSError` before Linux 5.3.
         """
         try:
-            descriptor = os.pidfd_open(self.pid)
+            descriptor = linux.pidfd_open(self.pid)
         except ProcessLookupError:
             return None
         if self.is_alive():
@@ -80,7 +82,7 @@ class ProcessHandle:
         if descriptor is None:
             return False
         try:
-            signal.pidfd_send_signal(descriptor, signum)
+            linux.pidfd_send_signal(descriptor, signum)
         except ProcessLookupError:
             return False
         finally:
@@ -141,7 +143,7 @@ class PostgresProcessGroup:
         killed = 0
         for descriptor in self._descriptors:
             try:
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                linux.pidfd_send_signal(descriptor, signal.SIGKILL)
                 killed += 1
             except ProcessLookupError:
                 continue

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import ssl
 import time
 from collections.abc import Collection
 from http import HTTPStatus
@@ -16,6 +15,7 @@ import aiohttp
 from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.deploy.kubernetes.types import Pod
+from holdfast.system.security.tls import create_verifying_context
 
 Object = dict[str, Any]
 
@@ -30,7 +30,7 @@ class ApiServer:
         try:
             host = os.environ["KUBERNETES_SERVICE_HOST"]
             port = os.environ["KUBERNETES_SERVICE_PORT"]
-            context = ssl.create_default_context(cafile=_ACCOUNT / "ca.crt")
+            context = create_verifying_context(_ACCOUNT / "ca.crt")
         except (KeyError, OSError) as error:
             raise HostEnvironmentError("there is no service account: only the chart's Jobs run this command") from error
         self._namespace = namespace

@@ -20,6 +20,7 @@ from holdfast.core.model.role_lookup import TRUST_PATH, ClientTrust
 from holdfast.core.pgwire.certificates import parse_expiry_s
 from holdfast.proxy.endpoint.role_lookup import AgentRequest, RoleLookupClient, RoleLookupError
 from holdfast.proxy.net.tls import FrontendTlsContext, create_frontend_context
+from holdfast.system import linux
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.security.tls import ReloadingContext, check_expiry
 
@@ -124,7 +125,7 @@ def _create_initial_context(context: FrontendTlsContext) -> ssl.SSLContext:
 def _load_trust(trust: ClientTrust, context: FrontendTlsContext) -> None:
     """Make ``context`` request and verify a certificate as PostgreSQL does. Raises `OSError`."""
     # The ssl module loads revocation lists only from files.
-    with os.fdopen(os.memfd_create("client-trust"), "w") as file:
+    with os.fdopen(linux.memfd_create("client-trust"), "w") as file:
         file.write(trust.pem)
         file.flush()
         context.load_verify_locations(f"/proc/self/fd/{file.fileno()}")

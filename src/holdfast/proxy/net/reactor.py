@@ -306,7 +306,9 @@ class Socket:
             return syscalls.copy_prefix(_tls_buffer, self._tls.read(TLS_RECORD_BYTES, _tls_buffer))
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return None
-        except ssl.SSLEOFError:  # closed without close_notify
+        except (ssl.SSLEOFError, BrokenPipeError, ConnectionResetError):
+            # The peer closed without close_notify. Newer Python releases report this as the failure of OpenSSL's
+            # alert, or as the reset that an unread session ticket causes.
             return b""
         except OSError as error:
             return error

@@ -90,7 +90,8 @@ def get_server_context(settings: TlsSettings | None) -> ssl.SSLContext | None:
 def create_verifying_context(ca_file: Path | None) -> ssl.SSLContext:
     """Return a client context that verifies like those of ``[tls]``. None selects the system's CAs. Raises OSError."""
     context = ssl.create_default_context(cafile=ca_file)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default since Python 3.13, which libpq and etcd do not use
+    # Python 3.13 added these defaults, which libpq does not use.
+    context.verify_flags &= ~(ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN)
     return context
 
 
