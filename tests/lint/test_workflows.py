@@ -40,8 +40,14 @@ def test_workflow_is_read_only_and_calls_only_scripts_of_the_project(path: Path)
 
 def test_matrices_begin_with_the_oldest_supported_versions() -> None:
     jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]
-    assert PROJECT["requires-python"] == ">=" + jobs["fast"]["strategy"]["matrix"]["python"][0]
-    assert jobs["default"]["strategy"]["matrix"]["postgresql"][0] == str(MIN_MAJOR_VERSION)
+    assert PROJECT["requires-python"] == ">=" + jobs["quick"]["strategy"]["matrix"]["python"][0]
+    assert jobs["full"]["strategy"]["matrix"]["postgresql"][0] == str(MIN_MAJOR_VERSION)
+
+
+def test_ci_script_uses_the_newest_python_of_the_matrix() -> None:
+    jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]
+    newest = jobs["quick"]["strategy"]["matrix"]["python"][-1]
+    assert f"\nnewest_python={newest}\n" in (ROOT / ".ci/run").read_text()
 
 
 def test_issue_templates_are_forms() -> None:

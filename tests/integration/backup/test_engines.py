@@ -35,7 +35,7 @@ VARIANTS = [f"{place}-{key}" for place in ("directory", "s3") for key in ("plain
 
 
 def use_variants(pattern: str = "", *, default: str = "") -> pytest.MarkDecorator:
-    """Select the variants that match ``pattern``. Only those that contain ``default`` are in the default tier."""
+    """Select the variants that match ``pattern``. Only those that contain ``default`` are in the full tier."""
     names = [name for name in VARIANTS if re.search(pattern, name)]
     marks = {name: () if default and default in name else pytest.mark.extended for name in names}
     return pytest.mark.parametrize("settings", [pytest.param(n, marks=marks[n]) for n in names], indirect=True)

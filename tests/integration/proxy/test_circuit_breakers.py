@@ -110,7 +110,7 @@ class UnresponsiveServer:
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
-        async with await asyncio.start_server(self._serve, "127.0.0.1", self.port):
+        with contextlib.closing(await asyncio.start_server(self._serve, "127.0.0.1", self.port)):
             yield
 
 

@@ -117,9 +117,11 @@ async def serving() -> AsyncIterator[None]:
             writer.write(data)
         writer.close()
 
-    async with contextlib.AsyncExitStack() as stack:
+    with contextlib.ExitStack() as stack:
         for host, port in ((NODE, POSTGRES), (NODE, API), (NEIGHBOUR, POSTGRES)):
-            await stack.enter_async_context(await asyncio.start_server(echo, host, port))
+            server = await asyncio.start_server(echo, host, port)
+            # Since Python 3.12, `async with` would wait for the connection whose end the firewall has dropped.
+            stack.callback(server.close)
         yield
 
 

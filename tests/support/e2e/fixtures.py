@@ -25,6 +25,7 @@ from holdfast_lab.sandbox.layout import remove_cluster
 from holdfast_lab.sandbox.prerequisites import find_server_user, make_temporary_root
 from tests.support.installations import oldest_and_newest, readable, version_id
 from tests.support.ports import next_window
+from tests.support.tiers import runs_full_tier
 from tools.launcher.building import build, has_compiler
 
 TIMEOUT_S = 120.0
@@ -32,8 +33,8 @@ TIMEOUT_S = 120.0
 
 @pytest.fixture(scope="session", autouse=True)
 def compiled_proxy(pytestconfig: pytest.Config) -> None:
-    """Compile the proxy before the tier runs as a whole. Single tests use a cached build, or the sources."""
-    if pytestconfig.args_source is not pytest.Config.ArgsSource.ARGS and has_compiler():
+    """Compile the proxy for the full tier. The quick tier and single tests use a cached build, or the sources."""
+    if runs_full_tier(pytestconfig) and has_compiler():
         build(sys.prefix)
 
 

@@ -1,0 +1,48 @@
+"""The selection of test tiers."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.project_files import ROOT, relative
+from tests.support.tiers import QUICK_PATHS
+from tests.unit.test_ci_options import run_pytest
+
+MODULES = {
+    "unit/test_a.py": "import pytest\ndef test_unit(): pass\n@pytest.mark.extended\ndef test_marked(): pass",
+    "e2e/test_lifecycle.py": "def test_listed(): pass",
+    "integration/test_b.py": "def test_unlisted(): pass",
+    "extended/test_c.py": "def test_extended(): pass",
+}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("", {"unit", "listed"}),
+        ("--full", {"unit", "listed", "unlisted"}),
+        ("--full --skip-quick", {"unlisted"}),
+        ("--all --skip-quick", {"unlisted", "marked", "extended"}),
+        ("tests/integration tests/extended", {"unlisted", "extended"}),
+    ],
+)
+def test_options_select_their_tiers(tmp_path: Path, arguments: str, expected: set[str]) -> None:
+    for name, source in MODULES.items():
+        path = tmp_path / "tests" / name
+        path.parent.mkdir(parents=True)
+        path.write_text(source)
+    result = run_pytest(tmp_path, "-p", "tests.support.tiers", "--collect-only", *arguments.split())
+    assert set(re.findall(r"::test_(\w+)", result.stdout)) == expected, result.stdout + result.stderr
+
+
+def test_quick_tier_lists_only_existing_paths() -> None:
+    assert [path for path in QUICK_PATHS if not (ROOT / path).exists()] == []
+
+
+def test_quick_tier_has_integration_tests_of_every_package() -> None:
+    modules = [*ROOT.glob("tests/integration/*/**/test_*.py"), *ROOT.glob("lab/tests/integration/*/**/test_*.py")]
+    package = re.compile(r"integration/(\w+)/")
+    assert set(package.findall(" ".join(QUICK_PATHS))) == set(package.findall(" ".join(map(relative, modules))))
