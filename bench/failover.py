@@ -193,7 +193,15 @@ def measure_baseline(checkout: Path, rounds: int) -> float:
     """Return the median stall of another checkout's drill ``power-loss``, in milliseconds."""
     stalls_ms = []
     for seed in range(1, rounds + 1):
-        command = [str(checkout.resolve() / "holdfast"), "drill", "run", "power-loss", f"--seed={seed}", "--json"]
+        command = [
+            str(checkout.resolve() / "holdfast"),
+            "lab",
+            "drill",
+            "run",
+            "power-loss",
+            f"--seed={seed}",
+            "--json",
+        ]
         with tempfile.TemporaryDirectory() as directory:
             done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
         if not done.stdout:

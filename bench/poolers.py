@@ -229,7 +229,7 @@ class PoolerLauncher:
         settings = settings.model_copy(update={"proxy": settings.proxy.model_copy(update=changes)})
         config = directory / "proxy.toml"
         config.write_text(to_toml(settings, "Benchmark proxy"))
-        return [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(config)]
+        return [sys.executable, "-m", "holdfast.cli", "run", "proxy", "--config", str(config)]
 
     def _configure_pgbouncer(self, directory: Path, pooling: str, port: int) -> list[str]:
         pooler_env = self._pooler_env

@@ -238,15 +238,6 @@ def render_commands_page() -> str:
     for path, command in cli.walk_commands():
         if not command.hidden:
             lines += command_lines(f"holdfast {path}", command)
-    aliases = [(f"`{former}`", f"`{path}`") for former, path in cli.FORMER_NAMES.items()]
-    lines += [
-        "",
-        "## Former names",
-        "",
-        "These names still work.",
-        "",
-        *render_table(("Former name", "Command"), aliases),
-    ]
     return "\n".join(lines) + "\n"
 
 

@@ -101,7 +101,7 @@ async def test_slot_follows_switchover_with_unconsumed_changes(cluster: LocalClu
     assert logs
     assert not any("starting logical decoding" in text for text in logs)
     await fetch(cluster, "INSERT INTO orders VALUES (1)")
-    shown = await asyncio.to_thread(holdfast, "slots", "--dir", cluster.layout.root)
+    shown = await asyncio.to_thread(holdfast, "status", "slots", "--dir", cluster.layout.root)
     assert "orders_cdc  app" in shown.stdout
     await switch_when_possible(cluster)
     await fetch(cluster, "INSERT INTO orders VALUES (2)")
@@ -160,7 +160,7 @@ async def test_slot_that_is_not_ready_blocks_switchover_and_is_reported_as_gap(c
         (*switchover, "--force"),
         ("switchover", "--dry-run"),
         ("check", "failover"),
-        ("slots",),
+        ("status", "slots"),
     ):
         done = await asyncio.to_thread(holdfast, *command, *place)
         assert 'slot "orders_cdc" is not ready on n' in done.stdout + done.stderr
@@ -168,9 +168,9 @@ async def test_slot_that_is_not_ready_blocks_switchover_and_is_reported_as_gap(c
     assert await fetch(cluster, NAMES) == []
     await wait_for_report(cluster, target, lambda report: "slot_lost" in [f.code for f in report.findings])
     await fetch(cluster, CREATE)
-    shown = await asyncio.to_thread(holdfast, "slots", "--json", *place)
+    shown = await asyncio.to_thread(holdfast, "status", "slots", "--json", *place)
     assert (shown.returncode, [gap["name"] for gap in json.loads(shown.stdout)["gaps"]]) == (1, ["orders_cdc"])
-    assert (await asyncio.to_thread(holdfast, "slots", "--clear-gap", "orders_cdc", *place)).returncode == 0
+    assert (await asyncio.to_thread(holdfast, "status", "slots", "--clear-gap", "orders_cdc", *place)).returncode == 0
     await wait_for_slots(cluster, lambda report: not report.gaps)
     await wait_for(lambda: configure("ALTER SYSTEM RESET hot_standby_feedback"))
 

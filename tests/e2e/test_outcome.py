@@ -133,17 +133,19 @@ async def test_xid_lookup_by_command_and_api(policy_cluster: LocalCluster) -> No
         running = await read_cluster_state(policy_cluster)
         await connection.execute("DROP TABLE had")
     root = policy_cluster.layout.root
-    done = holdfast("outcome", xid, "--dir", root)
+    done = holdfast("incident", "outcome", xid, "--dir", root)
     assert done.stdout.startswith(f"transaction {xid} of epoch {running.epoch}: committed\n"), done
     assert "rule committed.confirmed: " in done.stdout
-    document = json.loads(holdfast("outcome", xid, "--epoch", running.epoch, "--json", "--dir", root).stdout)
+    document = json.loads(
+        holdfast("incident", "outcome", xid, "--epoch", running.epoch, "--json", "--dir", root).stdout
+    )
     assert (document["outcome"], document["is_present"], document["epoch"]) == ("committed", True, running.epoch)
-    unknown = holdfast("outcome", xid + 10_000, "--dir", root)
+    unknown = holdfast("incident", "outcome", xid + 10_000, "--dir", root)
     assert (unknown.returncode, unknown.stdout.splitlines()[0]) == (1, f"transaction {xid + 10_000}: unknown")
-    assert_refused(holdfast("outcome", "0x10", "--dir", root), "XID '0x10'", "pg_current_xact_id()")
+    assert_refused(holdfast("incident", "outcome", "0x10", "--dir", root), "XID '0x10'", "pg_current_xact_id()")
     hint = f"`holdfast incident list --dir {root}`"
-    assert_refused(holdfast("outcome", xid, "--epoch", "0", "--dir", root), "epoch '0'", hint)
-    assert_refused(holdfast("outcome", xid, "--epoch", "999", "--dir", root), "epoch 999 has not begun")
+    assert_refused(holdfast("incident", "outcome", xid, "--epoch", "0", "--dir", root), "epoch '0'", hint)
+    assert_refused(holdfast("incident", "outcome", xid, "--epoch", "999", "--dir", root), "epoch 999 has not begun")
 
     async def status(node: str, query: str) -> int:
         async with policy_cluster.http().get(

@@ -56,7 +56,15 @@ async def lose(cluster: LocalCluster, *payments: tuple[int, str]) -> None:
 
 def match(cluster: LocalCluster, *arguments: object, status: int = 1) -> dict[str, Any]:
     done = holdfast(
-        "lost", "reconcile", "--dir", cluster.layout.root, "--table", "app.public.payments", "--json", *arguments
+        "incident",
+        "lost",
+        "reconcile",
+        "--dir",
+        cluster.layout.root,
+        "--table",
+        "app.public.payments",
+        "--json",
+        *arguments,
     )
     assert done.returncode == status, done.stderr + done.stdout
     result: dict[str, Any] = json.loads(done.stdout)
@@ -97,6 +105,7 @@ async def test_script_reapplies_ledger_entries_and_leaves_none_unresolved(
     assert len(everything.read_text().splitlines()) == 4
     assert {path.stat().st_mode & 0o777 for path in (script, everything)} == {0o600}
     text = holdfast(
+        "incident",
         "lost",
         "reconcile",
         "--dir",
@@ -136,10 +145,12 @@ def _check_database_ledger(cluster: LocalCluster) -> None:
     where = ("--dir", cluster.layout.root)
     with_password = cluster.write_dsn
     password = with_password.split(":")[2].split("@")[0]
-    refused = holdfast("lost", "reconcile", *where, "--ledger", with_password, *options)
+    refused = holdfast("incident", "lost", "reconcile", *where, "--ledger", with_password, *options)
     assert_refused(refused, "--ledger", "PGPASSFILE")
     assert password not in refused.stderr
     dsn = with_password.replace(f":{password}@", "@")
-    done = holdfast("lost", "reconcile", *where, "--ledger", dsn, *options, environment={"PGPASSWORD": password})
+    done = holdfast(
+        "incident", "lost", "reconcile", *where, "--ledger", dsn, *options, environment={"PGPASSWORD": password}
+    )
     assert done.returncode == 1, done.stderr
     assert nonzero(json.loads(done.stdout)["entries"]) == {"differs": 1, "nothing to do": 1}

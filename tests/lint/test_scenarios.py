@@ -20,7 +20,7 @@ _DRILL_NAME = re.compile(r"`([a-z-]+)`")
 
 
 def test_table_names_every_drill_and_no_other() -> None:
-    drills = json.loads(CliRunner().invoke(main, ["drill", "list", "--json"]).stdout)
+    drills = json.loads(CliRunner().invoke(main, ["lab", "drill", "list", "--json"]).stdout)
     named = {scenario: set(_DRILL_NAME.findall(cell)) for scenario, cell in _EVIDENCE.items()}
     assert set().union(*named.values()) == {drill["name"] for drill in drills}
     for drill in drills:

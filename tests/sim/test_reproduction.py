@@ -26,7 +26,7 @@ from holdfast_lab.sim.shrink import shrink
 def digest(seed: int, hash_seed: str) -> str:
     """Return the digest of a run in a separate process, with different set ordering and addresses."""
     done = subprocess.run(
-        [sys.executable, "-m", "holdfast.cli", "sim", "run", "--seed", str(seed)],
+        [sys.executable, "-m", "holdfast.cli", "lab", "sim", "run", "--seed", str(seed)],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
         text=True,
@@ -83,7 +83,7 @@ def test_failing_run_is_shrunk() -> None:
 
 def test_output_file_contains_statistics(tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
-    done = CliRunner().invoke(main, ["sim", "run", "--seeds", "4", "--jobs", "1", "--output", str(file)])
+    done = CliRunner().invoke(main, ["lab", "sim", "run", "--seeds", "4", "--jobs", "1", "--output", str(file)])
     assert done.exit_code == 0, done.output
     stats = json.loads(file.read_text())
     assert (stats["seeds"], stats["violations"]) == (4, [])
@@ -95,7 +95,7 @@ def test_output_file_contains_statistics(tmp_path: Path) -> None:
 def test_seed_range_equals_sum_of_single_seeds(tmp_path: Path) -> None:
     def steps(*args: str) -> int:
         file = tmp_path / "figures.json"
-        done = CliRunner().invoke(main, ["sim", "run", *args, "--jobs", "1", "--output", str(file)])
+        done = CliRunner().invoke(main, ["lab", "sim", "run", *args, "--jobs", "1", "--output", str(file)])
         assert done.exit_code == 0, done.output
         stats = json.loads(file.read_text())
         assert stats["first"] == int(args[-1])
@@ -103,14 +103,14 @@ def test_seed_range_equals_sum_of_single_seeds(tmp_path: Path) -> None:
 
     assert steps("--seeds", "2", "--first", "7") == steps("--seed", "7") + steps("--seed", "8")
     for many in ("--seeds", "--first"):
-        refused = CliRunner().invoke(main, ["sim", "run", "--seed", "7", many, "2"])
+        refused = CliRunner().invoke(main, ["lab", "sim", "run", "--seed", "7", many, "2"])
         assert refused.exit_code == 2
         assert "--first" in refused.output
 
 
 def test_rules_are_listed_and_unknown_rule_is_rejected() -> None:
-    listed = json.loads(CliRunner().invoke(main, ["sim", "rules", "--json"]).output)
+    listed = json.loads(CliRunner().invoke(main, ["lab", "sim", "rules", "--json"]).output)
     assert [entry["rule"] for entry in listed] == list(MUTANT_DESCRIPTIONS)
-    refused = CliRunner().invoke(main, ["sim", "run", "--break", "none-such"])
+    refused = CliRunner().invoke(main, ["lab", "sim", "run", "--break", "none-such"])
     assert refused.exit_code == 2
     assert "none-such" in refused.output

@@ -16,7 +16,7 @@ FIRST_SEEDS = [0, *(pytest.param(first, marks=pytest.mark.extended) for first in
 @pytest.mark.parametrize("first", FIRST_SEEDS, ids=lambda first: f"seeds{first}")
 def test_no_property_is_violated(first: int, tmp_path: Path) -> None:
     file = tmp_path / "tally.json"
-    done = holdfast("sim", "run", "--first", first, "--seeds", CHUNK, "--jobs", 1, "--output", file)
+    done = holdfast("lab", "sim", "run", "--first", first, "--seeds", CHUNK, "--jobs", 1, "--output", file)
     assert done.returncode == 0, done.stdout + done.stderr
     stats = json.loads(file.read_text())
     assert stats["seeds"] == CHUNK

@@ -18,7 +18,7 @@ EXTRAS_LOCK = "requirements/extras.lock"
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """Server programs, and the variables that override their location."""
 SERVER_COMMANDS = ("demo", "drill", "test", "up")  # commands that start these servers
-ENGINE_COMMANDS = ("backup", "drill", "rescue", "restore")  # commands that need pgBackRest
+ENGINE_COMMANDS = ("backup", "drill", "restore")  # commands that need pgBackRest
 SHOP_PROGRAMS = ["nginx", "valkey"]
 BIN_DIR_VARIABLES = ("HOLDFAST_PG_BINDIR", "HOLDFAST_TESTED_PG_BINDIR")
 PROXY_COMMANDS = ("demo", "drill", "proxy", "up")  # commands that start a proxy

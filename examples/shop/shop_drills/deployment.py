@@ -176,7 +176,7 @@ class Deployment:
         if name in APPS:
             return ["-m", "shop", "--port", port]
         if name in PROXIES:
-            return ["-m", "holdfast.cli", "proxy", "--config", str(self._configure_proxy(name))]
+            return ["-m", "holdfast.cli", "run", "proxy", "--config", str(self._configure_proxy(name))]
         if name == "valkey":
             return [_find_server("valkey"), "--bind", LOOPBACK, "--port", port, "--save", ""]
         if name == "queue":

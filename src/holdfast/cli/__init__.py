@@ -116,40 +116,6 @@ _COMMANDS = {
 }
 """The module and the function of each command. A group that has no entry consists only of those below it."""
 
-FORMER_NAMES = {
-    "advise": "check tuning",
-    "agent": "run agent",
-    "approve": "failover approve",
-    "canary": "config canary",
-    "capture": "incident capture",
-    "certificates": "cluster certificates",
-    "dcs": "cluster dcs",
-    "diagnose": "check now",
-    "doctor": "check setup",
-    "drill": "lab drill",
-    "events": "incident events",
-    "game-day": "cluster game-day",
-    "index": "check index",
-    "lost": "incident lost",
-    "monitoring": "cluster monitoring",
-    "outcome": "incident outcome",
-    "policy": "config policy",
-    "procedure": "cluster procedure",
-    "proxy": "run proxy",
-    "quarantine": "traffic quarantine",
-    "queries": "traffic queries",
-    "ramp": "traffic ramp",
-    "release": "cluster release",
-    "rescue": "restore rescue",
-    "rules": "lab rules",
-    "sim": "lab sim",
-    "slo": "status slo",
-    "slots": "status slots",
-    "vip": "run vip",
-    "witness": "run witness",
-}
-"""Hidden aliases, which units and scripts use."""
-
 _VISIBLE = {name: summary for section in SUMMARIES.values() for name, summary in section.items()}
 
 
@@ -231,10 +197,7 @@ class _RootGroup(_LazyGroup):
     """The top-level commands, which are imported on first use."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        # Checks that depend on the command, such as those of a standby region, know only its present name.
-        if args and args[0] in FORMER_NAMES:
-            args = [*FORMER_NAMES[args[0]].split(), *args[1:]]
-        elif args[:1] == ["--version"]:
+        if args[:1] == ["--version"]:
             args = ["version", *args[1:]]
         return super().parse_args(ctx, args)
 

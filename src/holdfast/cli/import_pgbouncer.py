@@ -49,7 +49,7 @@ def import_pgbouncer(file: Path, cluster: str, dcs_urls: tuple[str, ...], output
     settings = _build_settings(converted, file, cluster, dcs_urls or (_DEFAULT_DCS_URL,))
     title = "\n".join(
         (
-            f"Proxy configuration converted from {file.name}: holdfast proxy --config FILE",
+            f"Proxy configuration converted from {file.name}: holdfast run proxy --config FILE",
             *map(_format_note, converted.needs_review),
         )
     )

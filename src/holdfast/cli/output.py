@@ -68,7 +68,7 @@ output_option = click.option("--output", type=click.Path(path_type=Path), help="
 
 
 COMMAND_ENV_VAR = "HOLDFAST_COMMAND"
-"""The command name to show in hints, set by the ./holdfast launcher."""
+"""The command name to show in hints, set by the launcher."""
 
 
 def get_command_name() -> str:

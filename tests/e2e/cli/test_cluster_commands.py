@@ -220,19 +220,19 @@ def test_admission_policy_and_ramp_commands_take_effect(running: Running) -> Non
     running.wait_until_healthy()
     place = running.config
     wanted = ("max_concurrent_statements=50", "classes.background.users=etl, reports", "classes.nightly.weight=3")
-    assert run_json("policy", "set", *wanted, *place)["ok"] is True
-    shown = holdfast("policy", "show", *place).stdout
+    assert run_json("config", "policy", "set", *wanted, *place)["ok"] is True
+    shown = holdfast("config", "policy", "show", *place).stdout
     assert re.search(r'classes.background +weight=10 +max_concurrency_percent=30 .*users=\["etl", "reports"\]', shown)
 
     def read_admission() -> Any:
-        (admission,) = run_json("ramp", "show", *place)["proxies"].values()
+        (admission,) = run_json("traffic", "ramp", "show", *place)["proxies"].values()
         return admission
 
     until(lambda: read_admission()["write"]["limit"] == 50, "the limit applies", deadline_s=DEADLINE_S)
     assert set(read_admission()["read"]["classes"]) == {"critical", "normal", "background", "nightly"}
-    assert "write: limit 50; 0 in flight, 0 waiting" in holdfast("ramp", "show", *place).stdout
+    assert "write: limit 50; 0 in flight, 0 waiting" in holdfast("traffic", "ramp", "show", *place).stdout
     for action in ("hold", "resume", "faster", "end"):
-        assert action in run_json("ramp", action, *place)["message"]
+        assert action in run_json("traffic", "ramp", action, *place)["message"]
     event_lines = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
     requests = [e["detail"] for e in map(json.loads, event_lines) if e["kind"] == "ramp.requested"]
     assert [detail["action"] for detail in requests] == ["hold", "resume", "faster", "end"]
@@ -245,19 +245,24 @@ def test_admission_policy_and_ramp_commands_take_effect(running: Running) -> Non
         ("classes.background=10", "classes.background.weight=20"),
         ("ramp_start_percent=0", "ramp_start_percent", "not 0"),
     ):
-        assert_refused(holdfast("policy", "set", wrong, *place), *fragments, status=2 if "=10" in wrong else 1)
+        assert_refused(
+            holdfast("config", "policy", "set", wrong, *place), *fragments, status=2 if "=10" in wrong else 1
+        )
     again = ("max_concurrent_statements=", "classes.background=", "classes.nightly=")
-    assert run_json("policy", "set", *again, *place)["ok"] is True
-    assert run_json("policy", "show", *place)["classes"] == {}
+    assert run_json("config", "policy", "set", *again, *place)["ok"] is True
+    assert run_json("config", "policy", "show", *place)["classes"] == {}
 
 
 def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> None:
     running.wait_until_healthy()
     place = running.config
-    assert run_json("quarantine", "list", *place) == []
-    assert "no statements are quarantined" in holdfast("quarantine", "list", *place).stdout
+    assert run_json("traffic", "quarantine", "list", *place) == []
+    assert "no statements are quarantined" in holdfast("traffic", "quarantine", "list", *place).stdout
     assert_refused(
-        holdfast("quarantine", "release", "0123456789ab", *place), "0123456789ab", "quarantine list", status=1
+        holdfast("traffic", "quarantine", "release", "0123456789ab", *place),
+        "0123456789ab",
+        "quarantine list",
+        status=1,
     )
     result = fingerprint(b"select 1 from quarantined")
     query = QuarantinedQuery(
@@ -272,7 +277,7 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
             await cluster.close()
 
     asyncio.run(quarantine_query())
-    assert [entry["id"] for entry in run_json("quarantine", "list", *place)] == [query.id]
+    assert [entry["id"] for entry in run_json("traffic", "quarantine", "list", *place)] == [query.id]
     until(
         lambda: "QUARANTINE" in str(running.status()["proxy_restrictions"]),
         "status shows it",
@@ -282,26 +287,39 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
     with urllib.request.urlopen(f"http://127.0.0.1:{running.cluster.file.ports.proxy_api}/v1/status") as anonymous:
         page = anonymous.read().decode()
     assert (query.id in page, query.text in page) == (True, False)
-    assert "kept" in run_json("quarantine", "keep", query.id, *place)["message"]
-    text = holdfast("quarantine", "list", *place).stdout
+    assert "kept" in run_json("traffic", "quarantine", "keep", query.id, *place)["message"]
+    text = holdfast("traffic", "quarantine", "list", *place).stdout
     assert re.search(
         rf"{query.id}  refused .*select \? from quarantined\n.*the operator set this state\n.*3 sessions", text
     )
-    assert "released" in holdfast("quarantine", "release", query.id, *place).stdout
+    assert "released" in holdfast("traffic", "quarantine", "release", query.id, *place).stdout
     until(lambda: not running.status()["proxy_restrictions"], "the quarantine is lifted", deadline_s=DEADLINE_S)
-    assert_refused(holdfast("policy", "set", "quarantine=maybe", *place), "policy quarantine", "'maybe'", status=1)
+    assert_refused(
+        holdfast("config", "policy", "set", "quarantine=maybe", *place), "policy quarantine", "'maybe'", status=1
+    )
 
 
 def has_unreplicated_commits(running: Running) -> bool:
     """Return True if commits were in flight at a crash, which happens by chance."""
-    return any(report["transactions"] for report in run_json("lost", "show", *running.config)["reports"])
+    return any(report["transactions"] for report in run_json("incident", "lost", "show", *running.config)["reports"])
 
 
 def test_drill_passes_on_running_cluster(running: Running) -> None:
     running.wait_until_healthy()
     result, report = running.root.parent / "result.json", running.root.parent / "report"
     done = holdfast(
-        "drill", "run", "primary-crash", "--dir", running.root, "--seed", 7, "--output", result, "--report", report
+        "lab",
+        "drill",
+        "run",
+        "primary-crash",
+        "--dir",
+        running.root,
+        "--seed",
+        7,
+        "--output",
+        result,
+        "--report",
+        report,
     )
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     found = json.loads(result.read_text())
@@ -327,7 +345,7 @@ def test_incident_commands_describe_switchover_and_crash(running: Running, tmp_p
     )
     assert any("holdfast lab drill run primary-crash" in g["command"] for g in shown_output["recommendations"])
     assert "RTO met" in shown_output["against_objectives"][0]
-    assert run_json("policy", "set", "objective_rpo_ms=0", *running.config)["ok"]
+    assert run_json("config", "policy", "set", "objective_rpo_ms=0", *running.config)["ok"]
     text_output = holdfast("incident", "show", crash["number"], *running.config).stdout
     assert ("RPO met: no acknowledged commit was lost" if proved else "RPO unknown: ") in text_output
     assert re.search(r"by class\n  class +held .*\n  normal +\d", text_output)
@@ -352,25 +370,29 @@ def test_audit_events_record_author_and_origin(running: Running) -> None:
     running.wait_until_healthy()
     over_ssh = {"SSH_CONNECTION": "192.0.2.7 50123 192.0.2.1 22"}
     for limit in ("51", ""):
-        change = ("policy", "set", f"max_concurrent_statements={limit}", *running.config)
+        change = ("config", "policy", "set", f"max_concurrent_statements={limit}", *running.config)
         assert holdfast(*change, environment=over_ssh).returncode == 0
     requester = {"author": describe_requester(), "address": "127.0.0.1", "origin": "192.0.2.7"}
-    result = run_json("events", "--audit", "--last", 2, *running.config)
+    result = run_json("incident", "events", "--audit", "--last", 2, *running.config)
     assert [event["detail"] for event in result] == [
         {**requester, "changes": {"max_concurrent_statements": new}, "previous": {"max_concurrent_statements": old}}
         for old, new in ((None, 51), (51, None))
     ]
-    shown_output = holdfast("events", "--audit", "--kind", "policy.*", "--last", 1, *running.config).stdout
+    shown_output = holdfast("incident", "events", "--audit", "--kind", "policy.*", "--last", 1, *running.config).stdout
     assert f"received a policy change by {describe_requester()}, from 192.0.2.7 (127.0.0.1)" in shown_output
-    everything = run_json("events", *running.config)
+    everything = run_json("incident", "events", *running.config)
     assert [e["timestamp"] for e in everything] == sorted(
         (e["timestamp"] for e in everything), key=lambda s: tuple(s.values())
     )
     assert {"n1", "n2", "n3", "commands"} <= {event["source"] for event in everything}
-    assert run_json("events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", *running.config) == []
-    opened = run_json("events", "--source", "n*", "--kind", "epoch.opened", "--since", "1d", *running.config)
+    assert (
+        run_json("incident", "events", "--since", "2026-01-01", "--until", "2026-01-02T00:00Z", *running.config) == []
+    )
+    opened = run_json(
+        "incident", "events", "--source", "n*", "--kind", "epoch.opened", "--since", "1d", *running.config
+    )
     assert {event["kind"] for event in opened} == {"epoch.opened"}
-    assert_refused(holdfast("events", "--since", "soon", *running.config), "--since", "'soon'")
+    assert_refused(holdfast("incident", "events", "--since", "soon", *running.config), "--since", "'soon'")
 
 
 def test_incident_verify_detects_changed_and_removed_events(running: Running, tmp_path: Path) -> None:
@@ -425,12 +447,12 @@ def test_incident_verify_detects_changed_and_removed_events(running: Running, tm
 
 def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Running) -> None:
     assert running.wait_until_healthy()["epoch"] > 1
-    result = run_json("lost", "show", *running.config)
+    result = run_json("incident", "lost", "show", *running.config)
     proved = not has_unreplicated_commits(running)
     assert (result["nothing_lost"], result["unreachable"]) == (proved, [])
     assert all("did not wait for the quorum" in doubt for doubt in result["doubts"])
     assert all(report["quorum_required"] for report in result["reports"])
-    assert ("No acknowledged commit was lost" in holdfast("lost", "show", *running.config).stdout) is proved
+    assert ("No acknowledged commit was lost" in holdfast("incident", "lost", "show", *running.config).stdout) is proved
 
 
 SALVAGED = SalvageResult(True, 1, {"app.public.t": "rows/app.public.t.jsonl"}, (), 5)
@@ -462,32 +484,34 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
         (evidence / RECOVERY_SCRIPT).write_text("BEGIN;\n-- as it was written\nCOMMIT;\n")
         (evidence / "rows" / "app.public.t.jsonl").write_text(json.dumps(ROW) + "\n")
         where = (*running.config, "--node", "n2", "--epoch", "901")
-        shown = run_json("lost", "show", *running.config)
+        shown = run_json("incident", "lost", "show", *running.config)
         assert shown["nothing_lost"] is False
         assert "n2 may have acknowledged 1 transaction that is not in epoch 901" in shown["doubts"]
         listed = shown["reports"][-1]
         assert (listed["node"], listed["proved_unacknowledged"], listed["rows"]["rows"]) == ("n2", False, 1)
-        summary = holdfast("lost", "show", *running.config).stdout
+        summary = holdfast("incident", "lost", "show", *running.config).stdout
         assert "rows: 1 changes in 1 tables extracted in 0.0 s\n  incomplete: one row is missing\n" in summary
-        result = run_json("lost", "rows", *where)
+        result = run_json("incident", "lost", "rows", *where)
         assert (result["is_complete"], result["rows"]) == (False, [{"table": "app.public.t", **ROW}])
-        shown_output = holdfast("lost", "rows", *where, "--table", "app.public.t").stdout
+        shown_output = holdfast("incident", "lost", "rows", *where, "--table", "app.public.t").stdout
         assert shown_output == """app.public.t  xid 7  update  (id '1', note NULL) -> (id '1', note "it's new")\n"""
-        assert_refused(holdfast("lost", "rows", *where, "--table", "app.public.u"), "app.public.u", "app.public.t")
-        assert_refused(holdfast("lost", "sql", *running.config, "--epoch", "7"), "--node n2 --epoch 901")
-        script = holdfast("lost", "sql", *where)
+        assert_refused(
+            holdfast("incident", "lost", "rows", *where, "--table", "app.public.u"), "app.public.u", "app.public.t"
+        )
+        assert_refused(holdfast("incident", "lost", "sql", *running.config, "--epoch", "7"), "--node n2 --epoch 901")
+        script = holdfast("incident", "lost", "sql", *where)
         assert (script.stdout, script.stderr) == (
             (evidence / RECOVERY_SCRIPT).read_text(),
             "incomplete: one row is missing\n",
         )
-        assert run_json("lost", "sql", *where)["sql"] == script.stdout
+        assert run_json("incident", "lost", "sql", *where)["sql"] == script.stdout
         running.write("reconciled")
         (ledger := tmp_path / "ledger.csv").write_text("text\nreconciled\nnever written\n")
         arguments = ("--ledger", ledger, "--table", "app.public.messages", "--key", "text")
-        done = holdfast("lost", "reconcile", *arguments, *running.config)
+        done = holdfast("incident", "lost", "reconcile", *arguments, *running.config)
         assert (done.returncode, "never written" in done.stdout, "reconciled" in done.stdout) == (1, True, False), done
         (evidence / RECOVERY_SCRIPT).unlink()
-        assert_refused(holdfast("lost", "sql", *where), "could not read", "the host of n2")
+        assert_refused(holdfast("incident", "lost", "sql", *where), "could not read", "the host of n2")
     finally:
         shutil.rmtree(evidence)
 
@@ -496,22 +520,22 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
     "command",
     [
         "status",
-        "events",
+        "incident events",
         "check failover",
         "check consistency",
-        "capture list",
+        "incident capture list",
         "incident list",
         "incident verify",
         "incident export --everything",
-        "index list",
-        "procedure list",
-        "lost show",
-        "outcome 3",
-        "policy show",
-        "quarantine list",
-        "ramp show",
+        "check index list",
+        "cluster procedure list",
+        "incident lost show",
+        "incident outcome 3",
+        "config policy show",
+        "traffic quarantine list",
+        "traffic ramp show",
         "resume",
-        "slots",
+        "status slots",
         "switchover --dry-run",
         "up",
     ],
@@ -529,17 +553,25 @@ def test_read_only_token_permits_exactly_the_commands_that_only_read(running: Ru
     file = running.client_file.with_name("read-only.toml")
     shutil.copy(running.cluster.layout.secret_file("read-token"), file.parent)
     file.write_text(running.client_file.read_text().replace("api-token", "read-token"))
-    for command in ("status", "doctor", "events", "check failover", "capture list", "index list", "lost show"):
+    for command in (
+        "status",
+        "check setup",
+        "incident events",
+        "check failover",
+        "incident capture list",
+        "check index list",
+        "incident lost show",
+    ):
         done = holdfast(*command.split(), "--config", file, "--json")
         assert (done.returncode in (0, 1), "Error" in done.stderr) == (True, False), (command, done.stderr)
         assert isinstance(json.loads(done.stdout), dict | list)
-    for command in ("pause", "switchover", "procedure forget restart", "check consistency"):
+    for command in ("pause", "switchover", "cluster procedure forget restart", "check consistency"):
         assert_refused(holdfast(*command.split(), "--config", file), "needs the operator right")
 
 
 def test_doctor_reaches_every_process(running: Running) -> None:
     running.wait_until_healthy()
-    results = json.loads(holdfast("doctor", *running.config, "--json").stdout)["findings"]
+    results = json.loads(holdfast("check", "setup", *running.config, "--json").stdout)["findings"]
     # The clocks are left out because their comparison needs prompt responses, and the rest describes the test's host.
     codes = "discovery", "agent", "proxy", "connection", "tls", "certificate_files", "certificate_expiry"
     assert {r["severity"] for r in results if r["code"] in codes} == {"passed"}, results
@@ -569,7 +601,7 @@ def test_one_agent_reveals_the_cluster_while_etcd_is_unreachable(running: Runnin
     status = run_json("status", "--config", file, status=1)
     assert (status["dcs_reachable"], status["metrics"]) == (False, before["metrics"])
     assert [node["name"] for node in status["nodes"]] == ["n1", "n2", "n3"]
-    assert {event["source"] for event in run_json("events", "--config", file)} > {"n3"}
+    assert {event["source"] for event in run_json("incident", "events", "--config", file)} > {"n3"}
 
 
 @pytest.mark.extended
@@ -581,10 +613,10 @@ def test_second_proxy_is_discovered_and_named_after_it_is_killed(running: Runnin
     (file := running.root.parent / "second-proxy.toml").write_text(text)
 
     def list_responding() -> set[str]:
-        return set(json.loads(holdfast("ramp", "show", *running.config, "--json").stdout)["proxies"])
+        return set(json.loads(holdfast("traffic", "ramp", "show", *running.config, "--json").stdout)["proxies"])
 
     for ending in (signal.SIGKILL, signal.SIGTERM):
-        command = [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(file)]
+        command = [sys.executable, "-m", "holdfast.cli", "run", "proxy", "--config", str(file)]
         with subprocess.Popen(command, cwd="/", stderr=subprocess.DEVNULL) as process:
             try:
                 until(lambda: len(list_responding()) == 2, "both proxies respond", deadline_s=DEADLINE_S)
@@ -595,7 +627,7 @@ def test_second_proxy_is_discovered_and_named_after_it_is_killed(running: Runnin
             status = running.status()
             assert not status["healthy"]
             assert ("proxy_unavailable", f"proxy {second}") in [(f["code"], f["subject"]) for f in status["findings"]]
-            assert second in run_json("ramp", "show", *running.config, status=1)["unreachable"]
+            assert second in run_json("traffic", "ramp", "show", *running.config, status=1)["unreachable"]
     assert running.wait_until_healthy()["proxies"] == [first]
 
 

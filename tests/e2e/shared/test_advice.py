@@ -47,7 +47,7 @@ async def test_queries_adds_up_all_nodes_and_omits_own_statements(cluster: Local
             break
         assert time.monotonic() < deadline, (texts, top)
         await asyncio.sleep(0.2)
-    done = await asyncio.to_thread(runner.holdfast, "queries", "--dir", cluster.layout.root)
+    done = await asyncio.to_thread(runner.holdfast, "traffic", "queries", "--dir", cluster.layout.root)
     assert (done.returncode, 'AS "\\u001b[2J"' in done.stdout) == (0, True), done.stdout + done.stderr
 
 
@@ -55,11 +55,11 @@ async def test_queries_adds_up_all_nodes_and_omits_own_statements(cluster: Local
 async def test_advise_reports_a_warning_in_its_exit_status(cluster: LocalCluster) -> None:
     async with await connect(cluster.write_dsn) as connection:
         await connection.execute("CREATE TABLE t (id serial PRIMARY KEY); CREATE INDEX again ON t (id)")
-    done = await asyncio.to_thread(runner.holdfast, "advise", "--dir", cluster.layout.root)
+    done = await asyncio.to_thread(runner.holdfast, "check", "tuning", "--dir", cluster.layout.root)
     assert done.returncode == 1, done.stdout + done.stderr
     assert '    DROP INDEX CONCURRENTLY "public"."again";\n' in done.stdout
     options = "--json", "--skip", "duplicate_index"
-    done = await asyncio.to_thread(runner.holdfast, "advise", "--dir", cluster.layout.root, *options)
+    done = await asyncio.to_thread(runner.holdfast, "check", "tuning", "--dir", cluster.layout.root, *options)
     report = json.loads(done.stdout)
     assert not [item for item in report["findings"] if item["severity"] == "unknown"]
     assert not [item for item in report["findings"] if item["code"] == "duplicate_index"]

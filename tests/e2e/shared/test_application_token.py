@@ -228,7 +228,7 @@ async def test_outcome_of_lost_surviving_duplicate_and_missing_tokens(policy_clu
     assert (
         await find_outcome_by_token(policy_cluster, replace(kept, epoch=None))
     ).outcome is TransactionOutcome.COMMITTED
-    listed = json.loads(holdfast("lost", "show", "--json", "--dir", policy_cluster.layout.root).stdout)
+    listed = json.loads(holdfast("incident", "lost", "show", "--json", "--dir", policy_cluster.layout.root).stdout)
     assert '"tokens": ["lost"]' in json.dumps(listed)
 
 
@@ -237,18 +237,20 @@ async def test_token_lookup_by_command_and_api(policy_cluster: LocalCluster) -> 
     async with await connect(policy_cluster.write_dsn) as connection:
         query = await write_with_token(connection, "4711")
     root, leader = policy_cluster.layout.root, await current_leader(policy_cluster)
-    done = holdfast("outcome", "--token", "4711", "--lsn", query.lsn, "--dir", root)
+    done = holdfast("incident", "outcome", "--token", "4711", "--lsn", query.lsn, "--dir", root)
     assert done.stdout.startswith("token 4711, transaction "), done
     assert f" of epoch {query.epoch}: committed\n" in done.stdout
-    document = json.loads(holdfast("outcome", "4711", "--token", "--json", "--dir", root).stdout)
+    document = json.loads(holdfast("incident", "outcome", "4711", "--token", "--json", "--dir", root).stdout)
     assert (document["token"], document["outcome"], document["is_present"]) == ("4711", "committed", True)
-    unknown = holdfast("outcome", "no order", "--dir", root)
+    unknown = holdfast("incident", "outcome", "no order", "--dir", root)
     assert (unknown.returncode, unknown.stdout.splitlines()[0]) == (1, "token no order: unknown")
-    assert_refused(holdfast("outcome", "ö", "--dir", root), "printable ASCII")
-    assert_refused(holdfast("outcome", "x" * 201, "--dir", root), "201 characters")
-    assert_refused(holdfast("outcome", "a", "--lsn", "1", "--dir", root), "LSN '1'", "pg_logical_emit_message")
-    assert_refused(holdfast("outcome", "a", "--epoch", "999", "--dir", root), "epoch 999 has not begun")
-    assert holdfast("outcome", "4711", "--lsn", "0/1", "--dir", root).returncode == 2
+    assert_refused(holdfast("incident", "outcome", "ö", "--dir", root), "printable ASCII")
+    assert_refused(holdfast("incident", "outcome", "x" * 201, "--dir", root), "201 characters")
+    assert_refused(
+        holdfast("incident", "outcome", "a", "--lsn", "1", "--dir", root), "LSN '1'", "pg_logical_emit_message"
+    )
+    assert_refused(holdfast("incident", "outcome", "a", "--epoch", "999", "--dir", root), "epoch 999 has not begun")
+    assert holdfast("incident", "outcome", "4711", "--lsn", "0/1", "--dir", root).returncode == 2
     url, headers = policy_cluster.api_url(leader), policy_cluster.auth_headers
     for params in ("?xid=5&token=a", "?token=", "?token=a&lsn=x", "?xid=5&lsn=0/1"):
         async with policy_cluster.http().get(f"{url}/v1/outcome{params}", headers=headers) as answer:

@@ -64,10 +64,12 @@ async def test_killed_primary_is_captured_before_rewind(policy_cluster: LocalClu
     assert kinds.index("capture.done") < kinds.index("rewind.started")
     assert any(capture.directory in line for line in build_incidents(events)[-1].evidence)
     arguments = ("--node", old, "--config", policy_cluster.layout.client_config, "--json")
-    done = await asyncio.to_thread(holdfast, "capture", "verify", *arguments)
+    done = await asyncio.to_thread(holdfast, "incident", "capture", "verify", *arguments)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["is_intact"] is True
-    done = await asyncio.to_thread(holdfast, "capture", "download", "--output", tmp_path / "copy", *arguments)
+    done = await asyncio.to_thread(
+        holdfast, "incident", "capture", "download", "--output", tmp_path / "copy", *arguments
+    )
     assert done.returncode == 0, done.stderr
     copy, problems = verify_capture(tmp_path / "copy")
     assert (copy.files, problems) == (capture.files, [])

@@ -215,7 +215,7 @@ async def test_repeatedly_cancelled_statement_gets_index_suggestion_that_can_be_
 
 
 def run_index(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return holdfast("index", *arguments, "--dir", cluster.layout.root)
+    return holdfast("check", "index", *arguments, "--dir", cluster.layout.root)
 
 
 def run_index_json(cluster: LocalCluster, *arguments: str) -> Any:

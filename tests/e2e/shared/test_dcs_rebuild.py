@@ -41,7 +41,7 @@ async def wait_until_alarmed(cluster: LocalCluster) -> None:
 
 async def rebuild_dcs(cluster: LocalCluster, *arguments: str) -> dict[str, object]:
     done = await asyncio.to_thread(
-        holdfast, "dcs", "rebuild", "--config", cluster.layout.client_config, "--json", *arguments
+        holdfast, "cluster", "dcs", "rebuild", "--config", cluster.layout.client_config, "--json", *arguments
     )
     assert done.returncode == 0, done.stderr
     result: dict[str, object] = json.loads(done.stdout)
@@ -163,7 +163,7 @@ async def test_outdated_cluster_state_raises_alarms_and_is_replaced(cluster: Loc
     await wait_until_epoch_serves(cluster, old.epoch + 1)
     await wait_until_healthy(cluster)
     now = await read_cluster_state(cluster)
-    refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
+    refused = await asyncio.to_thread(holdfast, "cluster", "dcs", "rebuild", "--dir", cluster.layout.root, "--yes")
     assert refused.returncode == 1
     assert f"the cluster state of epoch {now.epoch} is valid: nothing to do" in refused.stderr
     async with await connect(cluster.write_dsn) as connection:
@@ -186,11 +186,13 @@ async def test_rebuild_is_refused_until_unreachable_agent_is_ignored(cluster: Lo
     await wait_until_alarmed(cluster)
     await cluster.dcs().delete(DcsKeys(cluster.name).address(absent))  # only the other agents know it now
     async with cluster_without(cluster, absent):
-        refused = await asyncio.to_thread(holdfast, "dcs", "rebuild", "--config", cluster.layout.client_config, "--yes")
+        refused = await asyncio.to_thread(
+            holdfast, "cluster", "dcs", "rebuild", "--config", cluster.layout.client_config, "--yes"
+        )
         assert refused.returncode == 1
         assert f"{absent}: its agent does not answer" in refused.stderr
         dry_run = await asyncio.to_thread(
-            holdfast, "dcs", "rebuild", "--dir", cluster.layout.root, "--ignore", absent, "--dry-run"
+            holdfast, "cluster", "dcs", "rebuild", "--dir", cluster.layout.root, "--ignore", absent, "--dry-run"
         )
         assert f"RISK {absent}: could not have replaced" in dry_run.stdout
         await rebuild_dcs(cluster, "--ignore", absent, "--yes")

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.live
 
 
 async def test_exported_targets_serve_metrics_and_an_edit_is_kept(cluster: LocalCluster, tmp_path: Path) -> None:
-    result = await run_json(cluster, "monitoring", "export", tmp_path)
+    result = await run_json(cluster, "cluster", "monitoring", "export", tmp_path)
     assert "no notification is sent" in result["warnings"][0]
     groups = yaml.safe_load((tmp_path / "holdfast-targets/main.yml").read_text())
     assert [group["labels"]["process"] for group in groups] == ["agent", "agent", "agent", "proxy"]
@@ -29,7 +29,7 @@ async def test_exported_targets_serve_metrics_and_an_edit_is_kept(cluster: Local
             assert response.status == 200
 
     (tmp_path / "alertmanager.yml").write_text("edited")
-    arguments = "monitoring", "export", tmp_path, "--dir", cluster.layout.root
+    arguments = "cluster", "monitoring", "export", tmp_path, "--dir", cluster.layout.root
     done = await asyncio.to_thread(
         holdfast, *arguments, environment={"HOLDFAST_WEBHOOK_URL": "http://localhost/s3cret"}
     )

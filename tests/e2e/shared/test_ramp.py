@@ -57,7 +57,7 @@ async def test_ramp_receives_and_shows_load_of_new_primary(cluster: LocalCluster
         assert load["sync_wait_ms"] >= 0
         assert 0 <= load["io_wait_percent"] <= 100
         assert 0 <= load["cache_miss_percent"] <= 100
-        shown = await asyncio.to_thread(holdfast, "ramp", "show", "--dir", cluster.layout.root)
+        shown = await asyncio.to_thread(holdfast, "traffic", "ramp", "show", "--dir", cluster.layout.root)
         assert "primary load: commits wait" in shown.stdout
         await send_request(cluster, "/ramp", {"action": "end"})
     finally:

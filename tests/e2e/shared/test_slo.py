@@ -31,7 +31,7 @@ async def run(cluster: LocalCluster, line: str) -> subprocess.CompletedProcess[s
 async def wait_for_dry_run(cluster: LocalCluster, fault: str, expected: str) -> None:
     async with asyncio.timeout(TIMEOUT_S):
         while expected not in (
-            text := (done := await run(cluster, f"game-day run {fault} --dry-run")).stdout + done.stderr
+            text := (done := await run(cluster, f"cluster game-day run {fault} --dry-run")).stdout + done.stderr
         ):
             print(text)
             await asyncio.sleep(0.2)
@@ -46,13 +46,13 @@ async def test_slow_request_spends_the_budget_and_game_day_is_refused(policy_clu
     async with asyncio.timeout(TIMEOUT_S):
         while not (await read_slo_report(cluster)).objectives[1].is_spent:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-    assert "SPENT" in (await run(cluster, "slo")).stdout
+    assert "SPENT" in (await run(cluster, "status slo")).stdout
     await wait_for_dry_run(cluster, "switchover", "latency error budget is spent")
     await send_request(cluster, "/policy", {"paused": True})
     await wait_for_dry_run(cluster, "switchover", "the cluster is paused")
     assert await read_game_days(cluster) == ()
-    assert_refused(await run(cluster, "game-day run switchover"), "the cluster is paused", status=1)
-    assert "the cluster is paused" in (await run(cluster, "game-day history")).stdout
+    assert_refused(await run(cluster, "cluster game-day run switchover"), "the cluster is paused", status=1)
+    assert "the cluster is paused" in (await run(cluster, "cluster game-day history")).stdout
 
 
 @pytest.mark.extended
@@ -63,7 +63,7 @@ async def test_crash_needs_an_automatic_failover_and_reports_its_result(policy_c
     await wait_for_dry_run(cluster, "crash", "would wait for")
     await send_request(cluster, "/policy", {"promotion": None})
     await wait_for_dry_run(cluster, "crash", f"would kill PostgreSQL on {primary}")
-    day = json.loads((await run(cluster, "game-day run crash --json")).stdout)
+    day = json.loads((await run(cluster, "cluster game-day run crash --json")).stdout)
     assert (day["result"], day["old_primary"], day["new_primary"]) == ("passed", primary, await current_leader(cluster))
     assert day["rto_ms"] > 0
     assert f"Game day: {primary} failed" in (await run(cluster, f"incident show {day['incident']}")).stdout

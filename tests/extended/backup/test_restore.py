@@ -195,7 +195,7 @@ async def test_copy_has_the_settings_of_its_target_and_shares_the_repository_wit
         await query_primary(source, "CREATE TABLE public.t AS SELECT 1 AS n")
         await run_json(source, "backup", "create")
         await run_json(source, "config", "set", "work_mem=5MB")
-        await run_json(source, "policy", "set", "ramp_window_s=77", "game_day_faults=crash")
+        await run_json(source, "config", "policy", "set", "ramp_window_s=77", "game_day_faults=crash")
         await run_json(source, "backup", "mark", "configured")
         await run_json(source, "config", "set", "work_mem=6MB")
         (source_record,) = await list_clusters(BackupSettings(repository=str(repository)))

@@ -112,9 +112,9 @@ async def test_canary_is_refused_without_reads_or_with_an_override(cluster: Loca
         await connection.execute("ALTER SYSTEM SET work_mem = '6MB'")
         await refuse(f"{node} has its own value of work_mem", "config", "set", "work_mem=5MB")
         await connection.execute("ALTER SYSTEM RESET work_mem")
-    await run(cluster, "policy", "set", f"{node}.readable=false")
+    await run(cluster, "config", "policy", "set", f"{node}.readable=false")
     await refuse("two readable standbys", "config", "set", "work_mem=5MB")
-    await run(cluster, "policy", "set", f"{node}.readable=true")
+    await run(cluster, "config", "policy", "set", f"{node}.readable=true")
     assert not (await read_status(cluster)).procedures
 
 
@@ -129,7 +129,7 @@ async def test_agent_rolls_back_after_the_command_is_killed(cluster: LocalCluste
 
     await until(is_rolled_back)
     assert await show(cluster, node, "max_files_per_process") == "1000"
-    assert "max_files_per_process" in (await run(cluster, "canary", "abort"))["aborted"]
+    assert "max_files_per_process" in (await run(cluster, "config", "canary", "abort"))["aborted"]
     assert not (await read_status(cluster)).procedures
 
 

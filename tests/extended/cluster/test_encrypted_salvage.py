@@ -54,15 +54,17 @@ async def test_lost_rows_can_be_read_only_with_the_key(tmp_path: Path, monkeypat
 def check_commands(cluster: LocalCluster, directory: Path) -> None:
     where = ("--dir", cluster.layout.root)
     with_key = (*where, "--identity", directory / "key")
-    (report,) = json.loads(holdfast("lost", "show", "--json", *where).stdout)["reports"]
+    (report,) = json.loads(holdfast("incident", "lost", "show", "--json", *where).stdout)["reports"]
     assert [t["relations"] for t in report["transactions"]] == [{"app.public.t": {"inserted": 1}}]
-    refused = holdfast("lost", "rows", *where)
+    refused = holdfast("incident", "lost", "rows", *where)
     assert (refused.returncode, refused.stdout) == (2, "")
     assert "--identity" in refused.stderr
-    assert VALUE in holdfast("lost", "rows", *with_key).stdout
-    assert VALUE in holdfast("lost", "sql", *with_key).stdout
+    assert VALUE in holdfast("incident", "lost", "rows", *with_key).stdout
+    assert VALUE in holdfast("incident", "lost", "sql", *with_key).stdout
     ledger = directory / "ledger.csv"
     ledger.write_text("id\n1\n")
-    done = holdfast("lost", "reconcile", "--ledger", ledger, "--key", "id", "--sql", directory / "again.sql", *with_key)
+    done = holdfast(
+        "incident", "lost", "reconcile", "--ledger", ledger, "--key", "id", "--sql", directory / "again.sql", *with_key
+    )
     assert done.returncode == 1, done
     assert VALUE in (directory / "again.sql").read_text()

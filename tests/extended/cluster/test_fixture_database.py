@@ -75,7 +75,15 @@ async def test_rolling_restart_keeps_unlogged_rows(cluster: LocalCluster, dsn: s
 async def test_output_of_rescue_undoes_a_cascading_deletion(cluster: LocalCluster, dsn: str) -> None:
     await run_json(cluster, "backup", "create")
     before = await read_fingerprint(dsn)
-    arguments = ["rescue", "customers", "--dbname", FIXTURE_DATABASE, "--time", datetime.now(UTC).isoformat()]
+    arguments = [
+        "restore",
+        "rescue",
+        "customers",
+        "--dbname",
+        FIXTURE_DATABASE,
+        "--time",
+        datetime.now(UTC).isoformat(),
+    ]
     async with await connect(dsn) as owner:
         await owner.execute("SET ROLE fixture_owner; DELETE FROM customers WHERE id = 3")
         printed = (await attempt(cluster, *arguments, "--dry-run")).stdout

@@ -85,7 +85,7 @@ async def test_move_there_and_back_loses_logical_slots_but_no_archived_wal(regio
     await execute(home, "INSERT INTO orders VALUES (1)")
     await switch_regions(home, print, lose_slots=True)
     assert [gap.name for gap in (await read_slots(standby)).gaps] == ["orders_cdc"]
-    await run_json(standby, "slots", "--clear-gap", "orders_cdc")
+    await run_json(standby, "status", "slots", "--clear-gap", "orders_cdc")
     for node in home.nodes:
         await wait_for_report(home, node, is_finished)
     await wait_on_all_nodes(home, "NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'logical')")

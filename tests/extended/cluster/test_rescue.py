@@ -32,7 +32,7 @@ async def wait_for_delayed_standby(cluster: LocalCluster) -> None:
 
 @pytest.mark.timeout(600)
 async def test_delayed_standby_outlasts_a_killed_agent_and_serves_the_command(cluster: LocalCluster) -> None:
-    command, primary = ("rescue", "orders", "--dbname", "shop"), await current_leader(cluster)
+    command, primary = ("restore", "rescue", "orders", "--dbname", "shop"), await current_leader(cluster)
     assert_refused(await attempt(cluster, *command), 'database "shop" does not exist', status=1)
     async with await connect(cluster.superuser_dsn(primary, "postgres")) as connection:
         await connection.execute("CREATE DATABASE shop ENCODING LATIN1 LOCALE 'C' TEMPLATE template0")

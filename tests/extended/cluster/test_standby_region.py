@@ -50,14 +50,14 @@ async def assert_replicates(home: LocalCluster, standby: LocalCluster) -> None:
 
 async def test_commands_for_the_primary_are_refused_and_configuration_follows(regions: Regions) -> None:
     home, standby = regions
-    lines = "config set work_mem=9MB", "check consistency", "outcome 5", "switchover", "switchover --at 23:59"
+    lines = "config set work_mem=9MB", "check consistency", "incident outcome 5", "switchover", "switchover --at 23:59"
     for line in (
         *lines,
-        "slots",
+        "status slots",
         "backup create",
-        "approve",
-        "ramp end",
-        "game-day run crash",
+        "failover approve",
+        "traffic ramp end",
+        "cluster game-day run crash",
         "restart --rolling --canary",
     ):
         assert "use region main" in await run(standby, line, status=1), line
@@ -110,13 +110,13 @@ async def test_restored_or_lost_cluster_state_is_rebuilt_with_the_role_of_its_re
     for damage in (lambda: standby.dcs().put(key, backup), lambda: standby.dcs().delete(key)):
         await damage()
         await wait_for(is_alarmed)
-        assert "remains the standby region" in await run(standby, "dcs rebuild --yes")
+        assert "remains the standby region" in await run(standby, "cluster dcs rebuild --yes")
         after = await read_cluster_state(standby)
         assert (after.region, after.leader) == (before.region, None)
         await assert_replicates(home, standby)
 
     paired = (await read_cluster_state(home)).region
     await home.dcs().delete(DcsKeys(home.name).cluster_state)
-    assert "the primary accepts writes" in await run(home, "dcs rebuild --yes")
+    assert "the primary accepts writes" in await run(home, "cluster dcs rebuild --yes")
     assert (await read_cluster_state(home)).region == paired
     await assert_replicates(home, standby)

@@ -120,7 +120,7 @@ async def test_blocked_election_is_forced_and_etcd_members_are_replaced(cluster:
     for process in ('"node"', '"proxy"'):
         assert any(process in line and cluster.dcs_url("n4") in line for line in changes), changes
 
-    await run(cluster, "policy set promotion=approved")
+    await run(cluster, "config policy set promotion=approved")
     primary = await cluster.find_serving_primary()
     assert primary is not None
     await power_off(cluster, primary)

@@ -35,7 +35,7 @@ async def test_restart_with_another_number_of_workers_refuses_no_connection(clus
             async with await psycopg.AsyncConnection.connect(dsn, connect_timeout=60) as connection:
                 await connection.execute("SELECT pg_current_xact_id()")
     assert await cluster.wait_until_healthy(120)
-    for arguments in (("status",), ("ramp", "show"), ("slo",), ("switchover",)):
+    for arguments in (("status",), ("traffic", "ramp", "show"), ("status", "slo"), ("switchover",)):
         result = await cluster.holdfast(*arguments)
         assert result.returncode == 0, result.stderr
         print(result.stdout)

@@ -238,7 +238,7 @@ def test_shop_gets_its_own_environment_and_a_missing_server(clone: Clone, machin
     prefix = Path(clone.run("demo", "shop").invocation["prefix"])
     subprocess.run([prefix / "bin/python", "-c", "import uvicorn"], check=True)
     assert (prefix / "holdfast-programs/valkey/bin/valkey-server").exists()
-    later = clone.run("drill", "run", "shop-stampede,shop-hot-key")
+    later = clone.run("lab", "drill", "run", "shop-stampede,shop-hot-key")
     assert (later.invocation["prefix"], later.errors) == (str(prefix), NO_COMPILER)
 
 

@@ -26,7 +26,9 @@ def stopped(place: Path) -> ClusterLayout:
     return layout
 
 
-@pytest.mark.parametrize("command", ["status", "down", "switchover", "ramp show", "drill run primary-crash"])
+@pytest.mark.parametrize(
+    "command", ["status", "down", "switchover", "traffic ramp show", "lab drill run primary-crash"]
+)
 def test_command_without_cluster_suggests_up(place: Path, command: str) -> None:
     typed = {"HOLDFAST_COMMAND": "../clone/holdfast"}
     done = holdfast(*command.split(), "--dir", place / "none", environment=typed)
@@ -116,7 +118,9 @@ def test_newer_directory_format_is_rejected(stopped: ClusterLayout) -> None:
 
 
 def test_drill_rejects_stopped_cluster(stopped: ClusterLayout) -> None:
-    assert_refused(holdfast("drill", "run", "primary-crash", "--dir", stopped.root), "is not running", "holdfast up")
+    assert_refused(
+        holdfast("lab", "drill", "run", "primary-crash", "--dir", stopped.root), "is not running", "holdfast up"
+    )
 
 
 def test_demo_rejects_unwritable_output_paths(place: Path) -> None:
@@ -129,7 +133,7 @@ def test_demo_rejects_unwritable_output_paths(place: Path) -> None:
 def test_unknown_command_option_or_drill_is_rejected() -> None:
     assert_refused(holdfast("upp"), "No such command 'upp'")
     assert_refused(holdfast("up", "--colour"), "No such option", "--colour")
-    assert_refused(holdfast("drill", "run", "flood"), "flood", "primary-crash")
+    assert_refused(holdfast("lab", "drill", "run", "flood"), "flood", "primary-crash")
 
 
 @pytest.mark.parametrize("command", ["agent", "proxy"])
@@ -157,7 +161,7 @@ def test_invalid_configuration_file_is_rejected(
     path = place / "x.toml"
     if text is not None:
         path.write_bytes(text)
-    assert_refused(holdfast(command, "--config", path), str(path), *fragments)
+    assert_refused(holdfast("run", command, "--config", path), str(path), *fragments)
 
 
 @pytest.mark.parametrize(
@@ -177,6 +181,6 @@ def test_invalid_configuration_file_is_rejected(
 def test_reconcile_rejects_invalid_options(
     stopped: ClusterLayout, arguments: tuple[str, ...], fragments: tuple[str, ...]
 ) -> None:
-    refused = holdfast("lost", "reconcile", "--dir", stopped.root, *arguments)
+    refused = holdfast("incident", "lost", "reconcile", "--dir", stopped.root, *arguments)
     assert_refused(refused, *fragments)
     assert "hidden" not in refused.stderr

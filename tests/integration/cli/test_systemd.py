@@ -45,7 +45,7 @@ def test_daemon_survives_early_sighup_and_reports_why_it_waits_for_etcd(tmp_path
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0{name}")
         manager.settimeout(120)
-        argv = [sys.executable, "-m", "holdfast.cli", command, "--config", str(config)]
+        argv = [sys.executable, "-m", "holdfast.cli", "run", command, "--config", str(config)]
         environment = {**os.environ, "NOTIFY_SOCKET": f"@{name}"}
         with subprocess.Popen(argv, env=environment, stderr=subprocess.PIPE, text=True) as daemon:
             try:
@@ -84,7 +84,7 @@ def test_proxy_stores_its_client_ports_on_sigterm(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0{name}")
         manager.settimeout(120)
-        argv = [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(config)]
+        argv = [sys.executable, "-m", "holdfast.cli", "run", "proxy", "--config", str(config)]
         with subprocess.Popen(argv, env={**os.environ, "NOTIFY_SOCKET": f"@{name}"}) as daemon:
             try:
                 while manager.recv(4096) != b"READY=1":

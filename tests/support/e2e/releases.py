@@ -88,6 +88,9 @@ def find_previous_ref() -> str:
 def extract_previous(directory: Path) -> Release:
     with tarfile.open(fileobj=io.BytesIO(_git("archive", find_previous_ref(), "src"))) as archive:
         archive.extractall(directory, filter="data")
+    for path in directory.rglob("sandbox/servers.py"):
+        # Development versions started local daemons by aliases, with which they could not re-execute this version.
+        path.write_text(re.sub(r'(_build_command\()("agent"|"witness"|"proxy")', r'\1"run", \2', path.read_text()))
     (version,) = re.findall(r'__version__ = "(.+)"', (directory / "src/holdfast/__init__.py").read_text())
     return _set_version(directory / "src", "0.0.0" if version == __version__ else version)
 

@@ -37,7 +37,7 @@ class ProxyService:
         self.cluster = Cluster(tmp_path)
         self.cluster.dcs = cast(MemoryDcs, EtcdDcs(dcs, "main", Timeouts()))
         self.path = tmp_path / "proxy.toml"
-        self.argv = [sys.executable, "-m", "holdfast.cli", "proxy", "--config", str(self.path)]
+        self.argv = [sys.executable, "-m", "holdfast.cli", "run", "proxy", "--config", str(self.path)]
         self._dcs = dcs
         self._api_port = free_port()
         self._stack = AsyncExitStack()

@@ -1,17 +1,16 @@
-"""The grouping of commands, their help, and their former names."""
+"""The grouping of commands, and their help."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import click
 import pytest
 from click.testing import CliRunner
 
-from holdfast.cli import FORMER_NAMES, main, walk_commands
+from holdfast.cli import main, walk_commands
 from holdfast.cli.suggestions import EQUIVALENTS
 from tests.support.project_files import ROOT
 
@@ -31,11 +30,6 @@ def test_summaries_are_not_truncated(name: str) -> None:
     assert "..." not in summaries
 
 
-@pytest.mark.parametrize(("former", "path"), FORMER_NAMES.items())
-def test_former_name_selects_the_present_command(former: str, path: str) -> None:
-    assert CliRunner().invoke(main, [former, "--help"]).output.startswith(f"Usage: main {path} [OPTIONS]")
-
-
 @pytest.mark.parametrize("line", ["failover aprove", "failover --yes approve", "restore --dry-run rescue"])
 def test_misplaced_subcommand_does_not_run_its_parent(line: str) -> None:
     done = CliRunner().invoke(main, line.split())
@@ -43,10 +37,11 @@ def test_misplaced_subcommand_does_not_run_its_parent(line: str) -> None:
     assert "unexpected extra argument" in done.output
 
 
-def test_manual_and_hints_use_no_former_name() -> None:
-    former = re.compile(rf"[`/]holdfast ({'|'.join(FORMER_NAMES)})[` ]")
-    paths: list[Path] = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("src/**/*.py")]
-    assert [path for path in paths if former.search(path.read_text())] == []
+def test_hints_name_existing_commands() -> None:
+    paths = [*ROOT.glob("src/**/*.py"), *ROOT.glob("lab/src/**/*.py")]
+    named = {name for path in paths for name in re.findall(r"[`/]holdfast ([a-z][a-z-]*)[` ]", path.read_text())}
+    context = click.Context(main)
+    assert {name for name in named - {"test"} if main.get_command(context, name) is None} == set()
 
 
 def test_commands_for_patroni_users_exist_with_their_options() -> None:

@@ -23,19 +23,19 @@ def test_command_has_json_flag(name: str) -> None:
     assert option.is_flag
 
 
-@pytest.mark.parametrize("name", ["history", "recover", "parity", "forecast", "explain", "import", "lost match"])
+@pytest.mark.parametrize("name", ["history", "recover", "parity", "agent", "doctor", "incident lost match"])
 def test_former_command_name_is_rejected(name: str) -> None:
     assert "No such command" in holdfast(*name.split()).stderr
 
 
 @pytest.mark.parametrize("seeds", [("--seed", 1), ("--seeds", 1, "--jobs", 1)])
 def test_sim_run_prints_json_and_writes_same_result_to_output(tmp_path: Path, seeds: tuple[object, ...]) -> None:
-    done = holdfast("sim", "run", *seeds, "--json", "--output", tmp_path / "result.json")
+    done = holdfast("lab", "sim", "run", *seeds, "--json", "--output", tmp_path / "result.json")
     assert json.loads(done.stdout)["seeds"] == 1
     assert (tmp_path / "result.json").read_text() == done.stdout
 
 
-@pytest.mark.parametrize("command", ["config set work_mem=1MB", "node remove n4", "policy show", "restart"])
+@pytest.mark.parametrize("command", ["config set work_mem=1MB", "node remove n4", "config policy show", "restart"])
 def test_error_is_text_on_standard_error_and_leaves_standard_output_empty(tmp_path: Path, command: str) -> None:
     done = CliRunner().invoke(main, [*command.split(), "--config", str(tmp_path / "missing.toml"), "--json"])
     assert (done.exit_code, done.stdout) == (2, "")

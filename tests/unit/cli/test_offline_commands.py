@@ -47,14 +47,14 @@ def test_help_lists_all_but_hidden_commands() -> None:
 def test_rules_prints_every_rule() -> None:
     from holdfast.cluster.ops.rule_tables import list_rules
 
-    text = holdfast("rules").stdout
+    text = holdfast("lab", "rules").stdout
     assert all(row.rule in text for row in list_rules())
-    assert len(json.loads(holdfast("rules", "--json").stdout)) == len(list_rules())
+    assert len(json.loads(holdfast("lab", "rules", "--json").stdout)) == len(list_rules())
 
 
 def test_drill_list_prints_text_and_json() -> None:
-    assert "primary-crash" in holdfast("drill", "list").stdout
-    assert json.loads(holdfast("drill", "list", "--json").stdout)[0]["name"] == "primary-crash"
+    assert "primary-crash" in holdfast("lab", "drill", "list").stdout
+    assert json.loads(holdfast("lab", "drill", "list", "--json").stdout)[0]["name"] == "primary-crash"
 
 
 def test_status_and_down_handle_stopped_cluster(place: Path) -> None:
@@ -104,7 +104,9 @@ def test_entry_point_is_command_group() -> None:
 
 
 def test_fingerprint_ignores_literals_and_case() -> None:
-    plain = holdfast("quarantine", "fingerprint", "SELECT * FROM prices WHERE product = 4711")
+    plain = holdfast("traffic", "quarantine", "fingerprint", "SELECT * FROM prices WHERE product = 4711")
     assert re.fullmatch(r"[0-9a-f]{12}  select \* from prices where product = \?", plain.stdout.strip())
-    parsed = json.loads(holdfast("quarantine", "fingerprint", "select * from prices where product=$1", "--json").stdout)
+    parsed = json.loads(
+        holdfast("traffic", "quarantine", "fingerprint", "select * from prices where product=$1", "--json").stdout
+    )
     assert plain.stdout.startswith(parsed["id"])

@@ -169,14 +169,14 @@ def write_configs(layout: ClusterLayout, file: ClusterFile) -> None:
     issue_missing_certificates(layout, file)
     for name in file.nodes:
         text = to_toml(
-            build_node_settings(layout, file, name), f"Agent of node {name}: holdfast agent --config {name}.toml"
+            build_node_settings(layout, file, name), f"Agent of node {name}: holdfast run agent --config {name}.toml"
         )
         write_atomically(layout.node_config(name), text, None, synced=True)
     if file.witness is not None and file.ports.witness_api is not None:
         settings = build_witness_settings(layout, file, file.witness, file.ports.witness_api)
-        text = to_toml(settings, f"The witness: holdfast witness --config {file.witness}.toml")
+        text = to_toml(settings, f"The witness: holdfast run witness --config {file.witness}.toml")
         write_atomically(layout.node_config(file.witness), text, None, synced=True)
-    text = to_toml(build_proxy_settings(layout, file), f"The proxy: holdfast proxy --config {PROXY_NAME}.toml")
+    text = to_toml(build_proxy_settings(layout, file), f"The proxy: holdfast run proxy --config {PROXY_NAME}.toml")
     write_atomically(layout.proxy_config(), text, None, synced=True)
     text = to_toml(build_client_settings(layout, file), "The commands: holdfast status --config client.toml")
     write_atomically(layout.client_config, text, None, synced=True)

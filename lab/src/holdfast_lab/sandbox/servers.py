@@ -89,7 +89,7 @@ def build_agent_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeou
     is_first = name == file.nodes[0]
     return ProcessSpec(
         name,
-        _build_command("agent", "--config", str(layout.node_config(name))),
+        _build_command("run", "agent", "--config", str(layout.node_config(name))),
         extra=("--bootstrap",) if is_first and not file.complete else (),
         log_file=str(layout.agent_log(name)),
         stage=AGENT_STAGE,
@@ -102,7 +102,7 @@ def build_agent_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeou
 def build_witness_spec(layout: ClusterLayout, name: str, timeouts: LocalTimeouts) -> ProcessSpec:
     return ProcessSpec(
         name,
-        _build_command("witness", "--config", str(layout.node_config(name))),
+        _build_command("run", "witness", "--config", str(layout.node_config(name))),
         log_file=str(layout.agent_log(name)),
         stage=AGENT_STAGE,
         stop_ms=timeouts.local_stop_timeout_ms,
@@ -112,7 +112,7 @@ def build_witness_spec(layout: ClusterLayout, name: str, timeouts: LocalTimeouts
 def build_proxy_spec(layout: ClusterLayout, file: ClusterFile, name: str, timeouts: LocalTimeouts) -> ProcessSpec:
     return ProcessSpec(
         name,
-        _build_command("proxy", "--config", str(layout.proxy_config(name))),
+        _build_command("run", "proxy", "--config", str(layout.proxy_config(name))),
         log_file=str(layout.proxy_log),
         stage=PROXY_STAGE,
         stop_ms=timeouts.local_stop_timeout_ms,

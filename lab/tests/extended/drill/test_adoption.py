@@ -114,7 +114,7 @@ async def test_interrupted_adoption_continues_and_unrelated_server_is_left_alone
         await hosts.fetch(standby, "ALTER SYSTEM SET max_standby_streaming_delay = '1min'")
         for node in (primary, standby):
             await adopt_with_interruptions(hosts, node)
-            agent = await hosts.start_command(node, "agent")
+            agent = await hosts.start_command(node, "run", "agent")
             assert b"the adoption is not complete" in (await agent.communicate())[1]
         for node in (primary, standby):
             for name, value in source.settings.items():
@@ -128,7 +128,7 @@ async def test_interrupted_adoption_continues_and_unrelated_server_is_left_alone
         pid, before = hosts.read_postmaster_pid(unrelated), hosts.get_agent_file(unrelated).read_text()
         (refusal,) = (await hosts.run_command(unrelated, "adopt", may_refuse=True))["refusals"]
         assert "unrelated to that of pg-1" in refusal
-        agent = await hosts.start_command(unrelated, "agent")
+        agent = await hosts.start_command(unrelated, "run", "agent")
         assert b"that Holdfast does not manage" in (await agent.communicate())[1]
         assert (hosts.read_postmaster_pid(unrelated), hosts.get_agent_file(unrelated).read_text()) == (pid, before)
         assert not (hosts.get_data_dir(unrelated) / "holdfast.conf").exists()

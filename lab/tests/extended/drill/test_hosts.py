@@ -27,7 +27,7 @@ IN_FLIGHT = "only to sessions that did not wait for the quorum"
 
 def start(report: Path, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "holdfast.cli", "drill", "run", *arguments, "--plain", "--report", str(report)],
+        [sys.executable, "-m", "holdfast.cli", "lab", "drill", "run", *arguments, "--plain", "--report", str(report)],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         stdin=subprocess.DEVNULL,
@@ -70,7 +70,7 @@ def test_host_loss_drill_loses_nothing_and_cleans_up(tmp_path: Path) -> None:
     assert directories_of(drill.pid) == []
     check_incident_report(result, tmp_path)
     listed = subprocess.run(
-        [sys.executable, "-m", "holdfast.cli", "drill", "history", "--report", str(tmp_path)],
+        [sys.executable, "-m", "holdfast.cli", "lab", "drill", "history", "--report", str(tmp_path)],
         capture_output=True,
         text=True,
         check=True,

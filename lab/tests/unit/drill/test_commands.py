@@ -26,17 +26,17 @@ from tests.support.cli.runner import holdfast
     ],
 )
 def test_invalid_arguments_are_rejected(arguments: tuple[str, ...], message: str) -> None:
-    process = holdfast("drill", "run", *arguments)
+    process = holdfast("lab", "drill", "run", *arguments)
     assert process.returncode == 2
     assert message in " ".join(process.stderr.split())
 
 
 def test_empty_history_prints_hint_or_empty_json(tmp_path: Path) -> None:
-    assert "drill run all" in holdfast("drill", "history", "--report", tmp_path).stdout
-    assert json.loads(holdfast("drill", "history", "--report", tmp_path, "--json").stdout) == {"runs": []}
+    assert "drill run all" in holdfast("lab", "drill", "history", "--report", tmp_path).stdout
+    assert json.loads(holdfast("lab", "drill", "history", "--report", tmp_path, "--json").stdout) == {"runs": []}
 
 
 def test_list_describes_every_drill() -> None:
-    drills = json.loads(holdfast("drill", "list", "--json").stdout)
+    drills = json.loads(holdfast("lab", "drill", "list", "--json").stdout)
     assert len({drill["name"] for drill in drills}) == len(drills) > 30
     assert all(drill["fault"] and drill["proves"] and drill["title"] for drill in drills)

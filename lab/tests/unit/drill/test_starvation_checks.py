@@ -9,7 +9,7 @@ from holdfast_lab.drill.starvation.checks import COMMAND_CHECKS
 _NODE = {"name": "n2", "role": "unknown", "findings": [{"code": "replay_backlog", "message": "slow"}]}
 _TRUE_OUTPUTS: dict[str, dict[str, Any]] = {
     "status": {"running": True, "dcs_reachable": True, "primary": "n1", "primary_lost": None, "nodes": [_NODE]},
-    "diagnose": {"findings": []},
+    "check now": {"findings": []},
     "check failover": {"primary": "n1", "primary_failure": None, "on_primary_loss": {"candidate": "n2"}},
 }
 
@@ -21,7 +21,7 @@ _TRUE_OUTPUTS: dict[str, dict[str, Any]] = {
         ("status", {"primary_lost": "hung"}),
         ("status", {"nodes": [{**_NODE, "role": "unresponsive"}]}),
         ("status", {"nodes": [{**_NODE, "findings": [{"code": "ha_loop_stalled", "message": "stalled"}]}]}),
-        ("diagnose", {"findings": [{"code": "storage_stalled", "message": "stalled"}]}),
+        ("check now", {"findings": [{"code": "storage_stalled", "message": "stalled"}]}),
         ("check failover", {"primary_failure": "unreachable"}),
         ("check failover", {"on_primary_loss": {"candidate": None, "reason": "no standby"}}),
     ],

@@ -77,7 +77,7 @@ async def monitoring(cluster: LocalCluster, tmp_path: Path) -> AsyncIterator[Mon
     async with contextlib.AsyncExitStack() as stack:
         webhook, port = await stack.enter_async_context(run_webhook()), free_port()
         options = "--webhook-url", webhook.url, "--escalation-url", webhook.url, "--alertmanager", f"127.0.0.1:{port}"
-        await run_json(cluster, "monitoring", "export", tmp_path, *options)
+        await run_json(cluster, "cluster", "monitoring", "export", tmp_path, *options)
         alertmanager = await stack.enter_async_context(run_server("alertmanager", tmp_path, port))
         prometheus = await stack.enter_async_context(run_server("prometheus", tmp_path, free_port()))
         clients = [asyncio.create_task(run_client()) for _ in range(10)]
@@ -130,7 +130,7 @@ async def test_primary_outage_produces_one_grouped_notification(cluster: LocalCl
         assert (page["receiver"], page["groupLabels"]) == ("holdfast-page", {"cluster": cluster.name})
         assert name_alerts(page["alerts"]) == expected
         assert all(alert["annotations"]["runbook_url"] for alert in page["alerts"])
-        await run_json(cluster, "approve")
+        await run_json(cluster, "failover", "approve")
 
     # The remaining notifications only report that these alerts are resolved.
     notifications = await monitoring.webhook.wait_for(lambda received: received[-1]["status"] == "resolved")

@@ -177,7 +177,7 @@ async def test_promotion_needs_fencing_and_rejoin_counts_lost_transactions(unpai
         assert (await operations.rejoin_region(home, print)).fields == {"lost_transactions": 3}
 
     async def run_lost(*arguments: object) -> dict[str, Any]:
-        done = await asyncio.to_thread(holdfast, "lost", *arguments, "--dir", home.layout.root, "--json")
+        done = await asyncio.to_thread(holdfast, "incident", "lost", *arguments, "--dir", home.layout.root, "--json")
         assert done.stdout, done.stderr
         return dict(json.loads(done.stdout))
 

@@ -142,7 +142,8 @@ def test_reader_cannot_change_the_cluster(workstation: Workstation) -> None:
     config = f"--config {READER}/holdfast.toml"
     changes = ("pause", "config set work_mem=1MB", "restart --rolling", f"node reinit {FIRST}")
     run_commands(
-        workstation, [(f"events {config}", "epoch"), *((f"! {c} {config}", "permission denied") for c in changes)]
+        workstation,
+        [(f"incident events {config}", "epoch"), *((f"! {c} {config}", "permission denied") for c in changes)],
     )
     login = {"name": "holdfast_reader", "password": workstation.run(f"cat {READER}/etcd-reader").strip()}
     for address in HOSTS.values():

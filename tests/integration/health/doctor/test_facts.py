@@ -114,7 +114,7 @@ def test_host_is_checked_before_anything_runs(pki: Path) -> None:
     """
 
     def run(*options: str) -> tuple[int, set[str]]:
-        done = holdfast("doctor", "--config", file, "--json", *options)
+        done = holdfast("check", "setup", "--config", file, "--json", *options)
         assert done.stdout, done.stderr
         return done.returncode, {
             f"{r['severity']} {r['code']} {r['subject']}" for r in json.loads(done.stdout)["findings"]
@@ -130,6 +130,6 @@ def test_host_is_checked_before_anything_runs(pki: Path) -> None:
     assert not (pki / "state").exists()
 
     file.write_text(text.replace("/ca.crt", "/other-ca.crt"))
-    done = holdfast("doctor", "--config", file, "--local")
+    done = holdfast("check", "setup", "--config", file, "--local")
     assert (done.returncode, "ERROR n1: the files in [tls] cannot be used" in done.stdout) == (1, True), done.stdout
-    assert_refused(holdfast("doctor", "--dir", pki, "--local"), "--local needs the file")
+    assert_refused(holdfast("check", "setup", "--dir", pki, "--local"), "--local needs the file")

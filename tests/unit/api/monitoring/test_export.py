@@ -94,7 +94,7 @@ def test_unusable_directory_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("option", ["--webhook-url", "--escalation-url", "--alertmanager", "--cluster-label"])
 def test_invalid_option_is_refused_without_repeating_its_value(tmp_path: Path, option: str) -> None:
-    done = CliRunner().invoke(main, ["monitoring", "export", str(tmp_path), option, "example.com/s3cret"])
+    done = CliRunner().invoke(main, ["cluster", "monitoring", "export", str(tmp_path), option, "example.com/s3cret"])
     assert (done.exit_code, option in done.stderr, "s3cret" in done.stderr) == (2, True, False)
 
 

@@ -188,7 +188,7 @@ class _Scenario:
         self._expect("owners of the agents' state", owners, {hosts.get_agent_file(primary).stat().st_uid})
         self._report("starting the agents")
         for node in NODES:
-            command = (*HOLDFAST, "agent", "--config", hosts.get_agent_file(node))
+            command = (*HOLDFAST, "run", "agent", "--config", hosts.get_agent_file(node))
             self._agents.append(await hosts.spawn(f"agent-{node}.log", command))
         await self._wait_until_healthy()
         state = await self._cluster.read_cluster_state()
@@ -220,7 +220,7 @@ class _Scenario:
         self._report("changing the configuration, and logging in through a proxy")
         directory = hosts.get_agent_file(NODES[0]).parent
         hosts.edit_settings(directory / "proxy.toml", proxy=self._source.proxy_settings)
-        proxy = await hosts.spawn("proxy.log", (*HOLDFAST, "proxy", "--config", directory / "proxy.toml"))
+        proxy = await hosts.spawn("proxy.log", (*HOLDFAST, "run", "proxy", "--config", directory / "proxy.toml"))
         await hosts.run_command(self._primary, "config", "set", *map("=".join, values.items()))
         self._source.settings |= values
         self._expect("the logical slot advances", await hosts.fetch(self._primary, _ADVANCE_QUERY), [True])
@@ -276,7 +276,7 @@ class _Scenario:
     async def _release(self) -> None:
         hosts = self._hosts
         self._report("pausing the cluster, stopping the agents and releasing the nodes")
-        refused = await hosts.run_command(self._primary, "release", may_refuse=True)
+        refused = await hosts.run_command(self._primary, "cluster", "release", may_refuse=True)
         self._expect("release while the agents are active", refused["done"], False)
         await hosts.run_command(self._primary, "pause")
 
@@ -289,8 +289,8 @@ class _Scenario:
             agent.terminate()
         await asyncio.gather(*(agent.wait() for agent in self._agents))
         for node in sorted(NODES, key=lambda name: name != self._primary):
-            await hosts.run_command(node, "release")
-        agent = await hosts.start_command(self._primary, "agent")
+            await hosts.run_command(node, "cluster", "release")
+        agent = await hosts.start_command(self._primary, "run", "agent")
         self._expect("the agent refuses to start", b"was released" in (await agent.communicate())[1], True)
         await hosts.wait_for_standbys(self._primary)
         for node in NODES:

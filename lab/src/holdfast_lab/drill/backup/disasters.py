@@ -177,7 +177,7 @@ async def _change_settings(context: BackupDrillContext, host_file: Path) -> None
     await asyncio.to_thread(host_file.write_text, f"maintenance_work_mem = {_PARAMETERS['maintenance_work_mem']}\n")
     await context.fetch(primary, f"ALTER SYSTEM SET temp_buffers = '{_PARAMETERS['temp_buffers']}'")
     await context.run_command("config", "set", f"work_mem={_PARAMETERS['work_mem']}", "--hba", _HBA_RULE)
-    await context.run_command("policy", "set", f"objective_rto_ms={_RTO_OBJECTIVE_MS}")
+    await context.run_command("config", "policy", "set", f"objective_rto_ms={_RTO_OBJECTIVE_MS}")
     await _migrate(context)
 
 

@@ -60,7 +60,7 @@ async def _rescue(context: BackupDrillContext, table: str, kind: str, source: st
     dsn = context.cluster.write_dsn
     started_s = time.monotonic()
     ((dbname,),) = await fetch(dsn, "SELECT current_database()")
-    result = await context.run_command("rescue", table, "--dbname", dbname)
+    result = await context.run_command("restore", "rescue", table, "--dbname", dbname)
     duration_s = time.monotonic() - started_s
     copy = result["copy"]
     used = "delayed standby" if result["backup"] is None else "temporary restore"

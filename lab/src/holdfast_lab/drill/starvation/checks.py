@@ -61,7 +61,7 @@ def _check_forecast(forecast: Output, primary: str) -> Iterator[str]:
 
 COMMAND_CHECKS: Final[Mapping[str, Callable[[Output, str], Iterator[str]]]] = {
     "status": _check_status,
-    "diagnose": _check_diagnosis,
+    "check now": _check_diagnosis,
     "check failover": _check_forecast,
 }
 """For each command, the function that lists the false statements in its output, given the serving primary."""
