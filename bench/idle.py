@@ -63,7 +63,8 @@ def run_local_cluster(checkout: Path) -> Iterator[Processes]:
         os.chmod(temporary, 0o755)  # PostgreSQL may run as another user
         directory = Path(temporary, "cluster")
         etcd = find_etcd(Path(temporary, "programs"), None)
-        environment = {**os.environ, "PYTHONPATH": str(checkout / "src"), "HOLDFAST_ETCD": etcd.path}
+        sources = os.pathsep.join(str(checkout / path) for path in ("src", "lab/src"))
+        environment = {**os.environ, "PYTHONPATH": sources, "HOLDFAST_ETCD": etcd.path}
 
         def run(*arguments: str) -> None:
             command = [sys.executable, "-m", "holdfast.cli", *arguments, "--dir", str(directory)]

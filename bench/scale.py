@@ -28,7 +28,7 @@ from failover import LOAD
 from idle import find_host_processes, measure, report_progress
 from rejoin import DIVERGE_S, find_rejoin_method
 
-from holdfast.core.config.timeouts import FINDINGS_INTERVAL_S, DrillTimeouts
+from holdfast.core.config.timeouts import FINDINGS_INTERVAL_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.faults.machines import CrashPostgres, FreezeDatabase, FreezeScope
 from holdfast_lab.drill.hosts import namespaces
@@ -40,6 +40,7 @@ from holdfast_lab.drill.results.result import DrillResult
 from holdfast_lab.drill.runner import run_drill
 from holdfast_lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget
 from holdfast_lab.sandbox.layout import APP_USER
+from holdfast_lab.timeouts import DrillTimeouts
 
 TARGET_RATIO = 1.5
 TIMEOUT_S = 600.0

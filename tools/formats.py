@@ -82,10 +82,11 @@ def describe_formats() -> Formats:
 
 
 def _import_modules() -> Iterator[ModuleType]:
-    for path in sorted((ROOT / "src/holdfast").rglob("*.py")):
-        parts = path.relative_to(ROOT / "src").with_suffix("").parts
-        if parts[1] not in ("lab", "cli") and _DEFINITION.search(path.read_text()):
-            yield importlib.import_module(".".join(parts))
+    for root, package in ((ROOT / "src", "holdfast"), (ROOT / "lab/src", "holdfast_lab/sandbox")):
+        for path in sorted((root / package).rglob("*.py")):
+            parts = path.relative_to(root).with_suffix("").parts
+            if parts[1] != "cli" and _DEFINITION.search(path.read_text()):
+                yield importlib.import_module(".".join(parts))
 
 
 def _is_record(kind: type) -> bool:

@@ -231,6 +231,9 @@ def render_commands_page() -> str:
         "",
         "In a clone of the repository, run them as `./holdfast`. `./holdfast test [pytest arguments]` runs the tests.",
         "",
+        "`demo`, `up`, `down`, `lab`, `--dir` and the other options for local clusters need "
+        "[the lab](../admin/installation.md#the-lab).",
+        "",
         "Errors are text on standard error, also with `--json`: check the "
         "[exit status](../admin/operations.md#exit-status).",
     ]
@@ -323,7 +326,7 @@ def render_table(head: tuple[str, ...], rows: list[Any]) -> Iterator[str]:
 
 
 def find_environment_variables() -> set[str]:
-    files = [*(ROOT / "src").rglob("*.py"), ROOT / "holdfast"]
+    files = [*(ROOT / "src").rglob("*.py"), *(ROOT / "lab/src").rglob("*.py"), ROOT / "holdfast"]
     return {name for path in files for name in re.findall(r"[\"'](HOLDFAST_[A-Z_]+)[\"'=]", path.read_text())}
 
 

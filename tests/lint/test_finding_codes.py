@@ -10,7 +10,7 @@ from holdfast.ha.health_checks import HealthCondition
 from holdfast.ha.region_health import RegionCondition
 from holdfast.health.response.disk_rules import VOLUME_CAUSES
 from holdfast.health.tuning.advisor.facts import Check
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, package_files
 
 
 def test_every_code_has_a_remedy_and_is_named_in_its_runbook() -> None:
@@ -22,7 +22,7 @@ def test_every_code_has_a_remedy_and_is_named_in_its_runbook() -> None:
 
 
 def test_every_code_in_the_sources_is_listed() -> None:
-    source = "\n".join(path.read_text() for path in (ROOT / "src/holdfast").rglob("*.py"))
+    source = "\n".join(path.read_text() for path in package_files())
     constants = dict(re.findall(r'\n([A-Z_]+)(?:: Final)? = "(\w+)"', source))
     used = re.findall(r'(?:Finding|_Check|_CauseTemplate)\(\s*(?:"(\w+)"|([A-Z_]+)),', source)
     codes = {literal or constants[name] for literal, name in used}

@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, list_test_modules
 
 
 def test_generated_reference_pages_are_current() -> None:
@@ -28,7 +28,7 @@ def test_every_table_row_cites_existing_tests(page: str) -> None:
     assert rows
     defined = {
         name
-        for path in (ROOT / "tests").rglob("test_*.py")
+        for path in list_test_modules()
         for name in re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
     }
     for row in rows:

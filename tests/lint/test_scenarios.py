@@ -8,7 +8,7 @@ import re
 from click.testing import CliRunner
 
 from holdfast.cli import main
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, list_test_modules
 from tests.unit.cli.test_remote_coverage import walk
 
 _PAGE = (ROOT / "docs/concepts/scenarios.md").read_text()
@@ -37,7 +37,7 @@ def test_named_commands_and_options_exist() -> None:
 
 
 def test_every_scenario_names_a_drill_or_an_existing_test_or_benchmark() -> None:
-    sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+    sources = "".join(path.read_text() for path in list_test_modules())
     defined = {
         *re.findall(r"def (test_\w+)", sources),
         *(f"bench/{path.name}" for path in (ROOT / "bench").glob("*.py")),

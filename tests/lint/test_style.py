@@ -11,9 +11,9 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.project_files import CODE_DIRS, ROOT, python_files, relative, syntax_of
+from tests.support.project_files import CODE_DIRS, ROOT, package_files, python_files, relative, syntax_of
 
-SOURCES = [top for top in CODE_DIRS if any((ROOT / top).rglob("*.py"))] + ["holdfast"]
+SOURCES = [top for top in CODE_DIRS if any((ROOT / top).rglob("*.py"))] + ["conftest.py", "holdfast"]
 
 
 def run_tool(*command: str) -> tuple[int, str]:
@@ -38,7 +38,7 @@ def test_mypy_passes() -> None:
 
 
 def test_independent_assignments_have_their_own_statements() -> None:
-    paths = [path for path in python_files() if not relative(path).startswith(("tests/", "lab/tests/"))]
+    paths = [path for path in python_files() if not relative(path).startswith(("tests/", "lab/tests/", "conftest.py"))]
     finding = [finding for path in paths for finding in packed_assignments(path)]
     assert not finding, "\n".join(finding)
 
@@ -64,11 +64,7 @@ def test_no_module_has_generic_name() -> None:
 def test_no_regex_group_has_possessive_quantifier() -> None:
     """Before Python 3.11.5, such a group matches too little (CPython issue 106052). Use an atomic group instead."""
     possessive = re.compile(r"(?<!\\)\)[*+?]\+")
-    assert [
-        relative(path)
-        for path in python_files()
-        if relative(path).startswith("src/") and possessive.search(path.read_text())
-    ] == []
+    assert [relative(path) for path in package_files() if possessive.search(path.read_text())] == []
 
 
 def test_no_handler_swallows_all_exceptions() -> None:

@@ -30,7 +30,16 @@ def python_files() -> list[Path]:
     """Return all Python files, including untracked ones and the launcher."""
     found = [path for top in CODE_DIRS for path in (ROOT / top).rglob("*.py")]
     found = [path for path in found if ".venv" not in path.relative_to(ROOT).parts]  # see examples/shop/README.md
-    return [*sorted(found), ROOT / "holdfast"]
+    return [*sorted(found), ROOT / "conftest.py", ROOT / "holdfast"]
+
+
+def package_files() -> list[Path]:
+    """Return the Python files of the product and of the lab."""
+    return sorted([*ROOT.glob("src/**/*.py"), *ROOT.glob("lab/src/**/*.py")])
+
+
+def list_test_modules() -> list[Path]:
+    return sorted([*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("lab/tests/**/test_*.py")])
 
 
 def relative(path: Path) -> str:

@@ -14,6 +14,7 @@ BUILD = "build"
 SHOP = "shop"
 LOCKS = {RUN: "requirements/run.lock", **{kind: f"requirements/{kind}.lock" for kind in (DEV, BUILD, SHOP)}}
 EXTRAS_LOCK = "requirements/extras.lock"
+LAB_PROJECT = "lab/pyproject.toml"
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
 """Server programs, and the variables that override their location."""
@@ -106,16 +107,16 @@ def list_locks(kind: str) -> "list[str]":
 
 
 def environment_name(kind: str) -> str:
-    """Return a directory name that depends on the lock file, the interpreter and the clone's location."""
+    """Return a directory name that depends on the locks, the entry points, the interpreter and the clone's path."""
     digest = hashlib.sha256()
     for part in (FORMAT, ROOT, sys.version, sys.base_prefix, os.environ.get("HOLDFAST_PYTHON", "")):
         digest.update(part.encode("utf-8", "surrogateescape") + b"\0")
-    for lock in list_locks(kind):
+    for name in (*list_locks(kind), LAB_PROJECT):
         try:
-            with open(os.path.join(ROOT, lock), "rb") as stream:
+            with open(os.path.join(ROOT, name), "rb") as stream:
                 digest.update(stream.read() + b"\0")
         except OSError as error:
-            raise LauncherError(f"cannot read {lock}: {error.strerror}; the clone is incomplete") from error
+            raise LauncherError(f"cannot read {name}: {error.strerror}; the clone is incomplete") from error
     return f"{kind}-{digest.hexdigest()[:16]}"
 
 

@@ -15,6 +15,7 @@ import time
 
 from tools.launcher.environment import (
     BUILD,
+    LAB_PROJECT,
     LOCKS,
     MARKER,
     PROGRAMS_DIR,
@@ -252,6 +253,8 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
     if not site:
         raise InstallError("checking the packages", capture_output([python_path(env), "-c", code], errors=True))
     link_sources(env, site)
+    register = [python_path(env), "-I", os.path.join(ROOT, "tools/register_project.py"), LAB_PROJECT, site]
+    run_step("registering the lab's commands", register, lock_fd)
     metadata = {"python": python, "installer": installer[0], "lock": LOCKS[kind]}
     with open(os.path.join(env, MARKER + ".new"), "w", encoding="utf-8") as stream:
         json.dump(metadata, stream)
@@ -263,9 +266,7 @@ def populate_environment(env: str, kind: str, python: str, installer: "tuple[str
 def link_sources(env: str, site: str) -> None:
     """Make the clone's packages, its compiled modules and the downloaded programs available in an environment."""
     with open(os.path.join(site, "holdfast.pth"), "w", encoding="utf-8") as stream:
-        stream.writelines(
-            os.path.join(ROOT, sources) + "\n" for sources in ("src", "lab/src", "client/src", "examples/shop")
-        )
+        stream.writelines(os.path.join(ROOT, sources) + "\n" for sources in SOURCE_DIRS)
         stream.write("import _holdfast_build_cache; _holdfast_build_cache.install()\n")
     os.symlink(os.path.join(ROOT, "tools/launcher/build_cache.py"), os.path.join(site, "_holdfast_build_cache.py"))
     os.symlink(os.path.join(os.pardir, PROGRAMS_DIR), os.path.join(env, PROGRAMS_LINK))

@@ -1,1 +1,1 @@
-"""Drills on real processes, and the deterministic simulator. No service imports this package."""
+"""Local clusters, drills on real processes, and the deterministic simulator. ``holdfast`` never imports this."""

@@ -19,7 +19,7 @@ from holdfast.core.config.timeouts import (
     COMMAND_DCS_TIMEOUT_MS,
     COMMAND_REQUEST_TIMEOUT_S,
     MAX_TIMEOUT_PERIODS,
-    LocalTimeouts,
+    CommandTimeouts,
     Timeouts,
 )
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
@@ -62,7 +62,7 @@ class ClusterClient:
         self.location = f"cluster {self.name}"
         """The cluster's name or directory, for messages."""
         self.topology = self._known = known or ClusterTopology(self.name)
-        self.timeouts = LocalTimeouts()
+        self.timeouts = CommandTimeouts()
         self._keys = DcsKeys(self.name)
         self._dcs: Dcs | None = None
         self._http: ClientSession | None = None
@@ -382,11 +382,6 @@ class ClusterClient:
         )
 
     # The remaining members need access to the cluster's hosts. A sandbox overrides these defaults.
-
-    @property
-    def settings_hash(self) -> str | None:
-        """A hash of the effective settings, to match drill results with a cluster; None if unknown."""
-        return None
 
     def can_start_node(self, name: str) -> bool:
         """Return whether `start_node` can provide a node of this name."""

@@ -41,7 +41,6 @@ from holdfast.core.model.errors import (
     BackupError,
     ConfigurationError,
     DcsUnavailableError,
-    HoldfastError,
     StoredStateError,
 )
 from holdfast.core.model.json_record import get_adapter
@@ -52,7 +51,6 @@ from holdfast.core.model.server_view import ServerStatus
 
 T = TypeVar("T")
 MAX_RESTORE_POINT_BYTES = 63
-_SHUTDOWN_TIMEOUT_S = 30
 
 
 async def run_job(
@@ -220,21 +218,6 @@ async def create_restore_point(cluster: ClusterClient, name: str, progress: JobP
         raise ConfigurationError(f"invalid name of a restore point: use 1 to {MAX_RESTORE_POINT_BYTES} bytes of text")
     request = BackupRequest(name=name)
     return await run_job(cluster, await _find_primary(cluster), JobKind.RESTORE_POINT, request, str, progress)
-
-
-async def archive_before_shutdown(cluster: ClusterClient) -> str | None:
-    """Archive the current segment if the cluster archives WAL. Return the reason if that fails or takes too long."""
-    archives = [
-        report.archive or report.second_archive for report in (await cluster.fetch_reports()).values() if report
-    ]
-    if not any(archive and archive.final_lsn is None for archive in archives):
-        return None
-    try:
-        async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
-            await create_restore_point(cluster, "shutdown", lambda *_: None)
-    except (HoldfastError, TimeoutError) as error:
-        return str(error) or f"they were not archived within {_SHUTDOWN_TIMEOUT_S} s"
-    return None
 
 
 async def fetch_listing(cluster: ClusterClient, repo: int = 1) -> BackupListing:

@@ -7,19 +7,15 @@ internal error; 130 Ctrl-C; 143 SIGTERM.
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import click
 from click.shell_completion import CompletionItem
 
-SUMMARIES = {
-    "Try": {
-        "demo": "Crash the primary of a temporary cluster, and show the result.",
-        "up": "Start a cluster on this machine.",
-        "down": "Stop the cluster on this machine.",
-        "lab": "Run drills and simulations, or print the failover rules.",
-    },
+from holdfast.cli.extension import INSTALL_HINT, CommandTable, load_added_commands
+
+_SUMMARIES = {
     "Set up": {
         "init": "Write the configuration for a cluster on real hosts.",
         "adopt": "Take over a running primary and its standbys.",
@@ -74,8 +70,6 @@ _COMMANDS = {
     "config": ".config:config",
     "config canary": ".canary:canary",
     "config policy": ".policy:policy",
-    "demo": "holdfast_lab.cli.demo:demo",
-    "down": "holdfast_lab.cli.up:down",
     "failover": ".failover:failover",
     "failover approve": ".policy:approve",
     "incident": ".incident:incident",
@@ -85,9 +79,6 @@ _COMMANDS = {
     "incident outcome": ".outcome:outcome",
     "init": ".init:init",
     "kubernetes": ".kubernetes:kubernetes",
-    "lab drill": "holdfast_lab.cli.drill:drill",
-    "lab rules": "holdfast_lab.cli.rules:rules",
-    "lab sim": "holdfast_lab.cli.sim:sim",
     "migrate": ".migrate:migrate",
     "node": ".node:node",
     "pause": ".policy:pause",
@@ -103,31 +94,37 @@ _COMMANDS = {
     "status": ".status:status",
     "status slo": ".slo:slo",
     "status slots": ".slots:slots",
-    "supervise": ".daemons:supervise",
     "switchover": ".switchover:switchover",
     "traffic activity": ".activity:activity",
     "traffic cancel": ".activity:cancel",
     "traffic quarantine": ".quarantine:quarantine",
     "traffic queries": ".queries:queries",
     "traffic ramp": ".ramp:ramp",
-    "up": "holdfast_lab.cli.up:up",
     "upgrade": ".upgrade:upgrade",
     "version": ".version:version",
 }
-"""The module and the function of each command. A group that has no entry consists only of those below it."""
-
-_VISIBLE = {name: summary for section in SUMMARIES.values() for name, summary in section.items()}
+_TABLE = CommandTable(_SUMMARIES, _COMMANDS)
 
 
-def _load(path: str) -> click.Command:
-    module, _, name = _COMMANDS[path].partition(":")
+def _load(table: CommandTable, path: str) -> click.Command:
+    module, _, name = table.functions[path].partition(":")
     command = getattr(importlib.import_module(module, __name__), name)
     assert isinstance(command, click.Command)
     return command
 
 
-def _list_children(name: str) -> list[str]:
-    return [path.split()[1] for path in _COMMANDS if path.startswith(f"{name} ")]
+def _list_children(table: CommandTable, name: str) -> list[str]:
+    return [path.split()[1] for path in table.functions if path.startswith(f"{name} ")]
+
+
+def _find_command(table: CommandTable, name: str) -> click.Command | None:
+    if _list_children(table, name):
+        return _keep_whole_summaries(_TaskGroup(table, name))
+    return _keep_whole_summaries(_load(table, name)) if name in table.functions else None
+
+
+def _collect_summaries() -> dict[str, Mapping[str, str]]:
+    return {**load_added_commands().summaries, **_SUMMARIES}
 
 
 def _keep_whole_summaries(command: click.Command) -> click.Command:
@@ -148,8 +145,10 @@ class _LazyGroup(click.Group):
         try:
             _, command, rest = super().resolve_command(ctx, args)
         except click.UsageError:
-            from holdfast.cli.suggestions import suggest_command
+            from holdfast.cli.suggestions import LAB_COMMANDS, suggest_command
 
+            if ctx.parent is None and word in LAB_COMMANDS:
+                ctx.fail(f"The command {word!r} needs pg-holdfast-lab, which is not installed. {INSTALL_HINT}.")
             if path := suggest_command(word, f"{self.name} " if ctx.parent else "", self.list_commands(ctx)):
                 ctx.fail(f"No such command {word!r}. Did you mean `holdfast {path}`?")
             raise
@@ -159,11 +158,13 @@ class _LazyGroup(click.Group):
 class _TaskGroup(_LazyGroup):
     """A command with subcommands from other modules. ``default_command`` runs unless the first argument names one."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__(name, help=_VISIBLE[name])
-        self._children = _list_children(name)
+    def __init__(self, table: CommandTable, name: str) -> None:
+        summary = next(section[name] for section in table.summaries.values() if name in section)
+        super().__init__(name, help=summary)
+        self._table = table
+        self._children = _list_children(table, name)
         self.default_command: click.Command | None = None
-        own = _load(name) if name in _COMMANDS else None
+        own = _load(table, name) if name in table.functions else None
         if isinstance(own, click.Group):
             self.commands = own.commands
             self.help = own.help
@@ -182,7 +183,7 @@ class _TaskGroup(_LazyGroup):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name in self._children:
-            return _keep_whole_summaries(_load(f"{self.name} {cmd_name}"))
+            return _keep_whole_summaries(_load(self._table, f"{self.name} {cmd_name}"))
         return self.commands.get(cmd_name)
 
     def make_context(
@@ -202,16 +203,15 @@ class _RootGroup(_LazyGroup):
         return super().parse_args(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(_VISIBLE)
+        return [name for section in _collect_summaries().values() for name in section]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in _VISIBLE and _list_children(cmd_name):
-            return _keep_whole_summaries(_TaskGroup(cmd_name))
-        return _keep_whole_summaries(_load(cmd_name)) if cmd_name in _COMMANDS else None
+        # In this order, so that a daemon never imports the lab.
+        return _find_command(_TABLE, cmd_name) or _find_command(load_added_commands(), cmd_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(map(len, _VISIBLE))
-        for task, summaries in SUMMARIES.items():
+        width = max(map(len, self.list_commands(ctx)))
+        for task, summaries in _collect_summaries().items():
             with formatter.section(task):
                 formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
 

@@ -92,7 +92,7 @@ def create(kind: str, databases: tuple[str, ...], recreate: bool, repo: int, as_
 @_repo_option
 @json_option
 def list_backups(cluster_id: str | None, repo: int, as_json: bool) -> None:
-    """List the backups and the recoverable windows. With an agent's file or --dir, this needs no running cluster."""
+    """List the backups and the recoverable windows. With an agent's settings, this needs no running cluster."""
     from holdfast.api.agent_client import AgentUnavailableError
     from holdfast.backup.operations import fetch_listing
     from holdfast.core.model.errors import DcsUnavailableError
@@ -192,7 +192,7 @@ def cancel(as_json: bool) -> None:
 @_repo_option
 @json_option
 def fetch(label: str, directory: Path, cluster_id: str | None, repo: int, as_json: bool) -> None:
-    """Write a logical backup to files for psql and pg_restore. This needs an agent's file or --dir, but no cluster."""
+    """Write a logical backup to files for psql and pg_restore. This needs an agent's settings, but no cluster."""
     from holdfast.backup.catalog import read_backups
     from holdfast.backup.logical import fetch_dumps
     from holdfast.backup.rules import find_backup

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from holdfast.cli.exit_status import run_async
+from holdfast.cli.extension import has_local_clusters
+from holdfast.cli.local_clusters import load_local_clusters
 from holdfast.cli.output import CONFIG_ENV_VAR, DEFAULT_CONFIG, DEFAULT_DIRECTORY, get_cluster_option
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 
@@ -98,11 +100,7 @@ def read_node_settings() -> NodeSettings | None:
 
     source, path = _select_source()
     if source == "--dir":
-        from holdfast_lab.sandbox.configs import build_node_settings
-        from holdfast_lab.sandbox.layout import ClusterLayout
-
-        layout = ClusterLayout.from_directory(path)
-        return build_node_settings(layout, file := layout.load(), file.nodes[0])
+        return load_local_clusters().read_first_node(path)
     settings = read_voter_settings()
     return settings if isinstance(settings, NodeSettings) else None
 
@@ -123,16 +121,17 @@ def _select_source() -> tuple[str, Path]:
         return option
     if variable := os.environ.get(CONFIG_ENV_VAR):
         return CONFIG_ENV_VAR, Path(variable)
-    if os.path.isdir(DEFAULT_DIRECTORY):
+    if has_local_clusters() and os.path.isdir(DEFAULT_DIRECTORY):
         return "--dir", DEFAULT_DIRECTORY
     try:
         DEFAULT_CONFIG.stat()
     except (FileNotFoundError, NotADirectoryError):
-        raise ConfigurationError(
-            f"no cluster is selected, and neither ./{DEFAULT_DIRECTORY} nor {DEFAULT_CONFIG} exists. Name a "
-            f"configuration file with --config or {CONFIG_ENV_VAR}, name a local cluster with --dir, or create one "
-            "with `holdfast up`"
-        ) from None
+        problem = f"{DEFAULT_CONFIG} does not exist"
+        hint = f"Name a configuration file with --config or {CONFIG_ENV_VAR}"
+        if has_local_clusters():
+            problem = f"neither ./{DEFAULT_DIRECTORY} nor {DEFAULT_CONFIG} exists"
+            hint += ", name a local cluster with --dir, or create one with `holdfast up`"
+        raise ConfigurationError(f"no cluster is selected, and {problem}. {hint}") from None
     except OSError:
         pass  # reported when the file is read
     return "configuration file", DEFAULT_CONFIG
@@ -140,9 +139,7 @@ def _select_source() -> tuple[str, Path]:
 
 def _open_cluster(source: str, path: Path) -> ClusterClient:
     if source == "--dir":
-        from holdfast_lab.sandbox.cluster import LocalCluster
-
-        return LocalCluster.open(path)
+        return load_local_clusters().open(path)
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import parse_client_settings
 

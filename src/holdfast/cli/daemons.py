@@ -1,8 +1,7 @@
-"""Commands that run the daemons: ``agent``, ``witness``, ``proxy``, ``vip`` and the hidden ``supervise``."""
+"""Commands that run the daemons: ``agent``, ``witness``, ``proxy`` and ``vip``."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import signal
@@ -211,18 +210,3 @@ def vip(config: Path, check: bool) -> None:
         return
     with contextlib.suppress(TerminatedError):
         run_async(run_vip(settings))
-
-
-@click.command(hidden=True)
-@click.argument("directory", type=click.Path(path_type=Path))
-@click.option("--tied", is_flag=True, help="Stop everything when standard input is closed.")
-@click.option("--remove", is_flag=True, help="Remove the directory on exit, unless detached.")
-def supervise(directory: Path, tied: bool, remove: bool) -> None:
-    """Supervise the processes of a local cluster."""
-
-    from holdfast_lab.sandbox.supervisor import AlreadySupervisedError, Supervisor
-
-    try:
-        asyncio.run(Supervisor(directory / "run", tied=tied, remove=directory if remove else None).run())
-    except AlreadySupervisedError:
-        raise click.ClickException(f"another supervisor already runs the cluster in {directory}") from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from textwrap import indent
@@ -26,12 +26,12 @@ from holdfast.cli.output import (
 )
 from holdfast.cli.playbook import render_steps
 from holdfast.core.model.formatting import format_duration
-from holdfast_lab.cli.rules import print_timeline
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
     from holdfast.dcs.hash_chain import ChainReport
     from holdfast.incident.analysis import Incident
+    from holdfast.incident.failover_history import HistoryEntry
     from holdfast.incident.operations import IncidentLog
     from holdfast.incident.slo_impact import ServiceObjectives
 
@@ -374,7 +374,7 @@ def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
                 + expand_commands(f": `{recommendation.command}`" if recommendation.command else "")
             )
     echo("\nTimeline")
-    print_timeline(selected.history.entries)
+    _print_timeline(selected.history.entries)
 
 
 def _print_classes(selected: Incident, objectives: ServiceObjectives) -> None:
@@ -390,3 +390,21 @@ def _print_classes(selected: Incident, objectives: ServiceObjectives) -> None:
     for first, *rest in rows:
         cells = (f"{cell:>{width}}" for cell, width in zip(rest, widths[1:], strict=True))
         echo(f"  {first:{widths[0]}}  {'  '.join(cells)}")
+
+
+def _print_timeline(lines: Sequence[HistoryEntry]) -> None:
+    """Print an incident's events, each with its rule and evidence."""
+    source_width = max(len(line.source) for line in lines)
+    for line in lines:
+        echo(f"{_format_offset(line.offset_ms):>10}  {line.source:{source_width}}  {line.message}")
+        for detail in _format_details(line):
+            echo(f"{'':{source_width + 14}}{detail}")
+
+
+def _format_details(line: HistoryEntry) -> list[str]:
+    rule = [f"rule {line.rule}: {line.rule_description}"] if line.rule and line.rule_description else []
+    return [*rule, *line.evidence]
+
+
+def _format_offset(ms: int) -> str:
+    return f"+{ms} ms" if ms < 10_000 else f"+{ms / 1000:.1f} s"

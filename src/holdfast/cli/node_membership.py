@@ -10,7 +10,7 @@ from holdfast.cli.output import StepPrinter, cluster_options, json_option, print
 _HELP = {
     "add": """Add the node or witness NAME, whose agent is already running, and wait until it streams.
 
-    The node is cloned from the primary unless it has usable data. On a cluster made by `holdfast up`, the command also
+    The node is cloned from the primary unless it has usable data. On a local test cluster, the command also
     creates and starts the node. For a member, it cancels a removal or reinitialization that is still waiting.
 
     If `holdfast init` has set up etcd, the host becomes an etcd member when one is lacking, and its member is replaced

@@ -9,13 +9,13 @@ import shlex
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
+from holdfast.cli.extension import has_local_clusters
 from holdfast.core.model.findings import Finding, render_finding
 from holdfast.core.model.quoting import escape_for_terminal
 
@@ -31,7 +31,8 @@ CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 _CLUSTER_OPTION_KEY = "holdfast.cluster_option"
 
 
-def _remember_option(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> Path | None:
+def remember_cluster_option(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> Path | None:
+    """Record an option's value for `get_cluster_option`, unless it is the default. This is a Click callback."""
     if value is not None and ctx.get_parameter_source(parameter.name or "") is not ParameterSource.DEFAULT:
         if _CLUSTER_OPTION_KEY in ctx.meta:
             raise click.UsageError("--config and --dir are mutually exclusive.")
@@ -45,26 +46,22 @@ def get_cluster_option() -> tuple[str, Path] | None:
     return None if ctx is None else ctx.meta.get(_CLUSTER_OPTION_KEY)
 
 
+def local_option(*names: str, **attributes: Any) -> Callable[[CommandT], CommandT]:
+    """Add an option that exists only with local clusters. Its parameter needs a default."""
+    return click.option(*names, **attributes) if has_local_clusters() else lambda command: command
+
+
 def cluster_options(command: CommandT) -> CommandT:
     """Add the options that select a cluster. `run_with_cluster` reads them, so the command receives no argument."""
-    option = partial(click.option, expose_value=False, callback=_remember_option)
+    common: dict[str, Any] = {"expose_value": False, "callback": remember_cluster_option}
     config_help = f"Configuration file of the commands or of an agent.  [default: ${CONFIG_ENV_VAR}, {DEFAULT_CONFIG}]"
     directory_help = f"Directory of a local cluster.  [default: {DEFAULT_DIRECTORY}, if it exists]"
-    command = option("--dir", type=click.Path(file_okay=False, path_type=Path), help=directory_help)(command)
-    return option("--config", type=click.Path(dir_okay=False, path_type=Path), help=config_help)(command)
+    directory = local_option("--dir", type=click.Path(file_okay=False, path_type=Path), help=directory_help, **common)
+    config = click.option("--config", type=click.Path(dir_okay=False, path_type=Path), help=config_help, **common)
+    return config(directory(command))
 
 
-directory_option = click.option(
-    "--dir",
-    "directory",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=DEFAULT_DIRECTORY,
-    show_default=True,
-    callback=_remember_option,
-    help="Directory of the cluster.",
-)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON on standard output instead of text.")
-output_option = click.option("--output", type=click.Path(path_type=Path), help="Write the result to this file as JSON.")
 
 
 COMMAND_ENV_VAR = "HOLDFAST_COMMAND"
@@ -108,9 +105,11 @@ def _format_cluster_option(arguments: str) -> str:
             break
         command = child
     command = getattr(command, "default_command", None) or command
-    accepted = {name for parameter in command.params for name in parameter.opts} if command is not None else set()
-    # The daemons have no --dir, and their --config names another kind of file.
-    return f" {option} {shlex.quote(str(path))}" if {"--dir", option} <= accepted else ""
+    for parameter in command.params if command is not None else ():
+        # The --config of a daemon or of a restore names another kind of file.
+        if option in parameter.opts and (option == "--dir" or parameter.callback is remember_cluster_option):
+            return f" {option} {shlex.quote(str(path))}"
+    return ""
 
 
 class StepPrinter:
@@ -155,17 +154,6 @@ class ProgressBars:
 
 def print_json(value: Any) -> None:
     click.echo(json.dumps(value, indent=2))
-
-
-def emit_result(json_text: str, *, as_json: bool, output: Path | None) -> None:
-    """Print a result if ``--json`` was given, and write it to the file named by ``--output``."""
-    if as_json:
-        click.echo(json_text, nl=False)
-    if output is not None:
-        try:
-            output.write_text(json_text)
-        except OSError as error:
-            raise click.UsageError(f"--output {output}: cannot be written ({error.strerror}).") from error
 
 
 def format_timestamp(at_ms: float) -> str:

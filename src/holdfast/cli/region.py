@@ -10,9 +10,17 @@ import click
 
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
+from holdfast.cli.local_clusters import load_local_clusters
+from holdfast.cli.output import (
+    StepPrinter,
+    cluster_options,
+    echo,
+    expand_commands,
+    json_option,
+    local_option,
+    print_json,
+)
 from holdfast.core.config.timeouts import RegionCommandTimeouts
-from holdfast.core.model.errors import HoldfastError
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -45,7 +53,7 @@ def region() -> None:
 
 @region.command()
 @click.option("--standby", type=_FILE, help="Configuration file of the new region; see `holdfast init --standby-of`.")
-@click.option("--name", help="Name of the region to create for a local cluster.  [default: dr]")
+@local_option("--name", help="Name of the region to create for a local cluster.  [default: dr]")
 @_change_options
 def add(**options: Any) -> None:
     """Give the selected cluster a standby region, and wait until its nodes stream."""
@@ -53,31 +61,21 @@ def add(**options: Any) -> None:
 
 
 async def _add(
-    home: ClusterClient, progress: StepPrinter, *, standby: Path | None, name: str | None, dry_run: bool
+    home: ClusterClient, progress: StepPrinter, *, standby: Path | None, dry_run: bool, name: str | None = None
 ) -> RegionResult:
     from holdfast.api.client import ClusterClient
     from holdfast.change.region.operations import add_region
     from holdfast.core.config.settings import parse_client_settings
-    from holdfast_lab.sandbox.cluster import LocalCluster
-    from holdfast_lab.sandbox.companion import open_standby_region
 
-    if standby is not None and name is None:
-        client = ClusterClient(parse_client_settings(read_config(standby, "--standby"), standby))
-        try:
-            return await add_region(home, client, progress, dry_run=dry_run)
-        finally:
-            await client.close()
-    if standby is not None or not isinstance(home, LocalCluster):
-        raise click.UsageError("Name the new region's configuration file with --standby, and omit --name.")
-    if not home.layout.second_region.exists() and (state := await home.read_cluster_state()) and state.region:
-        raise HoldfastError(f"cannot add a region: {home.name} is already paired with {state.region.peer}")
-    async with open_standby_region(home, name) as local:
-        result = await add_region(home, local, progress, dry_run=True)
-        if not dry_run:
-            local.detach()  # from now on, the primary region may refer to it
-            progress(f"{local.name} runs in {local.layout.root}")
-            result = await add_region(home, local, progress)
-        return result
+    if standby is None:
+        return await load_local_clusters().add_region(home, name, progress, dry_run=dry_run)
+    if name is not None:
+        raise click.UsageError("The file of --standby has the new region's name: omit --name.")
+    client = ClusterClient(parse_client_settings(read_config(standby, "--standby"), standby))
+    try:
+        return await add_region(home, client, progress, dry_run=dry_run)
+    finally:
+        await client.close()
 
 
 @region.command()

@@ -8,8 +8,8 @@ import shlex
 import shutil
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -19,7 +19,17 @@ import click
 
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import run_async
-from holdfast.cli.output import ProgressBars, echo, expand_commands, format_timestamp, json_option, print_json
+from holdfast.cli.extension import has_local_clusters
+from holdfast.cli.local_clusters import load_local_clusters
+from holdfast.cli.output import (
+    ProgressBars,
+    echo,
+    expand_commands,
+    format_timestamp,
+    json_option,
+    local_option,
+    print_json,
+)
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.formatting import format_bytes, format_duration
 from holdfast.core.model.lsn import Lsn
@@ -28,13 +38,14 @@ if TYPE_CHECKING:
     from holdfast.backup.archived_wal import StageCallback
     from holdfast.backup.planning import RestoreTarget
     from holdfast.backup.repository import Repository
-    from holdfast.core.config.settings import BackupSettings, NodeSettings
+    from holdfast.core.config.settings import BackupSettings
     from holdfast.deploy.adoption.restore import RestoreReport
     from holdfast.postgres.installation import Installation
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 _PROGRESS_STEPS = 1000
+_LOCAL_SOURCE = "a local cluster's directory, " if has_local_clusters() else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,17 +57,18 @@ class _Options:
     timeline: int | None
     no_configuration: bool
     key_file: Path | None
-    directory: Path | None
     config: Path | None
     label: str | None
     tablespace_dir: Path | None
-    nodes: int
-    tls: bool
     capture: Path | None
     identity: Path | None
+    work_dir: Path | None
     dry_run: bool
     in_pod: bool
     as_json: bool
+    directory: Path | None = None
+    nodes: int = 3
+    tls: bool = False
 
 
 @click.command()
@@ -64,7 +76,7 @@ class _Options:
     "--from",
     "source",
     metavar="SOURCE",
-    help="A repository's directory or URL, a local cluster's directory, or a TOML file with a [backup] section.  "
+    help=f"A repository's directory or URL, {_LOCAL_SOURCE}or a TOML file with a [backup] section.  "
     "[default: [backup] of --config]",
 )
 @click.option("--cluster-id", metavar="ID", help="The cluster to restore, if the repository has several.")
@@ -76,7 +88,7 @@ class _Options:
     "--timeline", type=click.IntRange(1), help="The timeline to follow in such a stanza.  [default: the newest]"
 )
 @click.option("--key-file", type=_FILE, help="File with the repository's passphrase.")
-@click.option("--dir", "directory", type=_DIRECTORY, help="Directory of a new local cluster.")
+@local_option("--dir", "directory", type=_DIRECTORY, help="Directory of a new local cluster.")
 @click.option("--config", type=_FILE, help="Configuration file of the agent whose data directory is filled.")
 @click.option("--to-time", metavar="TIME", help="Include commits up to this time, such as '2026-03-01 14:30:00Z'.")
 @click.option("--to-lsn", metavar="LSN", help="Include the WAL before this LSN.")
@@ -86,11 +98,10 @@ class _Options:
 @click.option("--backup", "label", metavar="LABEL", help="Backup to start from.  [default: the newest suitable one]")
 @click.option("--tablespace-dir", type=_DIRECTORY, help="Directory for tablespaces.  [default: DATA_DIR.tablespaces]")
 @click.option("--no-configuration", is_flag=True, help="Do not restore the stored parameters, HBA rules and policy.")
-@click.option("--nodes", type=int, default=3, show_default=True, help="Nodes of a new local cluster.")
-@click.option("--tls", is_flag=True, help="Use verified TLS on every link of a new local cluster.")
-@click.option(
-    "--capture", type=_DIRECTORY, help="Start this capture as an isolated server, with its files below --dir."
-)
+@local_option("--nodes", type=int, default=3, show_default=True, help="Nodes of a new local cluster.")
+@local_option("--tls", is_flag=True, help="Use verified TLS on every link of a new local cluster.")
+@click.option("--capture", type=_DIRECTORY, help="Start this capture as an isolated server.")
+@click.option("--work-dir", type=_DIRECTORY, help="Directory for that server's files.  [default: $TMPDIR]")
 @click.option("--identity", type=_FILE, help="File with the age private key of an encrypted capture.")
 @click.option("--dry-run", is_flag=True, help="Check the repository and the destination, and show the plan.")
 @click.option("--in-pod", is_flag=True, hidden=True, help="Omit the manual steps, which the Helm chart performs.")
@@ -120,10 +131,15 @@ def restore(
             raise click.UsageError(
                 "--capture replays all of the capture's WAL: omit the target, --backup and --dry-run."
             )
+        if options.directory is not None:
+            raise click.UsageError("--capture creates no cluster: use --work-dir instead of --dir.")
         run_async(_serve_capture(options, options.capture))
         return
+    if options.work_dir is not None:
+        raise click.UsageError("--work-dir applies only to --capture.")
     if (options.directory is None) == (options.config is None):
-        raise click.UsageError("Name the destination: either --dir for a local cluster, or --config for this host.")
+        alternative = "either --dir for a local cluster, or " if has_local_clusters() else ""
+        raise click.UsageError(f"Name the destination: {alternative}--config for this host.")
     report = run_async(_restore(options, target))
     if options.as_json:
         print_json(json.loads(report.to_json()))
@@ -167,7 +183,7 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
         request = RestoreRequest(settings, target, options.label, options.tablespace_dir, not options.no_configuration)
         check_destination(request)
     elif options.directory is not None:
-        _check_directory(options.directory)
+        load_local_clusters().check_restore_target(options.directory)
     with (
         make_scratch_dir(None) as scratch_dir,
         show_progress(hidden=options.as_json) as progress,
@@ -179,7 +195,10 @@ async def _restore(options: _Options, target: RestoreTarget) -> RestoreReport:
             return await _plan(repository, options, target, bin_dir, scratch_dir, progress)
         if request is not None:
             return await restore_node(repository, request, progress, started_s)
-        async with _create_local_cluster(options, repository) as settings:
+        assert options.directory is not None
+        async with load_local_clusters().create_restore_target(
+            options.directory, nodes=options.nodes, tls=options.tls, major=repository.record.cluster.major
+        ) as settings:
             request = RestoreRequest(
                 settings, target, options.label, options.tablespace_dir, not options.no_configuration
             )
@@ -210,43 +229,6 @@ def _find_installation(bin_dir: Path | None, scratch_dir: Path, major: int | Non
     return find_installation(bin_dir, scratch_dir / "programs", None, major)
 
 
-def _check_directory(directory: Path) -> None:
-    from holdfast_lab.sandbox.layout import ClusterLayout
-
-    layout = ClusterLayout.from_directory(directory)
-    if layout.root.is_dir() and not layout.restore_marker.exists() and any(layout.root.iterdir()):
-        raise ConfigurationError(f"--dir {layout.root} is not empty, and a restore overwrites nothing: choose another")
-
-
-@asynccontextmanager
-async def _create_local_cluster(options: _Options, repository: Repository) -> AsyncIterator[NodeSettings]:
-    """Yield the first node of a new local cluster, or of an unfinished one. A failure removes the cluster."""
-    from holdfast.deploy.adoption.restore import RestoreInProgressError
-    from holdfast_lab.sandbox.cluster import LocalCluster
-    from holdfast_lab.sandbox.configs import build_node_settings
-    from holdfast_lab.sandbox.layout import ClusterLayout, remove_cluster
-
-    assert options.directory is not None
-    layout = ClusterLayout.from_directory(options.directory)
-    existed = layout.root.is_dir()
-    if layout.restore_marker.exists():
-        cluster = LocalCluster.open(layout.root)
-    else:
-        major = repository.record.cluster.major
-        cluster = LocalCluster.create(layout.root, nodes=options.nodes, tls=options.tls, major=major)
-        layout.restore_marker.touch()
-    await cluster.close()
-    try:
-        yield build_node_settings(layout, cluster.file, cluster.file.nodes[0])
-    except BaseException as error:
-        if not isinstance(error, RestoreInProgressError):
-            remove_cluster(layout)
-            if existed:
-                layout.root.mkdir(exist_ok=True)
-        raise
-    layout.restore_marker.unlink()
-
-
 def read_backup_settings(
     source: str | None, config: Path | None, key_file: Path | None, repo: int = 1
 ) -> BackupSettings:
@@ -254,8 +236,6 @@ def read_backup_settings(
     from pydantic import ValidationError, create_model
 
     from holdfast.core.config.settings import BackupSettings, RepositorySettings, parse_settings
-    from holdfast_lab.sandbox.configs import build_node_settings
-    from holdfast_lab.sandbox.layout import ClusterLayout
 
     def read_section(path: Path, environment: Mapping[str, str] | None = None) -> BackupSettings:
         model = create_model("File", backup=(BackupSettings, BackupSettings()))  # ignores the other sections
@@ -264,17 +244,16 @@ def read_backup_settings(
         return section
 
     settings = read_section(config, os.environ) if config else BackupSettings()
-    layout = ClusterLayout.from_directory(source or "")
+    path = Path(source or "").expanduser().absolute()
     location = None
     if source is None or "://" in source:
         location = source
-    elif layout.root.is_file():
-        settings = read_section(layout.root)
-    elif layout.exists():
-        file = layout.load()
-        settings = build_node_settings(layout, file, file.nodes[0]).backup
+    elif path.is_file():
+        settings = read_section(path)
+    elif (local := load_local_clusters()).has_cluster(path):
+        settings = local.read_first_node(path).backup
     else:
-        location = str(layout.root)
+        location = str(path)
     settings = settings.select(repo)
     if location is not None:
         settings = settings.model_copy(update={"repository": location})
@@ -332,7 +311,7 @@ async def _serve_capture(options: _Options, directory: Path) -> None:
     from holdfast.system.account import resolve_os_user
     from holdfast.system.threads import run_in_thread
 
-    with make_scratch_dir(options.directory) as scratch_dir:
+    with make_scratch_dir(options.work_dir) as scratch_dir:
         capture, source = await run_in_thread(unpack_capture, directory, options.identity, scratch_dir)
         repository = await _open_source(options, scratch_dir) if options.source or options.config else None
         installation = _find_installation(None, scratch_dir, InstanceLayout(source, source, None).read_major_version())

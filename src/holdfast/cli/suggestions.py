@@ -19,6 +19,9 @@ EQUIVALENTS = {
 }
 """Commands by their names in ``patronictl``, and by other likely guesses."""
 
+LAB_COMMANDS = ("demo", "down", "lab", "up")
+"""Commands in the manual that exist only with pg-holdfast-lab."""
+
 
 def suggest_command(word: str, prefix: str, names: Collection[str]) -> str | None:
     """Return the command that ``word`` probably means, such as ``"config show"``, or None.

@@ -14,7 +14,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
-from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
+from holdfast.cli.local_clusters import load_local_clusters
+from holdfast.cli.output import (
+    StepPrinter,
+    cluster_options,
+    echo,
+    expand_commands,
+    json_option,
+    local_option,
+    print_json,
+)
 from holdfast.cli.procedure import print_plan
 from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
@@ -55,13 +64,13 @@ def upgrade() -> None:
 def major() -> None:
     """Move the data and the clients to a second cluster that runs a newer major version.
 
-    --config or --dir always selects the source. After an interruption, run the same command again.
+    The selected cluster is always the source. After an interruption, run the same command again.
     """
 
 
 @major.command()
 @click.option("--target", type=_FILE, help="Agent configuration of the target's first node, on whose host this runs.")
-@click.option(
+@local_option(
     "--bin-dir",
     type=_DIRECTORY,
     callback=_check_bin_dir,
@@ -79,16 +88,15 @@ def major() -> None:
 @json_option
 def start(
     target: Path | None,
-    bin_dir: Path | None,
     source_bin_dir: Path | None,
     allow_materialized_views: bool,
     dry_run: bool,
     as_json: bool,
+    bin_dir: Path | None = None,
 ) -> None:
     """Build the target from a copy of the source, and replicate all changes. The clients stay on the source."""
     from holdfast.change.upgrade import operations
     from holdfast.change.upgrade.context import Upgrade
-    from holdfast_lab.sandbox.cluster import LocalCluster
 
     progress = StepPrinter(quiet=as_json)
 
@@ -104,8 +112,8 @@ def start(
                 await operations.plan_upgrade(
                     procedure, source, client, host, str(location), allow_materialized_views=allow_materialized_views
                 )
-            if isinstance(client, LocalCluster) and not dry_run:
-                client.detach()
+            if not dry_run:
+                load_local_clusters().keep(client)
             context = Upgrade(operations.read_plan(procedure.record), source, client, progress)
             await operations.start_upgrade(procedure, context, host)
             steps = operations.build_start_steps(procedure, context, host)
@@ -122,46 +130,33 @@ def start(
 async def _open_destination(
     source: ClusterClient, procedure: Procedure, target: Path | None, bin_dir: Path | None
 ) -> AsyncIterator[tuple[Path, ClusterClient]]:
-    """Yield the target of ``start``. A local one is created if necessary, and removed unless it is detached."""
+    """Yield the target of ``start``. A local one is created if necessary, and removed unless it is kept."""
     from holdfast.change.upgrade.operations import read_plan
-    from holdfast.postgres.installation import find_installation
-    from holdfast_lab.sandbox.cluster import LocalCluster
-    from holdfast_lab.sandbox.companion import ensure_running, remove_companion
-    from holdfast_lab.sandbox.upgrade import create_target
 
+    local = load_local_clusters()
     if not procedure.is_new or (target is not None and bin_dir is None):
         location = (target or Path(read_plan(procedure.record).target_config)).absolute()
         client = _open_target(location, procedure.data.get("target"))
         try:
-            if isinstance(client, LocalCluster) and not procedure.dry_run:
-                ensure_running(client)
+            if not procedure.dry_run:
+                local.ensure_running(client)
             yield location, client
         finally:
             await client.close()
         return
-    if target is not None or bin_dir is None or not isinstance(source, LocalCluster):
-        raise click.UsageError("Name the target: --target on its first host, or --bin-dir for a local cluster.")
-    if (leftover := source.layout.upgrade_target.root).exists():
-        raise ConfigurationError(f"{leftover} remains from another upgrade: run `holdfast down`, and move it away")
-    local = create_target(source, find_installation(bin_dir, None, source.file.os_user))
-    try:
-        if not procedure.dry_run:
-            local.start(remove_unless_detached=True)
-        yield local.layout.root, local
-    finally:
-        await local.close()
-        if not local.detached:
-            await remove_companion(local)
+    if target is not None:
+        raise click.UsageError("--target and --bin-dir are mutually exclusive.")
+    async with local.create_upgrade_target(source, bin_dir, dry_run=procedure.dry_run) as created:
+        yield created
 
 
 def _open_target(location: Path, name: str | None) -> ClusterClient:
     """Return a client for the target, whose stored path may belong to another cluster on this host."""
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import parse_client_settings
-    from holdfast_lab.sandbox.cluster import LocalCluster
 
     if location.is_dir():
-        return LocalCluster.open(location)
+        return load_local_clusters().open(location)
     hint = f"name a configuration file of cluster {name} with --target"
     if not os.path.exists(location):
         raise ConfigurationError(f"{location} does not exist on this host: {hint}")
@@ -178,10 +173,9 @@ def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | No
     from holdfast.core.config.settings import NodeSettings, parse_voter_settings
     from holdfast.deploy.adoption.restore import register_first_node, require_agent_user
     from holdfast.postgres.installation import find_installation
-    from holdfast_lab.sandbox.cluster import LocalCluster
 
-    if isinstance(target, LocalCluster):
-        location = target.layout.node_config(target.nodes[0])
+    local = load_local_clusters()
+    location = local.find_agent_file(target) or location
     settings = parse_voter_settings(read_config(location, "--target"), location)
     if not isinstance(settings, NodeSettings):
         return None
@@ -189,7 +183,7 @@ def _build_host(location: Path, target: ClusterClient, source_bin_dir: Path | No
     postgres = settings.postgres
     installation = find_installation(postgres.bin_dir, settings.node.state_dir / "postgresql", postgres.os_user)
     register = partial(register_first_node, target.name)
-    return TargetHost(FirstNode(settings, installation), register, source_bin_dir, isinstance(target, LocalCluster))
+    return TargetHost(FirstNode(settings, installation), register, source_bin_dir, local.is_local(target))
 
 
 def _run(
@@ -375,20 +369,18 @@ def _switch(*, to_target: bool, target: Path | None, dry_run: bool, as_json: boo
 def finish(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bool, as_json: bool) -> None:
     """End the replication after the cutover, and allow schema changes. A rollback is then no longer possible."""
     from holdfast.change.upgrade.operations import finish_upgrade
-    from holdfast_lab.sandbox.cluster import LocalCluster
-    from holdfast_lab.sandbox.upgrade import retire
 
     async def work(procedure: Procedure, context: Upgrade) -> tuple[list[ProcedureStep], list[str], str]:
         source = context.source
-        run = partial(finish_upgrade, procedure, context, lose_slots=lose_slots, lose_changes=lose_changes)
-        if isinstance(source, LocalCluster):
+        local = load_local_clusters()
+        retire = partial(local.retire, source)
+        steps = await finish_upgrade(procedure, context, retire, lose_slots=lose_slots, lose_changes=lose_changes)
+        if local.is_local(source):
             hint = "`holdfast down` and `holdfast up` leave only the new cluster running, on the same ports."
-            steps = await run(partial(retire, source))
         else:
             hint = (
                 "The source's proxies still need the source's etcd: see docs/admin/major-upgrade.md before you stop it."
             )
-            steps = await run(lambda: None)
         return steps, procedure.data["notices"], hint
 
     steps, notices, hint = _run(work, target, dry_run, as_json)
@@ -412,10 +404,9 @@ def abort(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bo
     from holdfast.change.upgrade import operations
     from holdfast.change.upgrade.context import Upgrade
     from holdfast.core.config.settings import ClusterSettings
-    from holdfast_lab.sandbox.cluster import LocalCluster
-    from holdfast_lab.sandbox.companion import remove_companion
 
     progress = StepPrinter(quiet=as_json)
+    local = load_local_clusters()
 
     async def work(source: ClusterClient) -> tuple[list[ProcedureStep], bool]:
         async with operations.open_upgrade(source, progress, dry_run=dry_run) as procedure:
@@ -430,10 +421,7 @@ def abort(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bo
                 client = ClusterClient(source.settings.model_copy(update={"cluster": absent}))
                 host = None
 
-            async def remove() -> None:
-                if isinstance(client, LocalCluster):
-                    await remove_companion(client)
-
+            remove = partial(local.remove, client)
             context = Upgrade(plan, source, client, progress)
             try:
                 steps = await operations.abort_upgrade(
@@ -441,7 +429,7 @@ def abort(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: bo
                 )
             finally:
                 await client.close()
-            return steps, isinstance(source, LocalCluster)
+            return steps, local.is_local(source)
 
     steps, is_local = run_with_cluster(work)
     hint = "" if is_local else " Before another attempt, empty the target's data, state and etcd directories."

@@ -17,7 +17,7 @@ from pathlib import Path
 import structlog
 
 from holdfast.core.config.settings import DcsSettings
-from holdfast.core.config.timeouts import LocalTimeouts, Timeouts
+from holdfast.core.config.timeouts import CommandTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
@@ -92,7 +92,7 @@ def find_local_member(settings: DcsSettings) -> LocalMember | None:
 async def restart_as_only_member(local: LocalMember) -> None:
     """Restart the member so that it removes all others and keeps its data. Raises `HostEnvironmentError`."""
     request = local.data_dir / _FORCE_REQUEST
-    timeout_s = LocalTimeouts().local_start_timeout_ms / 1000
+    timeout_s = CommandTimeouts().local_start_timeout_ms / 1000
     try:
         write_durably(request, _read_boot_id(), None, 0o644)
         async with asyncio.timeout(timeout_s):

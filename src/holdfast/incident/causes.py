@@ -391,4 +391,6 @@ def _recommend_drill(history: FailoverHistory, incident_events: Sequence[Event])
     rules = [e.rule for e in incident_events if e.kind == "health_status.changed" and e.rule in _CAUSES_BY_RULE]
     default = "primary-crash" if history.former_region is None else "region-loss"
     drill = _CAUSES_BY_RULE[rules[0]].drill if rules and rules[0] is not None else default
-    yield Recommendation("Rehearse this failure on a separate test cluster", f"holdfast lab drill run {drill}")
+    yield Recommendation(
+        "Rehearse this failure on a test machine with pg-holdfast-lab", f"holdfast lab drill run {drill}"
+    )

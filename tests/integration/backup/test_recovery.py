@@ -184,7 +184,7 @@ async def test_capture_starts_with_its_unarchived_commits_and_stays_unchanged(
     job = CaptureJob("a", "00000001", "0", request, layout, lab.root / "captures", settings, None, wal_range, b"{}", {})
     capture = Path(CaptureWorker(job, threading.Event(), ignore).run().directory)
 
-    arguments = "--capture", capture, "--from", lab.root / "repository", "--dir", lab.root, "--json"
+    arguments = "--capture", capture, "--from", lab.root / "repository", "--work-dir", lab.root, "--json"
     async with start_restore(lab, *arguments) as process:
         assert process.stdout is not None
         dsn = json.loads(await process.stdout.readline())["dsn"]

@@ -24,6 +24,7 @@ from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast_lab.sandbox import etcd_installation
 from holdfast_lab.sandbox.etcd_installation import EtcdInstallation, find_etcd
 from holdfast_lab.sandbox.etcd_server import PrivateEtcd, check_port_free
+from holdfast_lab.timeouts import LocalTimeouts
 from tests.support.dcs.harness import TIMEOUT_S
 from tests.support.ports import free_port
 
@@ -325,7 +326,7 @@ async def test_etcd_ignoring_sigterm_is_killed_only_on_request(server: MakeServe
     path = script(public_dir / "deaf", IGNORE_SIGTERM)
     etcd = server(
         installation=EtcdInstallation(path, "3.5.9", "test"),
-        timeouts=Timeouts().model_copy(update={"etcd_stop_timeout_ms": 500, "etcd_start_timeout_ms": 500}),
+        timeouts=LocalTimeouts(etcd_stop_timeout_ms=500, etcd_start_timeout_ms=500),
     )
     await etcd.start()
     with pytest.raises(HostEnvironmentError, match=r"does not respond at .*after 500 ms.*etcd\.log"):

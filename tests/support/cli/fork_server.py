@@ -23,11 +23,10 @@ NOT_PRELOADED = "holdfast_lab.sim"
 
 
 def import_all() -> None:
-    import holdfast
-
-    for module in pkgutil.walk_packages(holdfast.__path__, "holdfast."):
-        if not (module.name.startswith(NOT_PRELOADED) or module.name.endswith("__main__")):
-            importlib.import_module(module.name)
+    for package in ("holdfast", "holdfast_lab"):
+        for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
+            if not (module.name.startswith(NOT_PRELOADED) or module.name.endswith("__main__")):
+                importlib.import_module(module.name)
 
 
 def run_command(request: dict[str, object], output: int, errors: int) -> None:

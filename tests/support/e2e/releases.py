@@ -37,7 +37,8 @@ if "--config" in sys.orig_argv:
     link = sys.orig_argv[sys.orig_argv.index("--config") + 1] + ".sources"
     if os.path.islink(link):
         os.environ["TESTED_SOURCES"] = os.readlink(link)
-sys.path.insert(0, os.environ["TESTED_SOURCES"])
+sources = os.environ["TESTED_SOURCES"]
+sys.path[:0] = [sources, os.path.join(os.path.dirname(sources), "lab/src")]
 """
 
 
@@ -86,7 +87,9 @@ def find_previous_ref() -> str:
 
 
 def extract_previous(directory: Path) -> Release:
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", find_previous_ref(), "src"))) as archive:
+    ref = find_previous_ref()
+    present = _git("ls-tree", "--name-only", ref, "src", "lab/src").decode().split()
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", ref, *present))) as archive:
         archive.extractall(directory, filter="data")
     for path in directory.rglob("sandbox/servers.py"):
         # Development versions started local daemons by aliases, with which they could not re-execute this version.

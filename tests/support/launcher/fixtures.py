@@ -39,13 +39,13 @@ LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> mod
     },
 }
 FINDERS = (
-    "deploy/sandbox/inventory.py",
-    "backup/engines/programs.py",
-    "core/model/errors.py",
-    "system/account.py",
-    "postgres/installation.py",
-    "deploy/sandbox/etcd_installation.py",
-    "dcs/etcd_version.py",
+    "lab/src/holdfast_lab/sandbox/inventory.py",
+    "src/holdfast/backup/engines/programs.py",
+    "src/holdfast/core/model/errors.py",
+    "src/holdfast/system/account.py",
+    "src/holdfast/postgres/installation.py",
+    "lab/src/holdfast_lab/sandbox/etcd_installation.py",
+    "src/holdfast/dcs/etcd_version.py",
 )
 """Modules that the launcher uses to discover servers."""
 
@@ -186,17 +186,17 @@ def machine(tmp_path: Path) -> Machine:
 @pytest.fixture
 def clone(tmp_path: Path, machine: Machine) -> Clone:
     root, wheels, home = tmp_path / "clone", tmp_path / "wheels", tmp_path / "home"
-    for directory in (root / "tools", root / "src/holdfast/cli", wheels, home):
+    for directory in (root / "tools", root / "requirements", root / "src/holdfast/cli", wheels, home):
         directory.mkdir(parents=True)
     shutil.copy(REPOSITORY / "holdfast", root)
-    for name in ("__init__.py", "compile.py"):
+    for name in ("__init__.py", "compile.py", "register_project.py"):
         shutil.copy(REPOSITORY / "tools" / name, root / "tools")
     shutil.copytree(
         REPOSITORY / "tools/launcher", root / "tools/launcher", ignore=shutil.ignore_patterns("__pycache__")
     )
-    for name in FINDERS:
-        (root / "src/holdfast" / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(REPOSITORY / "src/holdfast" / name, root / "src/holdfast" / name)
+    for name in (*FINDERS, "lab/pyproject.toml"):
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(REPOSITORY / name, root / name)
     (root / "src/holdfast/cli/__main__.py").write_text(STUB_COMMAND)
     for package in (root / "src/holdfast", *(root / "src/holdfast").iterdir()):
         (package / "__init__.py").touch()

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from holdfast.cli import main, walk_commands
 from holdfast.cli.suggestions import EQUIVALENTS
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, package_files
 
 COMMANDS = dict(walk_commands())
 
@@ -21,7 +21,8 @@ def test_help_lists_few_commands_and_imports_none() -> None:
     code = "import sys; from holdfast.cli import main; main(['-h'], standalone_mode=False); print(*sys.modules)"
     output = subprocess.check_output([sys.executable, "-c", code], text=True)
     assert 0 < len(re.findall(r"^  [a-z]+  ", output, re.MULTILINE)) <= 26
-    assert re.findall(r"\bholdfast\.\S+", output) == ["holdfast.cli"]
+    imported = set(re.findall(r"\bholdfast\w*\.\S+", output))
+    assert imported == {"holdfast.cli", "holdfast.cli.extension", "holdfast_lab.cli"}
 
 
 @pytest.mark.parametrize("name", [name for name, command in COMMANDS.items() if isinstance(command, click.Group)])
@@ -38,7 +39,7 @@ def test_misplaced_subcommand_does_not_run_its_parent(line: str) -> None:
 
 
 def test_hints_name_existing_commands() -> None:
-    paths = [*ROOT.glob("src/**/*.py"), *ROOT.glob("lab/src/**/*.py")]
+    paths = package_files()
     named = {name for path in paths for name in re.findall(r"[`/]holdfast ([a-z][a-z-]*)[` ]", path.read_text())}
     context = click.Context(main)
     assert {name for name in named - {"test"} if main.get_command(context, name) is None} == set()

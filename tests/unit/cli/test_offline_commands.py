@@ -45,7 +45,7 @@ def test_help_lists_all_but_hidden_commands() -> None:
 
 
 def test_rules_prints_every_rule() -> None:
-    from holdfast.cluster.ops.rule_tables import list_rules
+    from holdfast_lab.rule_tables import list_rules
 
     text = holdfast("lab", "rules").stdout
     assert all(row.rule in text for row in list_rules())

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from holdfast.cluster.ops.rule_tables import list_rules, render_state_diagram
 from holdfast.ha.rules import NODE_RULES
 from holdfast.incident.rule_descriptions import describe_rule
+from holdfast_lab.rule_tables import list_rules, render_state_diagram
 
 PAGE = Path(__file__).parents[3] / "docs" / "internals" / "protocol.md"
 BEGIN, END = "<!-- diagram -->\n", "<!-- /diagram -->"

@@ -10,7 +10,6 @@ from typing import get_args
 
 import pytest
 
-from holdfast.cluster.ops.rule_tables import list_rules
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_state import EpochPhase, Member, Quorum
 from holdfast.core.model.errors import ProtocolViolationError
@@ -20,6 +19,7 @@ from holdfast.ha import actions as a
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.rules import NODE_RULES, expected_quorum
 from holdfast.ha.state_table import STATE_TABLE, GoalState, ObservedState, decide, get_rule
+from holdfast_lab.rule_tables import list_rules
 from tests.support.ha.builders import (
     BARRIER,
     BOTH,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
-from holdfast.cli.output import StepPrinter, emit_result, expand_commands, json_option, print_json
+from holdfast.cli.output import StepPrinter, expand_commands, json_option, print_json
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.formatting import format_duration
 from holdfast_lab.cli.drill_options import (
@@ -24,6 +24,7 @@ from holdfast_lab.cli.drill_options import (
     run_on_temporary_cluster,
     run_standalone,
 )
+from holdfast_lab.cli.output import emit_result
 
 if TYPE_CHECKING:
     from holdfast.core.config.settings import PoolMode

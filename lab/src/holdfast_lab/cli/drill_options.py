@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
-from holdfast.cli.output import StepPrinter, emit_result, json_option, output_option
+from holdfast.cli.output import StepPrinter, json_option
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast_lab.cli.output import emit_result, output_option
 
 if TYPE_CHECKING:
     from holdfast_lab.drill.backup.context import RepositoryKind

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.exit_status import EXIT_FAILED
-from holdfast.cli.output import emit_result, json_option, output_option, print_json
+from holdfast.cli.output import json_option, print_json
 from holdfast.core.model.formatting import pluralize
+from holdfast_lab.cli.output import emit_result, output_option
 
 if TYPE_CHECKING:
     from click._termui_impl import ProgressBar

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from holdfast.cli.exit_status import run_async
-from holdfast.cli.output import StepPrinter, directory_option, echo, expand_commands, json_option, print_json
+from holdfast.cli.output import StepPrinter, echo, expand_commands, json_option, print_json
+from holdfast.core.model.errors import HoldfastError
+from holdfast_lab.cli.output import directory_option
 
 if TYPE_CHECKING:
     from holdfast_lab.sandbox.cluster import LocalCluster
@@ -103,7 +106,6 @@ async def _stop(root: Path, steps: StepPrinter) -> bool:
 
 async def _stop_one(layout: ClusterLayout, steps: StepPrinter) -> bool:
     from holdfast.api.requests import record_audit_event
-    from holdfast.backup.operations import archive_before_shutdown
     from holdfast_lab.sandbox.cluster import LocalCluster
     from holdfast_lab.sandbox.layout import OutdatedDirectoryError
     from holdfast_lab.sandbox.supervisor import stop_processes
@@ -116,10 +118,28 @@ async def _stop_one(layout: ClusterLayout, steps: StepPrinter) -> bool:
         return await stop_processes(RunFiles(layout.run_dir))
     try:
         if cluster.read_supervisor_state().supervisor is not None:
-            if problem := await archive_before_shutdown(cluster):
+            if problem := await _archive_before_shutdown(cluster):
                 echo(f"WARNING: a restore may lack the last commits: {problem}", err=True)
             await record_audit_event(cluster, "cluster.stopped")
         steps("stopping the proxy, the nodes and etcd")
         return await cluster.stop()
     finally:
         await cluster.close()
+
+
+async def _archive_before_shutdown(cluster: LocalCluster) -> str | None:
+    """Archive the current segment if the cluster archives WAL. Return the reason if that fails or takes too long."""
+    from holdfast.backup.operations import create_restore_point
+
+    archives = [
+        report.archive or report.second_archive for report in (await cluster.fetch_reports()).values() if report
+    ]
+    if not any(archive and archive.final_lsn is None for archive in archives):
+        return None
+    timeout_s = cluster.timeouts.shutdown_archive_timeout_s
+    try:
+        async with asyncio.timeout(timeout_s):
+            await create_restore_point(cluster, "shutdown", lambda *_: None)
+    except (HoldfastError, TimeoutError) as error:
+        return str(error) or f"they were not archived within {timeout_s} s"
+    return None

@@ -14,7 +14,6 @@ from typing import Final
 import psycopg
 
 from holdfast.api.agent_client import AgentUnavailableError
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.dcs.etcd_members import EtcdMembers, find_endpoints
 from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
@@ -22,6 +21,7 @@ from holdfast.postgres.session import connect
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
+from holdfast_lab.timeouts import DrillTimeouts
 
 _OLD_HOSTS = ("n1", "n2")
 _SURVIVOR = "n3"

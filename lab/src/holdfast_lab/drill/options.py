@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from holdfast.core.config.timeouts import DrillTimeouts
+from holdfast_lab.timeouts import DrillTimeouts
 
 
 @dataclass(frozen=True, slots=True)

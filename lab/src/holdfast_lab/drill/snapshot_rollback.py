@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.faults.machines import (
@@ -27,6 +26,7 @@ from holdfast_lab.drill.scenario import (
     FaultTarget,
     WorkloadSpec,
 )
+from holdfast_lab.timeouts import DrillTimeouts
 
 _OBSERVATION_S = 20.0
 """Longer than any failover, including the expiry of the lease."""

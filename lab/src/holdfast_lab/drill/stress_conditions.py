@@ -8,9 +8,9 @@ from collections.abc import Callable
 import psycopg
 from psycopg import sql
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.load.client import Connection, connect
+from holdfast_lab.timeouts import DrillTimeouts
 
 BALLAST_CHUNK_ROWS = 20_000
 """Rows per transaction, about 20 MB: small enough for the standbys to keep up."""

@@ -49,6 +49,7 @@ from holdfast_lab.sandbox.processes import find_postmaster, open_process_group
 from holdfast_lab.sandbox.servers import find_servers, make_plan
 from holdfast_lab.sandbox.startup_progress import PRIMARY_STATUS_TEXT, StallClock, describe_node
 from holdfast_lab.sandbox.supervisor_plan import RunFiles, SupervisorState
+from holdfast_lab.timeouts import LocalTimeouts
 
 if TYPE_CHECKING:
     import psycopg
@@ -64,6 +65,7 @@ class LocalCluster(ClusterClient):
 
     def __init__(self, layout: ClusterLayout, file: ClusterFile) -> None:
         super().__init__(build_client_settings(layout, file), build_topology(file))
+        self.timeouts: LocalTimeouts = LocalTimeouts()
         self.location = str(layout.root)
         self.layout = layout
         self.file = file

@@ -28,6 +28,7 @@ from holdfast_lab.sandbox.processes import find_postmaster
 from holdfast_lab.sandbox.servers import make_plan
 from holdfast_lab.sandbox.startup_progress import StallClock
 from holdfast_lab.sandbox.supervisor_plan import SupervisorState
+from holdfast_lab.timeouts import LocalTimeouts
 
 FATAL_GRACE_S = 5.0
 """Time for the other nodes to start serving without a node that has a fatal problem."""
@@ -120,7 +121,7 @@ class Diagnostics:
         looping = {name: s for name, s in self.read_supervisor_state().processes.items() if s.is_crash_looping()}
         if not looping:
             return ()
-        plan = make_plan(self.layout, self.file, self.client.timeouts)
+        plan = make_plan(self.layout, self.file, LocalTimeouts())
         problems = []
         for name, state in looping.items():
             if spec := plan.get_spec(name):

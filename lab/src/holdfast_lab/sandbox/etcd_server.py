@@ -21,6 +21,7 @@ from holdfast_lab.sandbox.etcd_installation import (
     format_user_suffix,
     resolve_os_user,
 )
+from holdfast_lab.timeouts import LocalTimeouts
 
 _HEARTBEAT_MS = 100
 _ELECTION_MS = 500
@@ -42,7 +43,7 @@ class PrivateEtcd:
         peer_port: int,
         log_file: Path,
         os_user: str | None = None,
-        timeouts: Timeouts | None = None,
+        timeouts: LocalTimeouts | None = None,
         extra_arguments: Sequence[str] = (),
     ) -> None:
         """Set up the server. ``os_user`` applies when running as root; ``extra_arguments`` override the defaults."""
@@ -52,7 +53,7 @@ class PrivateEtcd:
         self.peer_port = peer_port
         self.log_file = log_file.absolute()
         self.os_user = os_user
-        self._timeouts = timeouts if timeouts is not None else Timeouts()
+        self._timeouts = timeouts if timeouts is not None else LocalTimeouts()
         self._extra_arguments = tuple(extra_arguments)
         self._process: asyncio.subprocess.Process | None = None
 
@@ -175,7 +176,7 @@ class PrivateEtcd:
             await process.wait()
 
     async def _is_healthy(self, http: aiohttp.ClientSession) -> bool:
-        timeout = aiohttp.ClientTimeout(total=self._timeouts.dcs_request_timeout_ms / 1000)
+        timeout = aiohttp.ClientTimeout(total=Timeouts().dcs_request_timeout_ms / 1000)
         try:
             async with http.get(f"{self.endpoint}/health", timeout=timeout) as response:
                 return response.status == 200

@@ -6,9 +6,9 @@ import os
 import sys
 from pathlib import Path
 
-from holdfast.core.config.timeouts import LocalTimeouts, Timeouts
 from holdfast_lab.sandbox.layout import ETCD_NAME, LOOPBACK, PROXY_NAME, ClusterFile, ClusterLayout, ServerProgram
 from holdfast_lab.sandbox.supervisor_plan import ProcessSpec, SupervisorPlan
+from holdfast_lab.timeouts import LocalTimeouts
 
 PROXY_STAGE = 0
 AGENT_STAGE = 1
@@ -146,7 +146,7 @@ def build_etcd_spec(
         tuple(server.build_command()),
         log_file=str(log_file),
         stage=DCS_STAGE,
-        stop_ms=Timeouts().etcd_stop_timeout_ms,
+        stop_ms=LocalTimeouts().etcd_stop_timeout_ms,
         user=file.os_user if os.geteuid() == 0 else None,
         may_kill=False,
         # etcd would interpret variables that are meant for etcdctl.

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.observer import DrillStage, NullObserver
 from holdfast_lab.drill.options import DrillOptions
 from holdfast_lab.drill.primary_crash import run_primary_crash
 from holdfast_lab.drill.scenario import WorkloadSpec
+from holdfast_lab.timeouts import DrillTimeouts
 from tests.support.drill.servers import HandMadeCluster, Server
 
 LOAD = WorkloadSpec(writers=4, idle=10, long_writers=1)

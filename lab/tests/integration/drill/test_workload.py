@@ -9,12 +9,12 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.checks.history_checker import check_history
 from holdfast_lab.drill.load.client import classify_error
 from holdfast_lab.drill.load.history import WriteOutcome
 from holdfast_lab.drill.load.workload import Workload
+from holdfast_lab.timeouts import DrillTimeouts
 from tests.support.drill.servers import Server
 from tests.support.ports import free_port
 

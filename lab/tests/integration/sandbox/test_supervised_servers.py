@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from holdfast.core.config.settings import DcsSettings
-from holdfast.core.config.timeouts import LocalTimeouts
 from holdfast.dcs.etcd_gateway import build_tls_context
 from holdfast.postgres.shared_memory import (
     SharedMemory,
@@ -29,6 +28,7 @@ from holdfast_lab.sandbox.ports import is_port_free, iter_free_ports
 from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants, find_postmaster, kill_postgres
 from holdfast_lab.sandbox.servers import find_servers, make_plan
 from holdfast_lab.sandbox.supervisor_plan import SupervisorPlan
+from holdfast_lab.timeouts import LocalTimeouts
 from lab.tests.unit.sandbox.test_layout import cluster_file
 from tests.support.sandbox.fixtures import processes_below
 from tests.support.sandbox.supervision import DEADLINE_S, Supervised, stand_in, until

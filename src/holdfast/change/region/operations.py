@@ -340,7 +340,7 @@ async def rejoin_region(cluster: ClusterClient, progress: Progress, *, dry_run: 
     """Let the selected region discard its divergent WAL, and wait until its nodes follow the other region."""
     own, region, other = await read_regions(cluster)
     if own.role is RegionRole.PRIMARY and (other is None or other.term <= own.term):
-        raise HoldfastError(f"{own.name} is the primary region: select {region.peer} with --config or --dir")
+        raise HoldfastError(f"{own.name} is the primary region: select {region.peer} with --config")
     if other is None or other.primary is None:
         raise HoldfastError(f"cannot rejoin: {region.peer} has no primary that responds; {_STATUS_HINT}")
     await _wait_for(cluster, own.urls.values(), lambda view: view.role is not RegionRole.PRIMARY, progress)

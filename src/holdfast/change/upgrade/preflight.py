@@ -122,7 +122,7 @@ async def check_source(
             result.refusals.append(Refusal(f"node {name} is down or has a pending restart", "see `holdfast status`"))
     for proxy in (proxy for proxy in source.topology.proxies if proxy.home_cluster is not None):
         problem = f"proxy {proxy.name} still has the configuration of cluster {proxy.home_cluster}"
-        result.refusals.append(Refusal(problem, "give it this cluster's; for a local cluster, run `down` and `up`"))
+        result.refusals.append(Refusal(problem, "give it this cluster's; a local test cluster needs only a restart"))
     for database in databases:
         result.refusals += rules.check_database(database, allow_materialized_views=allow_materialized_views)
     result.refusals += await replication.find_refusals(source, result.databases)

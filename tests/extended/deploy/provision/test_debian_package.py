@@ -10,6 +10,7 @@ import subprocess
 import threading
 import time
 import uuid
+import zipfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
@@ -156,6 +157,16 @@ def verified_load(workstation: Workstation) -> Iterator[list[Writer]]:
 
 def test_build_also_leaves_a_portable_wheel(packages: dict[str, Path]) -> None:
     assert list(packages[OLD].parent.glob(f"pg_holdfast-{OLD}-cp3*-manylinux*.whl"))
+
+
+def test_package_and_wheel_contain_nothing_of_the_lab(packages: dict[str, Path]) -> None:
+    (wheel,) = packages[OLD].parent.glob(f"pg_holdfast-{OLD}-*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        in_wheel = "\n".join(archive.namelist())
+    in_package = subprocess.check_output(["dpkg-deb", "--contents", packages[OLD]], text=True)
+    for listing in (in_wheel, in_package):
+        assert "holdfast/cli/status.py" in listing
+        assert re.findall(r"\S*(?:holdfast_lab|/(?:lab|drill|sandbox|sim)/|mutants|\.java\b)\S*", listing) == []
 
 
 def test_tutorial_serves_with_a_compiled_proxy_and_without_a_compiler(workstation: Workstation) -> None:

@@ -240,7 +240,8 @@ def test_status_and_rebuild_work_after_the_loss_of_etcd(workstation: Workstation
         workstation.bed.hosts[host].run(f"{KILL_ETCD}; rm -r /var/lib/holdfast-etcd")
     check_status(is_reachable=False)
     run_commands(
-        workstation, [("! dcs rebuild --dry-run", "no etcd endpoint answers"), ("! doctor", "cannot read the")]
+        workstation,
+        [("! cluster dcs rebuild --dry-run", "no etcd endpoint answers"), ("! check setup", "cannot read the")],
     )
     assert workstation.run(f"{PSQL} 'table greetings'") == rows
     for host in HOSTS:

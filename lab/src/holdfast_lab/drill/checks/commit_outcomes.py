@@ -12,8 +12,8 @@ from enum import StrEnum
 
 import psycopg
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast_lab.drill.load.client import Connection, connect
+from holdfast_lab.timeouts import DrillTimeouts
 
 TABLE = "holdfast_commit_check"
 

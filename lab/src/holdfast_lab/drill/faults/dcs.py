@@ -7,13 +7,13 @@ import signal
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import DCS_DIR, DCS_PORT
 from holdfast_lab.drill.hosts.probes import expect_connection_result, wait_until
 from holdfast_lab.drill.scenario import DrillAction, DrillContext, FaultTarget
+from holdfast_lab.timeouts import DrillTimeouts
 
 
 async def _control_members(context: DrillContext, verb: str, names: list[str]) -> None:

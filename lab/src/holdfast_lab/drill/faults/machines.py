@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.postgres.process import read_child_titles
@@ -20,6 +19,7 @@ from holdfast_lab.drill.hosts.probes import expect_connection_result, expect_sto
 from holdfast_lab.drill.load.history import WriteOutcome
 from holdfast_lab.drill.scenario import FIRST_ASYNC_WRITER, DrillAction, DrillContext, FaultTarget
 from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants
+from holdfast_lab.timeouts import DrillTimeouts
 
 _AWAITED_WRITES = 50
 

@@ -6,12 +6,12 @@ import asyncio
 from dataclasses import dataclass
 
 from holdfast.cluster.ops.membership import change_node, plan_node_change
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.cluster_state import NodeOperation
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.scenario import DrillAction, DrillContext
+from holdfast_lab.timeouts import DrillTimeouts
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.probes import query_value
 from holdfast_lab.drill.scenario import FIRST_ASYNC_WRITER, FIRST_DIRECT_WRITER, DrillAction, DrillContext, FaultTarget
 from holdfast_lab.drill.stress_conditions import Stressor
 from holdfast_lab.sandbox.processes import ProcessHandle
+from holdfast_lab.timeouts import DrillTimeouts
 
 
 @dataclass(frozen=True, slots=True)

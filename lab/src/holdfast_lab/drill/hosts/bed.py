@@ -23,7 +23,7 @@ from holdfast.postgres.installation import (
 )
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.cleanup import claim_directory, list_cgroups, remove_leftovers
-from holdfast_lab.drill.hosts.disk import PACKAGE_DIR, copy_disk, create_disk, list_program_paths
+from holdfast_lab.drill.hosts.disk import LAB_DIR, PACKAGE_DIR, copy_disk, create_disk, list_program_paths
 from holdfast_lab.drill.hosts.host import SUBSTITUTE_COMMAND, BootOptions, Host, ServiceManager
 from holdfast_lab.sandbox.etcd_installation import find_etcd
 
@@ -62,6 +62,7 @@ class Bed:
             self.install_script("id", 'if [ "$*" = -u ]; then echo 0; else exec /usr/bin/id "$@"; fi')
         # As pip does. The hosts cannot write bytecode, and would compile the modules at every start.
         compileall.compile_dir(PACKAGE_DIR, quiet=2)
+        compileall.compile_dir(LAB_DIR, quiet=2)
 
     def _install_pgbackrest(self) -> None:
         program = find_program("pgbackrest", "pgbackrest")

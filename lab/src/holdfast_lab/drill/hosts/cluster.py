@@ -23,7 +23,6 @@ from psycopg import sql
 from holdfast.api.client import ClusterClient
 from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.settings import NodeSettings, PoolMode, ProxySettings, parse_client_settings, parse_settings
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.bed import Bed, open_bed
@@ -34,6 +33,7 @@ from holdfast_lab.drill.hosts.volumes import VOLUME_DIR, Volume, mount
 from holdfast_lab.sandbox.configs import hash_settings
 from holdfast_lab.sandbox.layout import APP_DATABASE, APP_USER
 from holdfast_lab.sandbox.processes import ProcessHandle, open_process_group
+from holdfast_lab.timeouts import DrillTimeouts
 
 CLUSTER_NAMES = ("main", "dr")
 """Name of the cluster in each region."""

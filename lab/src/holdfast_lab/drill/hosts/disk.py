@@ -12,10 +12,12 @@ from pathlib import Path
 import psycopg
 
 import holdfast
+import holdfast_lab
 
 SHARED_DIR = Path("/usr/local")
 """The only writable directory that all hosts share."""
 PACKAGE_DIR = Path(holdfast.__file__).parent
+LAB_DIR = Path(holdfast_lab.__file__).parent
 UNIT_DIR = "etc/systemd/system"
 _DIRECTORIES = ("dev", "etc/tmpfiles.d", "home", "proc", "root", "run", "sys", "usr", "var/lib", "var/log/journal")
 _COPIED_FROM_ETC = (
@@ -34,6 +36,7 @@ _MASKED_SERVICES = (
 def list_program_paths(bin_dirs: Iterable[Path]) -> list[Path]:
     """Return what a host needs besides /usr to run this Holdfast, and PostgreSQL from `bin_dirs`."""
     paths = {Path(sys.prefix), Path(sys.base_prefix), PACKAGE_DIR.parent, Path(psycopg.__file__).parents[1]}
+    paths.add(LAB_DIR.parent)  # the substitute service manager and the clients of drills run on hosts
     paths |= {directory.parent for directory in bin_dirs}
     if (PACKAGE_DIR.parents[1] / "pyproject.toml").exists():
         paths.add(PACKAGE_DIR.parents[1])

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.hosts.cleanup import list_cgroups
 from holdfast_lab.drill.hosts.disk import SHARED_DIR
 from holdfast_lab.drill.hosts.namespaces import NamespaceHost
 from holdfast_lab.sandbox.processes import ProcessHandle
+from holdfast_lab.timeouts import DrillTimeouts
 
 SUBSTITUTE_COMMAND = (sys.executable, "-IS", str(Path(__file__).with_name("service_manager.py")))
 _POWER_OFF_SIGNAL = signal.SIGRTMIN + 4

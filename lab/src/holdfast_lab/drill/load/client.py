@@ -17,9 +17,9 @@ import psycopg
 from psycopg import AsyncConnection, sql
 from psycopg.conninfo import conninfo_to_dict
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.postgres.session import ClosableConnection
 from holdfast_lab.drill.load.history import ClientHistory, PrimaryRead, ServerIdentity, WriteAttempt, WriteOutcome
+from holdfast_lab.timeouts import DrillTimeouts
 
 Connection = AsyncConnection[tuple[object, ...]]
 

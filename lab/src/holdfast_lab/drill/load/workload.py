@@ -14,7 +14,6 @@ from itertools import count
 import psycopg
 from psycopg import sql
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.load import ledger
@@ -33,6 +32,7 @@ from holdfast_lab.drill.load.client import (
 )
 from holdfast_lab.drill.load.history import ClientHistory, WrittenRow
 from holdfast_lab.drill.load.ledger import LedgerClient
+from holdfast_lab.timeouts import DrillTimeouts
 
 RATE_PER_S = 400.0
 """Total write rate.

@@ -17,7 +17,6 @@ from typing import Any, Final
 import psycopg
 
 from holdfast.api.proxy_status import query_proxies
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast_lab.drill.campaign import archive_logs
@@ -32,6 +31,7 @@ from holdfast_lab.drill.load.client_group import percentile
 from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.drill.region import checks
 from holdfast_lab.drill.standalone import StandaloneOptions
+from holdfast_lab.timeouts import DrillTimeouts
 
 ROUND_TRIP_MS: Final = 80
 TARGETS_MS: Final = {"lag_p99_ms": 250, "stall_there_ms": 2000, "stall_back_ms": 2000, "promotion_ms": 5000}

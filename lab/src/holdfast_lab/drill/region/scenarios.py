@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.region import REGION_APPLICATION_NAME
 from holdfast_lab.drill.checks.history_checker import longest_gap_ms
 from holdfast_lab.drill.errors import FaultInjectionError
@@ -18,6 +17,7 @@ from holdfast_lab.drill.hosts.probes import fetch
 from holdfast_lab.drill.region.checks import check_not_rebuilt
 from holdfast_lab.drill.region.context import RegionContext, run_region_drill
 from holdfast_lab.drill.standalone import DrillDefinition
+from holdfast_lab.timeouts import DrillTimeouts
 
 _PARTITION_S: Final = 65
 """Longer than PostgreSQL's default replication timeouts and the proxy's longest hold."""

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.cluster.cdc.operations import read_slots
-from holdfast.core.config.timeouts import DrillTimeouts
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.host import Host
 from holdfast_lab.drill.hosts.volumes import VOLUME_DIR
+from holdfast_lab.timeouts import DrillTimeouts
 
 NODES: Final = ("n1", "n2", "n3")
 TABLESPACE_DIR: Final = Path(VOLUME_DIR, "tablespace")

@@ -16,7 +16,7 @@ from typing import Final
 
 import psycopg
 
-from holdfast.core.config.timeouts import DrillTimeouts, Timeouts
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.campaign import archive_logs
 from holdfast_lab.drill.checks.history_checker import check_history, longest_gap_ms
@@ -29,6 +29,7 @@ from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 from holdfast_lab.drill.starvation.busy_processes import get_starved_cpu, read_cpu_share_percent, starve_hosts
 from holdfast_lab.drill.starvation.checks import COMMAND_CHECKS, find_interventions
 from holdfast_lab.sandbox.processes import ProcessHandle
+from holdfast_lab.timeouts import DrillTimeouts
 
 _TIMEOUTS: Final = DrillTimeouts()
 _MAX_SHARE_PERCENT: Final = 10
