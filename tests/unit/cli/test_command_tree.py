@@ -40,9 +40,9 @@ def test_misplaced_subcommand_does_not_run_its_parent(line: str) -> None:
 
 def test_hints_name_existing_commands() -> None:
     paths = package_files()
-    named = {name for path in paths for name in re.findall(r"[`/]holdfast ([a-z][a-z-]*)[` ]", path.read_text())}
+    named = {name for path in paths for name in re.findall(r"`(?:\./)?holdfast ([a-z][a-z-]*)[` ]", path.read_text())}
     context = click.Context(main)
-    assert {name for name in named - {"test"} if main.get_command(context, name) is None} == set()
+    assert {name for name in named if main.get_command(context, name) is None} == set()
 
 
 def test_commands_for_patroni_users_exist_with_their_options() -> None:
