@@ -38,7 +38,7 @@ Formats = dict[str, dict[str, Any]]
 
 FILES = {kind.__name__: kind for kind in (NodeSettings, WitnessSettings, ProxySettings, VipSettings, ClientSettings)}
 FIXED = frozenset({
-    "ArchiveState", "BackupRecord", "ChainHead", "ClusterMove", "Event", "FencingRecord", "FinishedMigration",
+    "ArchiveState", "BackupRecord", "ClusterMove", "Event", "FencingRecord", "FinishedMigration",
     "HoldAcknowledgement", "HoldRequest", "IsolationRecord", "MoveReport", "NetworkFenceRecord", "QuarantinedQuery",
     "RemoteRegion", "RepositoryRecord", "SlotMarker", "StoredConfiguration", "_Trial",
 })  # fmt: skip

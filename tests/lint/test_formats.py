@@ -11,7 +11,13 @@ from pydantic import Field, create_model
 from holdfast.core.model.compatibility import AddedIn
 from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, find_incompatibilities
 
-REVIEWED: dict[str, str] = {}
+REVIEWED: dict[str, str] = {
+    "Event.link": "It is optional in 0.2.0, and this version ignores it.",
+    "CHAIN_FORMAT": "It was stored only in Event.link.",
+    "ChainHead": "Only 0.2.0 reads and writes this record, and it accepts a missing or old one.",
+    "key event_bases": "It contains only ChainHead records.",
+    "key event_heads": "It contains only ChainHead records.",
+}
 """Reported changes that are compatible, each with the reason. A release empties this."""
 
 RULES = {"strict", "fixed", "report", "file"}

@@ -19,8 +19,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.event import Event
 from holdfast.dcs.clock import HybridClock
-from holdfast.dcs.event_chain import PendingAppends, find_last_links, observe_clocks, parse_head
-from holdfast.dcs.hash_chain import get_head
+from holdfast.dcs.event_order import AppendNumbers, observe_clocks
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
     MAX_EVENTS,
@@ -232,8 +231,7 @@ class MemoryDcs:
         self._fault = DcsFault.NONE
         self._closed = False
         self._writer_id = next(self.backend._writer_ids)
-        self._append_counter = itertools.count(1)
-        self._pending_appends = PendingAppends()
+        self._append_numbers = AppendNumbers()
         self._owner = owner
         self.clock = HybridClock()
 
@@ -337,28 +335,15 @@ class MemoryDcs:
                     continue
             await changed.wait()
 
-    async def append_event(self, event: Event) -> Event:
+    async def append_event(self, event: Event) -> None:
         await self._simulate_request()
-        head = parse_head(self.backend._state.entries.get(self._keys.event_head(event.source)))
-        stored = self._pending_appends.find_committed(event, head)
-        if stored is None:
-            stored = self._pending_appends.seal(event, head)
-            number = next(self._append_counter)
-            key = f"{self._keys.events}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
-            self.backend._write(key, stored.to_json(), None)
-            self.backend._write(self._keys.event_head(event.source), get_head(stored).to_json(), None)
-            if is_trim_due(number):
-                self._trim_event_log()
+        number = self._append_numbers.assign(event)
+        key = f"{self._keys.events}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+        self.backend._swap(key, event.to_json(), ABSENT_REVISION)
+        if is_trim_due(number):
+            self.backend._delete_keys(self.backend._keys_by_creation(self._keys.events)[: -self._max_events])
         await self._simulate_response()
-        self._pending_appends.acknowledge(event)
-        return stored
-
-    def _trim_event_log(self) -> None:
-        keys = self.backend._keys_by_creation(self._keys.events)[: -self._max_events]
-        last_removed = find_last_links((key, self.backend._state.entries[key].value) for key in keys)
-        for source, (_, base) in last_removed.items():
-            self.backend._write(self._keys.event_base(source), base.to_json(), None)
-        self.backend._delete_keys(keys)
+        self._append_numbers.acknowledge(event)
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
         await self._simulate_request()

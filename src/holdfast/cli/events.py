@@ -91,8 +91,8 @@ def show_events(
 
 
 async def _follow(cluster: ClusterClient, event_filter: EventFilter, last: int | None, as_json: bool) -> None:
-    from holdfast.incident.event_export import follow_events
     from holdfast.incident.event_filter import filter_events
+    from holdfast.incident.event_stream import follow_events
 
     first = True
     async for events in follow_events(cluster):

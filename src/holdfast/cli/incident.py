@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.lost import print_clients
 from holdfast.cli.output import (
     cluster_options,
@@ -29,7 +28,6 @@ from holdfast.core.model.formatting import format_duration
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
-    from holdfast.dcs.hash_chain import ChainReport
     from holdfast.incident.analysis import Incident
     from holdfast.incident.failover_history import HistoryEntry
     from holdfast.incident.operations import IncidentLog
@@ -198,60 +196,17 @@ def report(
 def export(number: int | None, everything: bool, as_json: bool) -> None:
     """Print the events of an incident as JSON lines, or with --json as one array.
 
-    NUMBER defaults to the latest incident. Check an export with `holdfast incident verify --file`.
+    NUMBER defaults to the latest incident.
     """
     log = _read_incidents()
     if everything and number is not None:
         raise click.UsageError("--everything cannot be combined with NUMBER.")
-    events = log.events if everything else log.get_contiguous_events(log.get_incident(number))
+    events = log.events if everything else log.get_events(log.get_incident(number))
     if as_json:
         print_json([asdict(event) for event in events])
         return
     for event in events:
         click.echo(event.to_json())
-
-
-@incident.command("verify")
-@click.option(
-    "--file",
-    "path",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Verify an exported file instead of the event log in the DCS.",
-)
-@cluster_options
-@json_option
-@click.pass_context
-def verify(ctx: click.Context, path: Path | None, as_json: bool) -> None:
-    """Verify the event log's hash chains, to detect changed, removed or inserted events.
-
-    The log in the DCS is also compared with the agents' recent events. In a file, only the range between the first and
-    last event can be verified. Exit with status 1 if a chain is broken.
-    """
-    from holdfast.incident.event_export import verify_cluster, verify_file
-
-    verification = verify_file(path) if path is not None else run_with_cluster(verify_cluster)
-    if as_json:
-        print_json({"intact": verification.intact, **asdict(verification)})
-    else:
-        for chain in verification.chains:
-            _print_chain(chain)
-        for name in verification.unreadable:
-            echo(f"cannot be read: {name}")
-    ctx.exit(0 if verification.intact else EXIT_FAILED)
-
-
-def _print_chain(chain: ChainReport) -> None:
-    span = "no entries" if chain.first is None else f"entries {chain.first} to {chain.last}"
-    older = f", and {chain.unlinked} without a link" if chain.unlinked else ""
-    echo(f"{chain.source}: {span}{older}: {'intact' if chain.is_intact else 'BROKEN'}")
-    for item in chain.breaks:
-        range_text = (
-            f"entry {item.first_number}"
-            if item.first_number == item.last_number
-            else f"entries {item.first_number} to {item.last_number}"
-        )
-        event_text = "" if item.event is None else f" ({item.event.kind}, {format_timestamp(item.event.time_ms)})"
-        echo(f"  {item.kind.value}: {range_text}{event_text} {item.message}")
 
 
 async def _record_report(cluster: ClusterClient, number: int, files: list[str]) -> None:
@@ -262,7 +217,7 @@ async def _record_report(cluster: ClusterClient, number: int, files: list[str]) 
 
 async def _follow(cluster: ClusterClient, number: int | None) -> None:
     """Redraw the steps after each event and every second. Do not wait for the report step."""
-    from holdfast.incident.event_export import wait_for_events
+    from holdfast.incident.event_stream import wait_for_events
     from holdfast.incident.operations import read_incident_log
 
     async for _ in wait_for_events(cluster, max_interval_s=1.0):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import cast
@@ -15,7 +14,7 @@ from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
-from holdfast.core.model.event import ChainHead, Event
+from holdfast.core.model.event import Event
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.etcd_gateway import (
     NOT_FOUND,
@@ -27,8 +26,7 @@ from holdfast.dcs.etcd_gateway import (
     JsonObject,
 )
 from holdfast.dcs.etcd_watch import EtcdWatch, build_key_range, encode, parse_entries, read_prefix
-from holdfast.dcs.event_chain import PendingAppends, find_last_links, observe_clocks, parse_head
-from holdfast.dcs.hash_chain import get_head
+from holdfast.dcs.event_order import AppendNumbers, observe_clocks
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
     MAX_EVENTS,
@@ -40,8 +38,8 @@ from holdfast.dcs.interface import (
     is_trim_due,
 )
 
-_TRIM_BATCH = 60
-"""Deletions per transaction. etcd allows 128 operations, and each deletion may need a chain base update."""
+_TRIM_BATCH = 120
+"""Deletions per transaction. etcd allows 128 operations."""
 
 _log = structlog.get_logger(__name__)
 
@@ -91,11 +89,8 @@ class EtcdDcs:
         self._timeouts = timeouts
         self._keys = DcsKeys(cluster)
         self._writer_id = secrets.token_hex(4)
-        self._append_counter = itertools.count(1)
-        self._pending_appends = PendingAppends()
+        self._append_numbers = AppendNumbers()
         self._append_lock = asyncio.Lock()
-        self._heads: dict[str, tuple[ChainHead | None, int]] = {}
-        """Cached chain head and its revision, by event source."""
         self._owner = owner
         self.clock = HybridClock()
 
@@ -163,39 +158,17 @@ class EtcdDcs:
                 observe_clocks(self.clock, self._keys, change)
                 yield change
 
-    async def append_event(self, event: Event) -> Event:
-        """Write the event and the chain head in one transaction, provided that the head has not changed."""
-        number = next(self._append_counter)
-        name = f"{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+    async def append_event(self, event: Event) -> None:
+        """Write the event unless an earlier attempt has created its key."""
         prefix = self._keys.proxy_events if event.source.startswith(PROXY_SOURCE_PREFIX) else self._keys.events
         async with self._append_lock:
-            stored = await self._append(event, prefix + name)
+            number = self._append_numbers.assign(event)
+            key = f"{prefix}{event.at_ms:015.0f}-{event.source}-{self._writer_id}-{number:08d}"
+            body = _conditional_txn(_compare_revision(key, ABSENT_REVISION), _put_request(key, event.to_json()))
+            await self._call("/v3/kv/txn", body)
+            self._append_numbers.acknowledge(event)
         if is_trim_due(number):
             await self._trim_event_log(prefix)
-        return stored
-
-    async def _append(self, event: Event, key: str) -> Event:
-        head_key = self._keys.event_head(event.source)
-        head, revision = self._heads.get(event.source, (None, ABSENT_REVISION))
-        while True:
-            stored = self._pending_appends.find_committed(event, head)
-            if stored is None:
-                stored = self._pending_appends.seal(event, head)
-                new = get_head(stored)
-                puts = _put_request(key, stored.to_json()), _put_request(head_key, new.to_json())
-                body = _conditional_txn(_compare_revision(head_key, revision), *puts)
-                on_failure = {"failure": [{"request_range": {"key": encode(head_key)}}]}
-                response = await self._call("/v3/kv/txn", {**body, **on_failure})
-                if not response.body.get("succeeded"):  # another writer, or our own write whose response was lost
-                    current = _get_range_entry(response.body)
-                    head = parse_head(current)
-                    revision = ABSENT_REVISION if current is None else current.revision
-                    continue
-                head = new
-                revision = response.revision
-            self._heads[event.source] = head, revision
-            self._pending_appends.acknowledge(event)
-            return stored
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
         """Order events by create revision, which does not depend on clocks."""
@@ -226,19 +199,12 @@ class EtcdDcs:
             excess = int(counted.body.get("count", 0)) - self._max_events
             if excess <= 0:
                 return
-            oldest = parse_entries((await self._call("/v3/kv/range", {**keys, **_sort_options("ASCEND", excess)})).body)
+            # At a later revision, another process may have trimmed, and the oldest events would be ones to keep.
+            body = {**keys, **_sort_options("ASCEND", excess), "revision": str(counted.revision)}
+            oldest = parse_entries((await self._call("/v3/kv/range", body)).body)
             for batch in (oldest[i : i + _TRIM_BATCH] for i in range(0, len(oldest), _TRIM_BATCH)):
-                last_removed = find_last_links((entry.key, entry.value) for entry in batch).items()
-                # Fail if another process has trimmed them, so that a chain base never moves backwards.
-                compare = [{"key": encode(key), **_KEY_EXISTS} for _, (key, _) in last_removed]
-                requests = [
-                    *({"request_delete_range": {"key": encode(entry.key)}} for entry in batch),
-                    *(
-                        _put_request(self._keys.event_base(source), base.to_json())
-                        for source, (_, base) in last_removed
-                    ),
-                ]
-                await self._call("/v3/kv/txn", {"compare": compare, "success": requests})
+                requests = [{"request_delete_range": {"key": encode(entry.key)}} for entry in batch]
+                await self._call("/v3/kv/txn", {"success": requests})
         except DcsUnavailableError as error:
             _log.info("event_log.trim_failed", reason=str(error))
 
@@ -254,9 +220,6 @@ class EtcdDcs:
         return (_put_request(self._keys.clock(self._owner), str(self.clock.tick()).encode()),)
 
 
-_KEY_EXISTS: JsonObject = {"target": "VERSION", "result": "GREATER", "version": "0"}
-
-
 def _compare_revision(key: str, revision: int) -> JsonObject:
     return {"key": encode(key), "target": "MOD", "result": "EQUAL", "mod_revision": str(revision)}
 
@@ -267,11 +230,6 @@ def _put_request(key: str, value: bytes) -> JsonObject:
 
 def _conditional_txn(compare: JsonObject, *requests: JsonObject) -> JsonObject:
     return {"compare": [compare], "success": list(requests)}
-
-
-def _get_range_entry(response: JsonObject) -> DcsEntry | None:
-    responses = response.get("responses", ())
-    return next((e for r in responses for e in parse_entries(r.get("response_range", {}))), None)
 
 
 def _sort_options(order: str, limit: int) -> JsonObject:

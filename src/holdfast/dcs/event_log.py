@@ -66,7 +66,7 @@ class EventLog:
             while self._pending:
                 event = self._pending[0]
                 try:
-                    await self._append(event)
+                    await self._dcs.append_event(event)
                 except DcsUnavailableError:
                     await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
                     continue
@@ -93,14 +93,7 @@ class EventLog:
         """Write the remaining events at shutdown, unless the DCS is unavailable."""
         while self._pending:
             try:
-                await self._append(self._pending[0])
+                await self._dcs.append_event(self._pending[0])
             except DcsUnavailableError:
                 return
             self._pending.popleft()
-
-    async def _append(self, event: Event) -> None:
-        stored = await self._dcs.append_event(event)
-        for i in reversed(range(len(self.recent))):
-            if self.recent[i] is event:
-                self.recent[i] = stored
-                break

@@ -23,5 +23,5 @@ def is_within_drift(seen: HlcTimestamp, wall_us: int, max_drift_us: int = MAX_DR
 
 
 def sort_causally(events: Iterable[Event]) -> list[Event]:
-    """Sort events so that causes precede effects. Ties keep each writer's order."""
-    return sorted(events, key=lambda e: (e.sort_key, e.source, e.link.number if e.link is not None else 0))
+    """Sort events so that causes precede effects. A writer's events with equal timestamps keep their order."""
+    return sorted(events, key=lambda e: (e.sort_key, e.source))

@@ -147,10 +147,10 @@ class Dcs(Protocol):
         """
         ...
 
-    async def append_event(self, event: Event) -> Event:
-        """Append an event to its source's hash chain and return it sealed. A retry does not duplicate it.
+    async def append_event(self, event: Event) -> None:
+        """Append an event. A retry does not duplicate it, unless its source has appended another in between.
 
-        Stored events are never changed. Beyond `MAX_EVENTS`, the oldest are trimmed and their last links are kept.
+        Stored events are never changed. Beyond `MAX_EVENTS`, the oldest are trimmed.
         """
         ...
 

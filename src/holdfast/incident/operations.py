@@ -14,7 +14,6 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError
 from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransactionReport
-from holdfast.dcs.hash_chain import fill_gaps
 from holdfast.incident.analysis import Incident, build_incidents
 from holdfast.incident.failover_history import split_by_failover
 from holdfast.incident.forensics.lost.operations import read_lost_reports
@@ -52,10 +51,6 @@ class IncidentLog:
     def get_events(self, incident: Incident) -> Sequence[Event]:
         """Return all events from the start of the incident until the start of the next one."""
         return next(events for history, events in split_by_failover(self.events) if history == incident.history)
-
-    def get_contiguous_events(self, incident: Incident) -> Sequence[Event]:
-        """Return the incident's events with hash chain gaps filled, so that an export can be verified on its own."""
-        return fill_gaps(self.get_events(incident), self.events)
 
 
 async def read_incident_log(cluster: ClusterClient, *, with_config: bool = True) -> IncidentLog:

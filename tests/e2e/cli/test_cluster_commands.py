@@ -395,54 +395,12 @@ def test_audit_events_record_author_and_origin(running: Running) -> None:
     assert_refused(holdfast("incident", "events", "--since", "soon", *running.config), "--since", "'soon'")
 
 
-def test_incident_verify_detects_changed_and_removed_events(running: Running, tmp_path: Path) -> None:
-    running.wait_until_healthy()
-    place = running.config
-    result = run_json("incident", "verify", *place)
-    assert result["intact"] is True
-    assert {"n1", "n2", "n3"} <= {chain["source"] for chain in result["chains"]}
-    file = tmp_path / "events.jsonl"
-    for what in (("--everything",), ()):
-        file.write_text(holdfast("incident", "export", *what, *place).stdout)
-        assert run_json("incident", "verify", "--file", file)["intact"] is True
-    lines = holdfast("incident", "export", "--everything", *place).stdout.splitlines()
-    (tmp_path / "list.json").write_text(holdfast("incident", "export", "--everything", "--json", *place).stdout)
-    assert run_json("incident", "verify", "--file", tmp_path / "list.json")["intact"] is True
-    at, opened = [(n, e) for n, e in enumerate(map(json.loads, lines)) if e["kind"] == "epoch.opened"][-1]
-    number, source = opened["link"]["number"], opened["source"]
-    forged = json.dumps({**opened, "detail": {**opened["detail"], "reason": "forged"}})
-    file.write_text("\n".join([*lines[:at], forged, *lines[at + 1 :]]))
-    done = holdfast("incident", "verify", "--file", file)
-    assert done.returncode == 1
-    assert f"{source}: " in done.stdout
-    assert f"  changed: entry {number} (epoch.opened, " in done.stdout
-    file.write_text("\n".join(lines[:at] + lines[at + 1 :]))
-    assert f"  removed: entry {number} is missing" in holdfast("incident", "verify", "--file", file).stdout
-    assert_refused(holdfast("incident", "verify", "--file", tmp_path / "none"), "--file", "does not exist")
-
-    async def forge(value: bytes | None) -> bytes:
-        cluster = LocalCluster.open(running.root)
-        try:
-            dcs, keys = cluster.dcs(), DcsKeys(cluster.name)
-            entries = (await dcs.list(keys.events)).entries
-            key = next((e.key for e in entries if json.loads(e.value)["link"] == opened["link"]), None)
-            assert key is not None
-            before = await dcs.get(key)
-            assert before is not None
-            await (dcs.delete(key) if value is None else dcs.put(key, value))
-            return before.value
-        finally:
-            await cluster.close()
-
-    before = asyncio.run(forge(forged.encode()))
-    try:
-        chain = next(c for c in run_json("incident", "verify", *place, status=1)["chains"] if c["source"] == source)
-        (damage,) = chain["breaks"]
-        assert (damage["kind"], damage["first_number"]) == ("changed", number)
-        assert "detail.reason was " in damage["message"]
-    finally:
-        asyncio.run(forge(before))
-    assert run_json("incident", "verify", *place)["intact"] is True
+def test_export_of_everything_has_the_same_events_in_both_formats(running: Running) -> None:
+    lines = holdfast("incident", "export", "--everything", *running.config).stdout.splitlines()
+    events = [json.loads(line) for line in lines]
+    assert {"n1", "n2", "n3"} <= {event["source"] for event in events}
+    later = run_json("incident", "export", "--everything", *running.config)
+    assert [event for event in events if event not in later] == []
 
 
 def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Running) -> None:
@@ -525,7 +483,6 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
         "check consistency",
         "incident capture list",
         "incident list",
-        "incident verify",
         "incident export --everything",
         "check index list",
         "cluster procedure list",

@@ -110,7 +110,7 @@ async def use_commands(cluster: LocalCluster, release: Release, value: int) -> N
     status = json.loads(await release.run(root, "status --json", (0, 1)))
     assert status["policy"]["ramp_window_s"] == value
     assert all(node["agent_alive"] for node in status["nodes"])
-    await release.run(root, "incident verify")
+    await release.run(root, "incident events")
 
 
 def assert_every_key_was_readable(cluster: LocalCluster) -> None:
@@ -162,7 +162,7 @@ async def test_mixed_cluster_changes_its_primary_in_both_directions(open_path: P
                 await writer.verify()
                 changes.add((before.committed.leader.node == "n2", after.committed.leader.node == "n2"))
                 changes -= {(False, False), (True, True)}
-        await asyncio.gather(previous.run(root, "incident verify"), CURRENT.run(root, "incident verify"))
+        await asyncio.gather(previous.run(root, "incident events"), CURRENT.run(root, "incident events"))
         assert_every_key_was_readable(cluster)
 
 

@@ -377,7 +377,7 @@ async def test_proxy_user_waits_for_its_creation_and_writes_only_its_own_keys(
         with pytest.raises(DcsUnavailableError, match="permission denied"):
             await proxy.revoke_lease(lease)
         protected = [keys.cluster_state, keys.policy, keys.config, keys.lease, keys.approval, keys.holds, keys.events]
-        protected += [keys.node("n1"), keys.address("n1"), keys.participant(2, "n1"), keys.event_head("proxy")]
+        protected += [keys.node("n1"), keys.address("n1"), keys.participant(2, "n1"), keys.clock("proxy")]
         for key in (*protected, keys.cluster_move):
             with pytest.raises(DcsUnavailableError, match="permission denied"):
                 await proxy.put(key, b"1")

@@ -11,12 +11,9 @@ import pytest
 
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
-from holdfast.core.model.event import ChainHead, Event, HlcTimestamp
-from holdfast.dcs.hash_chain import ChainBounds, ChainReport, verify_chains
-from holdfast.dcs.hash_chain import ChainEntry as ChainEntry
+from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.interface import (
     ABSENT_REVISION,
-    Dcs,
     DcsEntry,
     DcsLease,
     KeyDeleted,
@@ -307,7 +304,7 @@ async def test_event_log_keeps_append_order(harness: DcsHarness, keys: DcsKeys) 
     assert [event.epoch for event in await reader.read_events(3)] == [9, 10, 11]
     assert await reader.read_events(0) == ()
     newest = (await reader.read_events(1))[0]
-    assert replace(newest, link=None) == Event(989.0, "n3", "test.event", 11, detail={"i": 11})
+    assert newest == Event(989.0, "n3", "test.event", 11, detail={"i": 11})
 
 
 async def test_concurrent_appends_overwrite_no_event(harness: DcsHarness) -> None:
@@ -315,8 +312,7 @@ async def test_concurrent_appends_overwrite_no_event(harness: DcsHarness) -> Non
     events = [Event(5.0, "n1", "test.event", 1, timestamp=HlcTimestamp(5000, i)) for i in range(40)]
     await asyncio.gather(*(writers[i % 4].append_event(event) for i, event in enumerate(events)))
     kept = await writers[0].read_events()
-    assert sorted((replace(event, link=None) for event in kept), key=lambda event: event.sort_key) == events
-    assert sorted(event.link.number for event in kept if event.link) == list(range(1, 41))
+    assert sorted(kept, key=lambda event: event.sort_key) == events
 
 
 async def test_event_log_is_bounded(harness: DcsHarness) -> None:
@@ -327,49 +323,24 @@ async def test_event_log_is_bounded(harness: DcsHarness) -> None:
     assert [event.epoch for event in events] == list(range(184, 384))
 
 
-async def test_event_log_is_bounded_if_each_writer_appends_once(harness: DcsHarness, keys: DcsKeys) -> None:
+async def test_event_log_is_bounded_if_each_writer_appends_once(harness: DcsHarness) -> None:
     dcs = harness.connect()  # keeps 200 entries
     for i in range(200):
         await dcs.append_event(Event(float(i), "n1", "test.event", i))
     for i in range(200, 203):
         await harness.connect().append_event(Event(float(i), "commands", "test.event", i))
     assert [event.epoch for event in await dcs.read_events()] == list(range(3, 203))
-    assert all(chain.is_intact for chain in await read_chains(dcs, keys))
 
 
-async def read_chains(dcs: Dcs, keys: DcsKeys) -> tuple[ChainReport, ...]:
-    stored = (await dcs.list(keys.event_log_prefix)).entries
-    heads, bases = (
-        {e.key.removeprefix(prefix): ChainHead.from_json(e.value) for e in stored if e.key.startswith(prefix)}
-        for prefix in (keys.event_heads, keys.event_bases)
-    )
-    entries = [ChainEntry.parse(e.value) for e in stored if e.key.startswith(keys.events)]
-    return verify_chains(entries, ChainBounds(heads, bases))
-
-
-async def test_hash_chain_continues_across_client_restarts(harness: DcsHarness, keys: DcsKeys) -> None:
-    for run in range(3):
-        dcs = harness.connect()
-        for i in range(4):
-            kept = [await dcs.append_event(Event(float(i), source, "test.event", run)) for source in ("n1", "p 1")]
-        assert [event.link and event.link.number for event in kept] == [4 * (run + 1)] * 2
-        await dcs.close()
-    chains = await read_chains(harness.connect(), keys)
-    assert [(c.source, c.first, c.last, c.is_intact) for c in chains] == [("n1", 1, 12, True), ("p 1", 1, 12, True)]
-
-
-async def test_hash_chain_verifies_after_pruning(harness: DcsHarness, keys: DcsKeys) -> None:
+async def test_concurrent_trimming_keeps_the_newest_events_of_every_writer(harness: DcsHarness) -> None:
     clients = [harness.connect() for _ in range(3)]  # each keeps 200 entries
-    await clients[2].append_event(Event(0.0, "n9", "test.event", 0))
-    for i in range(400):
+    for i in range(128):
         await asyncio.gather(*(dcs.append_event(Event(float(i), f"n{n}", "t", i)) for n, dcs in enumerate(clients)))
-    chains = await read_chains(clients[0], keys)
-    assert [c.source for c in chains if not c.is_intact] == []
-    assert {c.source: c.last for c in chains} == {"n0": 400, "n1": 400, "n2": 400, "n9": None}
-    assert all(c.first is None or c.first > 250 for c in chains)
+    epochs = [event.epoch for event in await clients[0].read_events()]
+    assert epochs == sorted([*range(128)] * 3)[-200:]
 
 
-async def test_retried_append_stores_event_once(harness: DcsHarness, keys: DcsKeys) -> None:
+async def test_retried_append_stores_event_once(harness: DcsHarness) -> None:
     dcs, lose = await harness.connect_lossy()
     event = Event(1.0, "n1", "test.event", 1)
     await dcs.append_event(event)
@@ -378,9 +349,8 @@ async def test_retried_append_stores_event_once(harness: DcsHarness, keys: DcsKe
         with pytest.raises(DcsUnavailableError):
             await dcs.append_event(replace(event, epoch=2))
     lose(False)
-    kept = await dcs.append_event(replace(event, epoch=2))
-    assert (await dcs.read_events())[1:] == (kept,)
-    assert all(chain.is_intact for chain in await read_chains(dcs, keys))
+    await dcs.append_event(replace(event, epoch=2))
+    assert await dcs.read_events() == (event, replace(event, epoch=2))
 
 
 def has_value(key: str, value: bytes, watcher: Watcher) -> bool:

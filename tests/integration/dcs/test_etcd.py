@@ -8,7 +8,6 @@ import shutil
 import signal
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -331,7 +330,7 @@ async def test_unreadable_event_is_skipped(shared_etcd: EtcdProcess, keys: DcsKe
     await dcs.append_event(event)
     await dcs.put(f"{keys.events}zzz", b"not an event")
     await dcs.append_event(event)
-    assert [replace(kept, link=None) for kept in await dcs.read_events()] == [event, event]
+    assert await dcs.read_events() == (event, event)
 
 
 async def test_unsafe_etcd_version_is_warned_about_once(

@@ -30,7 +30,6 @@ ROUTINE = (
     ("incident show", "pg-prod-02"),
     ("incident report --output report.html", "report.html"),
     ("incident export", "epoch"),
-    ("incident verify", ""),
     ("incident lost show", ""),
     ("! incident lost rows", "no report with salvaged rows"),
     ("! incident lost sql", "no report with salvaged rows"),

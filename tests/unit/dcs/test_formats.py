@@ -1,6 +1,4 @@
-"""Values that were stored in etcd in format 1."""
-
-import json
+"""Values that were stored in etcd by earlier versions."""
 
 import pytest
 
@@ -9,7 +7,6 @@ from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import Event, HlcTimestamp
-from holdfast.dcs.hash_chain import ChainEntry, compute_digest, get_head, seal, verify_chains
 from holdfast_lab.memory_dcs import MemoryDcs
 
 CLUSTER_STATE = (
@@ -17,15 +14,15 @@ CLUSTER_STATE = (
     b'"voters":["n1"],"committed":{"leader":{"node":"n1","incarnation":"0000000a"},"epoch":1,'
     b'"quorum":{"members":[],"k":0}},"handover":null,"witnesses":[],"generation":2,"format":1}'
 )
-
-
-def build_format_1_event() -> bytes:
-    fields = json.loads(
-        '{"at_ms":1.0,"source":"n1","kind":"epoch.opened","epoch":1,"rule":null,"detail":{"count":3},'
-        '"stamp":{"us":1000,"count":2},"link":{"number":1,"previous":"","digest":"","form":1}}'
-    )
-    fields["link"]["digest"] = compute_digest(fields)
-    return json.dumps(fields).encode()
+FORMAT_1_EVENT = (
+    b'{"at_ms":1.0,"source":"n1","kind":"epoch.opened","epoch":1,"rule":null,"detail":{"count":3},'
+    b'"stamp":{"us":1000,"count":2},"link":{"number":1,"previous":"","digest":"","form":1}}'
+)
+EVENT_OF_0_2_0 = (
+    b'{"at_ms":1.0,"source":"n1","kind":"epoch.opened","epoch":1,"rule":null,"detail":{"count":3},'
+    b'"timestamp":{"us":1000,"counter":2},"link":{"number":1,"previous":"",'
+    b'"digest":"32b6d7de82b22a21ce9a75f6af0fda027be3e07c839cba32b624fbc860a017e5","format":2}}'
+)
 
 
 def test_format_1_cluster_state_is_rejected_with_a_hint() -> None:
@@ -44,28 +41,20 @@ def test_newer_format_asks_for_an_upgrade() -> None:
         ClusterState.from_json(b'{"format":3,"unknown":true}')
 
 
-def test_format_1_event_is_serialized_as_it_was_stored() -> None:
-    raw = build_format_1_event()
-    event = Event.from_json(raw)
-    assert (event.timestamp, event.detail) == (HlcTimestamp(1000, 2), {"count": 3})
-    assert json.loads(event.to_json()) == json.loads(raw)
-
-
-def test_chain_verifies_across_formats_and_detects_a_changed_format_1_event() -> None:
-    raw = build_format_1_event()
-    newer = ChainEntry.parse(seal(Event(2.0, "n1", "epoch.serving", 1), get_head(Event.from_json(raw))).to_json())
-    (report,) = verify_chains([ChainEntry.parse(raw), newer])
-    assert (report.is_intact, report.entries, report.unlinked) == (True, 2, 0)
-    (report,) = verify_chains([ChainEntry.parse(raw.replace(b"opened", b"closed")), newer])
-    assert not report.is_intact
-
-
-async def test_appending_continues_a_format_1_chain_without_rewriting_it() -> None:
-    dcs, keys, raw = MemoryDcs("main"), DcsKeys("main"), build_format_1_event()
-    head = get_head(Event.from_json(raw))
+@pytest.mark.parametrize("raw", [FORMAT_1_EVENT, EVENT_OF_0_2_0], ids=["format 1", "0.2.0"])
+async def test_event_with_a_link_is_read_beside_new_ones_and_not_rewritten(raw: bytes) -> None:
+    dcs = MemoryDcs("main")
+    keys = DcsKeys("main")
     await dcs.put(f"{keys.events}0", raw)
-    await dcs.put(keys.event_head("n1"), head.to_json())
-    stored = await dcs.append_event(Event(2.0, "n1", "epoch.serving", 1))
-    assert stored.link is not None
-    assert stored.link.previous == head.digest
+    await dcs.put(f"{keys.event_log_prefix}-heads/n1", b'{"number":1,"digest":""}')
+    old = Event(1.0, "n1", "epoch.opened", 1, None, {"count": 3}, HlcTimestamp(1000, 2))
+    new = Event(2.0, "n1", "epoch.serving", 1)
+    await dcs.append_event(new)
+    assert await dcs.read_events() == (old, new)
     assert (await dcs.list(keys.events)).entries[0].value == raw
+
+
+@pytest.mark.parametrize("raw", [b"", b"[]", b"not json", b'{"at_ms":"x"}', FORMAT_1_EVENT.replace(b"1000", b"[]")])
+def test_malformed_event_is_rejected(raw: bytes) -> None:
+    with pytest.raises(StoredStateError):
+        Event.from_json(raw)

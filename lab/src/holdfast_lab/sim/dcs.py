@@ -337,8 +337,8 @@ class SimulatedDcsClient:
             watch.waiter = self._service.loop.create_future()
             await watch.waiter
 
-    async def append_event(self, event: Event) -> Event:
-        return await self._call(lambda: run_sync(self._inner.append_event(event)), is_write=True)
+    async def append_event(self, event: Event) -> None:
+        await self._call(lambda: run_sync(self._inner.append_event(event)), is_write=True)
 
     async def read_events(self, limit: int = 1000) -> tuple[Event, ...]:
         return await self._call(lambda: run_sync(self._inner.read_events(limit)))

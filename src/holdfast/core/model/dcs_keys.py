@@ -31,8 +31,6 @@ class DcsKeys:
         self.events = f"{self.event_log_prefix}/"
         self.proxy_events = f"{self.events}proxies/"
         """The part of the event log that proxies may write."""
-        self.event_heads = f"{self.event_log_prefix}-heads/"
-        self.event_bases = f"{self.event_log_prefix}-bases/"
         self.clocks = f"{self.prefix}clocks/"
         self.policy = f"{self.prefix}policy"
         self.config = f"{self.prefix}config"
@@ -80,8 +78,6 @@ class DcsKeys:
             self.proxy_addresses,
             self.proxy_epochs,
             self.proxy_events,
-            self.event_head(PROXY_SOURCE_PREFIX),
-            self.event_base(PROXY_SOURCE_PREFIX),
             self.clock(PROXY_SOURCE_PREFIX),
             self.all_hold_acknowledgements,
             self.quarantined_queries,
@@ -126,14 +122,6 @@ class DcsKeys:
     def clock(self, owner: str) -> str:
         """Return the key of a process's hybrid logical clock."""
         return f"{self.clocks}{owner}"
-
-    def event_head(self, source: str) -> str:
-        """Return the key that stores the last link of a writer's hash chain."""
-        return f"{self.event_heads}{source}"
-
-    def event_base(self, source: str) -> str:
-        """Return the key that stores the last link trimmed from a writer's hash chain."""
-        return f"{self.event_bases}{source}"
 
     def proxy_epoch(self, proxy: str) -> str:
         """Return the key below which a proxy records the newest epoch that it has applied, once for each lease."""

@@ -1,4 +1,4 @@
-"""Entries of the event log, with their timestamps and hash chain links."""
+"""Entries of the event log and their timestamps."""
 
 from __future__ import annotations
 
@@ -12,10 +12,8 @@ from pydantic import JsonValue, ValidationError
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import JsonRecord, get_adapter
 
-CHAIN_FORMAT: Final = 2
-VERIFIABLE_CHAIN_FORMATS: Final = (1, CHAIN_FORMAT)
-_FORMAT_1_NAMES: Final = {"stamp": "timestamp", "count": "counter", "form": "format"}
-"""Field names of format 1. Digests cover the names, so these events are always serialized as they were stored."""
+_FORMAT_1_NAMES: Final = {"stamp": "timestamp", "count": "counter"}
+"""Current field names by those of format 1. Stored events are never rewritten."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -42,33 +40,11 @@ class HlcTimestamp:
 
 
 @dataclass(frozen=True, slots=True)
-class ChainLink:
-    """Position of an event in its writer's hash chain.
-
-    ``number`` starts at 1. ``digest`` is the hexadecimal SHA-256 of the event, ``previous`` that of its predecessor (""
-    for the first).
-    """
-
-    number: int
-    previous: str
-    digest: str
-    format: int = CHAIN_FORMAT
-
-
-@dataclass(frozen=True, slots=True)
-class ChainHead(JsonRecord):
-    """Last link of a writer's chain, or of the part that was trimmed."""
-
-    number: int
-    digest: str
-
-
-@dataclass(frozen=True, slots=True)
 class Event(JsonRecord):
     """One entry of the event log.
 
     ``at_ms`` is the writer's wall clock in Unix milliseconds, ``kind`` a stable id such as ``epoch.opened``, and
-    ``rule`` the id of the rule that caused the event. ``link`` is set when the event is stored.
+    ``rule`` the id of the rule that caused the event.
     """
 
     at_ms: float
@@ -78,7 +54,6 @@ class Event(JsonRecord):
     rule: str | None = None
     detail: dict[str, JsonValue] = field(default_factory=dict)
     timestamp: HlcTimestamp | None = None
-    link: ChainLink | None = None
 
     @property
     def sort_key(self) -> HlcTimestamp:
@@ -90,27 +65,17 @@ class Event(JsonRecord):
         """Unix milliseconds on the hybrid logical clock."""
         return self.at_ms if self.timestamp is None else self.timestamp.ms
 
-    def to_json(self) -> bytes:
-        """Serialize the event in the format in which it was sealed."""
-        raw = get_adapter(Event).dump_json(self)
-        if self.link is None or self.link.format != 1:
-            return raw
-        return json.dumps(_rename(json.loads(raw), {new: old for old, new in _FORMAT_1_NAMES.items()})).encode()
-
     @classmethod
     def from_json(cls, raw: bytes) -> Event:
         """Parse an event of format 1 or 2; raise `StoredStateError` if it is malformed."""
         event = super(Event, cls).from_json(raw)  # slots=True breaks super() without arguments
-        return cls.from_mapping(json.loads(raw)) if event.timestamp is None else event
-
-    @classmethod
-    def from_mapping(cls, fields: Mapping[str, JsonValue]) -> Event:
-        """Convert decoded JSON like `from_json`."""
+        if event.timestamp is not None:
+            return event
         try:
-            event: Event = get_adapter(Event).validate_python(_rename(fields, _FORMAT_1_NAMES))
+            renamed: Event = get_adapter(Event).validate_python(_rename(json.loads(raw), _FORMAT_1_NAMES))
         except ValidationError as error:
             raise StoredStateError(f"the event cannot be read: {error.errors()[0]['msg']}") from error
-        return event
+        return renamed
 
 
 def _rename(fields: Mapping[str, JsonValue], names: Mapping[str, str]) -> dict[str, JsonValue]:

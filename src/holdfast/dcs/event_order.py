@@ -1,0 +1,51 @@
+"""Numbering of events and clock handling, shared by the `Dcs` implementations."""
+
+from __future__ import annotations
+
+import structlog
+
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import Event, HlcTimestamp
+from holdfast.dcs.clock import HybridClock
+from holdfast.dcs.interface import DcsEntry, KeyPut, WatchEvent, WatchResync
+
+log = structlog.get_logger(__name__)
+
+
+class AppendNumbers:
+    """The numbers in the keys of one writer's events.
+
+    A retry gets the number, and therefore the key, of the first attempt, which may have succeeded without a response.
+    """
+
+    def __init__(self) -> None:
+        self._last_number = 0
+        self._unacknowledged: dict[str, tuple[Event, int]] = {}
+
+    def assign(self, event: Event) -> int:
+        """Return the next number, starting at 1, unless ``event`` repeats its source's unacknowledged append."""
+        previous, number = self._unacknowledged.get(event.source, (None, 0))
+        if previous == event:
+            return number
+        self._last_number += 1
+        self._unacknowledged[event.source] = event, self._last_number
+        return self._last_number
+
+    def acknowledge(self, event: Event) -> None:
+        self._unacknowledged.pop(event.source, None)
+
+
+def observe_clocks(clock: HybridClock, keys: DcsKeys, change: WatchEvent) -> None:
+    """Advance the clock to the timestamps of other processes in a watch event."""
+    entries: tuple[DcsEntry, ...] = ()
+    if isinstance(change, KeyPut):
+        entries = (change.entry,)
+    elif isinstance(change, WatchResync):
+        entries = change.snapshot.entries
+    for entry in entries:
+        if entry.key.startswith(keys.clocks):
+            try:
+                clock.observe(HlcTimestamp.parse(entry.value.decode(errors="replace")))
+            except StoredStateError as error:
+                log.error("dcs.unreadable", key=entry.key, error=str(error))

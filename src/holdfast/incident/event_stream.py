@@ -1,0 +1,64 @@
+"""Streaming of new events."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from typing import cast
+
+from holdfast.api.client import ClusterClient
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import StoredStateError
+from holdfast.core.model.event import Event
+from holdfast.dcs import interface
+from holdfast.dcs.hlc import sort_causally
+from holdfast.dcs.interface import KeyPut, WatchEvent, WatchResync
+from holdfast.system.tasks import cancel_and_wait
+
+
+async def follow_events(cluster: ClusterClient) -> AsyncIterator[list[Event]]:
+    """Yield the existing events, then each batch of new ones, indefinitely. Unparsable entries are skipped."""
+    keys = DcsKeys(cluster.name)
+    seen = set[str]()
+    changes = cast("AsyncGenerator[WatchEvent, None]", cluster.dcs().watch(keys.events))
+    async with contextlib.aclosing(changes):
+        async for change in changes:
+            records: tuple[interface.DcsEntry, ...] = ()
+            if isinstance(change, KeyPut):
+                records = (change.entry,)
+            elif isinstance(change, WatchResync):
+                records = change.snapshot.entries
+            events = _parse_events(entry for entry in records if entry.key not in seen)
+            if isinstance(change, WatchResync):
+                seen.clear()
+            seen.update(entry.key for entry in records)
+            yield sort_causally(events)
+
+
+async def wait_for_events(cluster: ClusterClient, *, max_interval_s: float) -> AsyncIterator[None]:
+    """Yield immediately, then after each new event or after ``max_interval_s`` without one."""
+    changed = asyncio.Event()
+
+    async def watch() -> None:
+        async for _ in follow_events(cluster):
+            changed.set()
+
+    watcher = asyncio.create_task(watch())
+    try:
+        while True:
+            changed.clear()
+            yield
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max_interval_s):
+                    await changed.wait()
+    finally:
+        await cancel_and_wait(watcher)
+
+
+def _parse_events(entries: Iterable[interface.DcsEntry]) -> list[Event]:
+    events = []
+    for entry in entries:
+        with contextlib.suppress(StoredStateError):
+            events.append(Event.from_json(entry.value))
+    return events
