@@ -22,7 +22,6 @@ from holdfast.agent.worker import ALLOWED_METHODS
 from holdfast.api.worker import get_method_types
 from holdfast.cluster.apply.types import Declaration
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.retired import RETIRED_FROM_FILES, RETIRED_FROM_POLICY
 from holdfast.core.config.settings import ClientSettings, NodeSettings, ProxySettings, VipSettings, WitnessSettings
 from holdfast.core.model.compatibility import parse_release
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -161,10 +160,8 @@ def _flatten(name: str, schema: dict[str, Any], definitions: dict[str, Any], for
 
 def find_incompatibilities(old: Formats, new: Formats) -> dict[str, str]:
     """Return, by name, the changes that would break a rolling upgrade from ``old`` or the return to it."""
-    retired = {f"{file}.{name}" for file in FILES for name in RETIRED_FROM_FILES}
-    retired |= {f"Policy.{name}" for name in RETIRED_FROM_POLICY}
     problems = {}
-    for name in sorted((old.keys() | new.keys()) - retired - {"release"}):
+    for name in sorted((old.keys() | new.keys()) - {"release"}):
         rule = old.get(name.partition(".")[0], {}).get("rule")
         parent = name.rpartition(".")[0]
         if name not in new:

@@ -19,7 +19,6 @@ from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.reload import (
     describe_deferred_settings,
     describe_failed_reload,
-    describe_retired_settings,
     merge_reloadable,
 )
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
@@ -66,7 +65,6 @@ class ProcessControl:
         self._is_stopping = False
         self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[object]] = set()
-        self.voter.findings.replace("retired", describe_retired_settings(settings.retired))
 
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
@@ -119,7 +117,6 @@ class ProcessControl:
             raise
         self.settings = settings
         self.voter.reconfigure(settings)
-        self.voter.findings.replace("retired", describe_retired_settings(settings.retired))
         log.info("settings.reloaded", needs_restart=deferred)
         name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
         hint = f"Run `holdfast node restart {name} --agent`, which leaves PostgreSQL running."

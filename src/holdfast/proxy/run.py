@@ -21,7 +21,7 @@ from pydantic import JsonValue
 from holdfast import __version__
 from holdfast.api.monitoring.budget_ledger import BudgetLedger
 from holdfast.api.monitoring.tracing import create_span_writer
-from holdfast.core.config.reload import describe_retired_settings, merge_reloadable
+from holdfast.core.config.reload import merge_reloadable
 from holdfast.core.config.settings import ProxySettings
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import EpochPhase
@@ -808,7 +808,7 @@ class Proxy:
         servers = Counter(s.server.target.node for s in self._sessions.values() if s.server is not None)
         findings = self.services.findings + self.routing.agent_token.findings + check_certificates(self.settings.tls)
         findings += self.admin_console.proxy.reload_findings
-        findings += describe_retired_settings(self.settings.retired) + self.routing.list_findings()
+        findings += self.routing.list_findings()
         findings += check_login_certificate(self.settings.proxy.server_tls_cert_file)
         findings += check_frontend_certificates(self.tls, self.settings.tls.cert_file if self.settings.tls else None)
         return {

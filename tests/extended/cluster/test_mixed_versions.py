@@ -171,10 +171,7 @@ async def test_setting_of_the_next_release_waits_for_all_processes_and_prevents_
     use_setting = "config policy set future_limit=5"
     async with run_release(CURRENT, open_path) as cluster, verified_writes(cluster):
         root = cluster.layout.root
-        path = cluster.layout.node_config("n2")
-        path.write_text(path.read_text() + "\n[thresholds]\noverload_sessions_percent = 90\n")
         await kill_and_replace(cluster, following, "n2")
-        await wait_for_report(cluster, "n2", lambda report: "settings_retired" in [f.code for f in report.findings])
         agent = cluster.agent_client("n2")
         assert (await agent.submit("/policy", {"ramp_window_s": 30}, 60_000)).ok
         assert (await cluster.read_policy()).ramp_window_s == 30

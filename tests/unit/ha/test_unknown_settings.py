@@ -12,7 +12,7 @@ from holdfast.core.model.errors import ConfigurationError
 @pytest.mark.parametrize(
     ("text", "hint"),
     [
-        ("[store]", '"dcs"'),
+        ("[dsc]", '"dcs"'),
         ("[timeouts]\nhang_timout_ms = 1", '"hang_timeout_ms"'),
         ("[[hooks.webhooks]]\nsecretfile = 'x'", '"secret_file"'),
         ("[timeouts]\nkill_timeout_ms = 1", "cannot be set"),
@@ -26,9 +26,9 @@ def test_unknown_setting_names_the_closest_one(text: str, hint: str) -> None:
 @pytest.mark.parametrize(
     ("changes", "closest"),
     [
-        ({"confirmations": 1}, "synchronous_node_count"),
+        ({"synchronous_nodes": 1}, "synchronous_node_count"),
         ({"maximum_lag_bytes": 1}, "max_failover_lag_bytes"),
-        ({"classes": {"normal": {"share": 1}}}, "weight"),
+        ({"classes": {"normal": {"wieght": 1}}}, "weight"),
         ({"nodes": {"n1": {"prio": 1}}}, "priority"),
     ],
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -38,9 +39,9 @@ def test_causes_precede_symptoms_and_advice() -> None:
 def test_findings_of_other_versions_are_read() -> None:
     sent = {"code": "unheard_of", "severity": "alarm", "message": "m", "detail": "", "hint": "", "added": 1}
     assert get_adapter(Finding).validate_python(sent).to_dict()["hint"]
-    status = {"breakers": [], "quarantine": [], "reads": {"standbys": []}, "admission": {}, "pools": {}}
-    old, new = describe_restrictions({**status, "findings": ["a text", LOCK.to_dict()]})
-    assert (old.message, new.code) == ("a text", LOCK.code)
+    status: Any = {"breakers": [], "quarantine": [], "reads": {"standbys": []}, "admission": {}, "pools": {}}
+    (finding,) = describe_restrictions(status | {"findings": [LOCK.to_dict()]})
+    assert finding.code == LOCK.code
 
 
 def test_results_of_many_databases_are_bounded_and_keep_the_most_serious() -> None:

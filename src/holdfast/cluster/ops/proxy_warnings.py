@@ -6,8 +6,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from pydantic import ValidationError
-
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import pluralize
 from holdfast.core.model.json_record import get_adapter
@@ -42,15 +40,12 @@ def describe_restrictions(
 
 
 def parse_findings(proxy_status: Mapping[str, Any]) -> list[Finding]:
-    """Return the findings that a proxy of any version reports about itself."""
+    """Return the findings that a proxy reports about itself."""
     return [_parse_finding(value) for value in proxy_status.get("findings", ())]
 
 
 def _parse_finding(value: object) -> Finding:
-    try:
-        finding: Finding = get_adapter(Finding).validate_python(value)
-    except ValidationError:  # an older proxy sends text
-        return Finding("proxy_warning", Severity.WARNING, str(value))
+    finding: Finding = get_adapter(Finding).validate_python(value)
     # No operation depends on these findings.
     return replace(finding, severity=Severity.ERROR) if finding.is_serious else finding
 

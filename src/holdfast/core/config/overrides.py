@@ -11,7 +11,6 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel
 
-from holdfast.core.config.retired import RETIRED_FROM_FILES
 from holdfast.core.model.errors import ConfigurationError
 
 PREFIX: Final = "HOLDFAST__"
@@ -32,7 +31,7 @@ def apply_overrides(
     applied = {}
     for variable in sorted(name for name in environment if name.startswith(PREFIX)):
         path = tuple(variable.removeprefix(PREFIX).lower().split("__"))
-        kind = str if ".".join(path) in RETIRED_FROM_FILES else _find_type(model, path)
+        kind = _find_type(model, path)
         if kind is None:
             if any(_find_type(other, path) for other in other_models):
                 continue

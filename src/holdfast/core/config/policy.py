@@ -11,7 +11,6 @@ from pydantic_core import from_json
 
 from holdfast.core.config import traffic_classes, validation
 from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
-from holdfast.core.config.retired import RETIRED_FROM_POLICY, drop_retired
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.compatibility import omit_unused_fields
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
@@ -299,8 +298,7 @@ class Policy(validation.DynamicSettings):
         )
         check_format(raw, "policy", POLICY_FORMAT, hint)
         try:
-            document, _ = drop_retired(from_json(raw), RETIRED_FROM_POLICY)
-            return cls.model_validate(document)
+            return cls.model_validate(_drop_removed_fields(from_json(raw)))
         except ValidationError as error:
             raise StoredStateError(f"the policy cannot be read: {describe_invalid_record(error)}") from error
         except ValueError as error:
@@ -420,3 +418,14 @@ def _format_error(error: Any) -> str:
 
 
 DEFAULT_POLICY = Policy()
+
+
+def _drop_removed_fields(document: object) -> object:
+    """Remove the fields that a policy in etcd or in a backup may still have. No guarantee depended on them."""
+    if isinstance(document, dict):
+        document.pop("adaptive_concurrency", None)
+        classes = document.get("classes")
+        for fields in classes.values() if isinstance(classes, dict) else ():
+            if isinstance(fields, dict):
+                fields.pop("max_yield_ms", None)
+    return document

@@ -46,10 +46,3 @@ def describe_deferred_settings(names: Sequence[str], hint: str) -> list[Finding]
     message = "changed settings are not in effect"
     detail = f"A reload does not apply {', '.join(names)}."
     return [Finding("settings_need_restart", Severity.WARNING, message, detail, hint)] if names else []
-
-
-def describe_retired_settings(names: Sequence[str]) -> list[Finding]:
-    """Return the finding for the retired settings in a process's file; none if there are no such names."""
-    message = "the configuration file has settings that no longer exist"
-    detail = f"This version ignores {', '.join(names)}."
-    return [Finding("settings_retired", Severity.WARNING, message, detail, "Remove them, and reload.")] if names else []

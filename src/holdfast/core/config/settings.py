@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_validator, model_validator
 
 from holdfast.core.config.overrides import SettingPath, apply_overrides
-from holdfast.core.config.retired import RETIRED_FROM_FILES, drop_retired
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.validation import (
@@ -102,13 +101,6 @@ def _require_https(setting: str, urls: tuple[str, ...]) -> None:
 
 class ProcessSettings(Section):
     """Base of the configuration files, each of which has an optional ``tls`` field."""
-
-    _retired: tuple[str, ...] = ()
-
-    @property
-    def retired(self) -> tuple[str, ...]:
-        """The names of the retired settings in the file, which were ignored."""
-        return self._retired
 
     @model_validator(mode="after")
     def _apply_tls(self) -> Self:
@@ -815,15 +807,12 @@ def parse_settings(
     try:
         document = tomllib.loads(text)
         variables = apply_overrides(document, model, environment or {}, _FILE_MODELS)
-        document, retired = drop_retired(document, RETIRED_FROM_FILES)
         settings = model.model_validate(document)
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{origin}: not valid TOML: {error}") from error
     except ValidationError as error:
         problems = "; ".join(_format_error(model, e) + _name_variables(variables, e) for e in error.errors())
         raise ConfigurationError(f"{origin}: {problems}") from error
-    if isinstance(settings, ProcessSettings):
-        settings._retired = tuple(retired)
     return settings
 
 

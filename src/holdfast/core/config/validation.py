@@ -84,23 +84,6 @@ def format_validation_error(kind: str, message: str, context: Mapping[str, Any] 
     return f"{text[:1].lower()}{text[1:]}"
 
 
-_FORMER_NAMES: Final = {
-    "store": "dcs",
-    "confirmations": "synchronous_node_count",
-    "pooling": "pool_mode",
-    "silence_ms": "unreachable_timeout_ms",
-    "lease_ms": "leader_lease_ms",
-    "share": "weight",
-    "most_percent": "max_concurrency_percent",
-    "each": "quota_scope",
-    "statements_max": "max_concurrent_statements",
-    "auth": "auth_type",
-    "pool_idle_s": "server_idle_timeout_s",
-    "statement_max_ms": "statement_timeout_ms",
-}
-"""Renamed settings whose current name cannot be found by similarity."""
-
-
 def suggest_setting(model: type[BaseModel], location: Sequence[int | str]) -> str:
     """Return a hint that names the setting closest to the unknown one at pydantic's error ``location``."""
     for part in location[:-1]:
@@ -113,7 +96,5 @@ def suggest_setting(model: type[BaseModel], location: Sequence[int | str]) -> st
     name = str(location[-1])
     if name in model.__class_vars__:
         return f"it is a constant and cannot be set; see {SETTINGS_PAGE}"
-    closest = _FORMER_NAMES.get(name)
-    if closest not in model.model_fields:
-        closest = difflib.get_close_matches(name, model.model_fields, n=1, cutoff=0)[0]
+    closest = difflib.get_close_matches(name, model.model_fields, n=1, cutoff=0)[0]
     return f'the closest setting is "{closest}"; see {SETTINGS_PAGE}'

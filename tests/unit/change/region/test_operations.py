@@ -128,7 +128,7 @@ async def test_removal_of_an_unreachable_region_needs_force() -> None:
 async def test_addition_is_refused_during_an_upgrade_or_without_a_proxy_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preflight, "read_procedure", AsyncMock(return_value=None))
     (finding,) = AgentToken().findings
-    proxies = [AsyncMock(status={"findings": [sent]}) for sent in (finding.to_dict(), str(finding))]
+    proxies = [AsyncMock(status={"findings": [finding.to_dict()]})]
     monkeypatch.setattr(preflight, "query_proxies", AsyncMock(return_value=proxies))
     home, standby = AsyncMock(), AsyncMock(nodes=NODES)
     home.topology = standby.topology = SimpleNamespace(addresses={}, proxies=())
@@ -136,5 +136,5 @@ async def test_addition_is_refused_during_an_upgrade_or_without_a_proxy_token(mo
     home.fetch_required_reports.return_value = {"n1": report(N1), "n2": report(N2, version="0.0.1"), "n3": None}
     standby.read_cluster_state.return_value, standby.fetch_required_reports.return_value = None, {}
     refusals = [refusal async for refusal in preflight.find_refusals(home, make_state(), standby)]
-    assert all("cannot relay replication" in refusal for refusal in refusals[:2])
-    assert "several versions of Holdfast" in refusals[2]
+    assert "cannot relay replication" in refusals[0]
+    assert "several versions of Holdfast" in refusals[1]

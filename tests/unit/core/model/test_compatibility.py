@@ -9,10 +9,8 @@ from typing import Annotated
 import pytest
 
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.reload import merge_reloadable
-from holdfast.core.config.settings import ProxySettings, parse_settings
 from holdfast.core.model.compatibility import AddedIn, find_release_blocker, find_required_releases
-from holdfast.core.model.errors import ConfigurationError, StoredStateError
+from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import StrictRecord
 
 
@@ -62,17 +60,3 @@ def test_only_the_first_use_of_a_release_needs_every_process(release: str, is_bl
     assert find_release_blocker(NextPolicy(), NextPolicy(paused=True), releases) is None
     assert find_release_blocker(NextPolicy(limit=1), NextPolicy(limit=1, paused=True), releases) is None
     assert find_release_blocker(NextPolicy(limit=1), NextPolicy(), releases) is None
-
-
-def test_retired_setting_is_ignored_but_an_unknown_one_is_refused() -> None:
-    text = '[proxy]\nwrite_port = 1\nread_port = 2\nusers_file = "/users"\n'
-    text += '[dcs]\nendpoints = ["http://127.0.0.1:2379"]\n[timeouts]\n'
-    settings = parse_settings(text + "loop_interval_ms = 7", ProxySettings, "file")
-    assert settings.retired == ("timeouts.loop_interval_ms",)
-    assert settings.timeouts.loop_interval_ms != 7
-    environment = {"HOLDFAST__THRESHOLDS__OVERLOAD_SESSIONS_PERCENT": "90"}
-    assert parse_settings(text, ProxySettings, "file", environment).retired == ("thresholds.overload_sessions_percent",)
-    reloaded, _ = merge_reloadable(settings, parse_settings(text, ProxySettings, "file"), lambda name: False)
-    assert reloaded.retired == ()
-    with pytest.raises(ConfigurationError, match="unknown setting"):
-        parse_settings(text + "future_ms = 7", ProxySettings, "file")

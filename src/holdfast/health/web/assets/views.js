@@ -171,9 +171,8 @@ export function renderBackups(s) {
   ]);
 }
 
-// An agent of an earlier version sends text instead of findings.
 export const renderThrottled = ({ proxy_restrictions: limits }, client) =>
-  limits.length ? el("ul.notes", limits.map((f) => el("li", f.message ? `${f.subject}: ${f.message}` : f))) : soft(client.isCurrent("status") ? "No proxy throttles or quarantines a query, or limits its clients." : UNKNOWN);
+  limits.length ? el("ul.notes", limits.map((f) => el("li", `${f.subject}: ${f.message}`))) : soft(client.isCurrent("status") ? "No proxy throttles or quarantines a query, or limits its clients." : UNKNOWN);
 
 /** Render a table that becomes a list of labelled values on a phone. A column is a title and a class. */
 const table = (columns, rows) =>
