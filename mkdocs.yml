@@ -131,6 +131,8 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/settings.md
+      - reference/advanced-settings.md
+      - reference/developer-options.md
       - reference/metrics.md
       - reference/events.md
       - reference/http-routes.md

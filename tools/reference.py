@@ -73,58 +73,89 @@ ENVIRONMENT = {
 }
 TYPE_NAMES = {str: "string", int: "integer", float: "number", bool: "boolean", Path: "path"}
 PROCESSES: dict[str, type[BaseModel]] = {"agent": NodeSettings, "witness": WitnessSettings, "proxy": ProxySettings}
-BASIC_SETTINGS = {
-    "Agent and witness": (
-        "cluster.name",
-        "cluster.nodes",
-        "cluster.witnesses",
-        "dcs.endpoints",
-        "node.name",
-        "node.state_dir",
-        "postgres.data_dir",
-        "postgres.host",
-        "postgres.port",
-        "postgres.socket_dir",
-        "postgres.superuser_password_file",
-        "postgres.replication_password_file",
-        "postgres.parameters",
-        "postgres.hba",
-        "api.host",
-        "api.port",
-        "api.token_file",
-        "witness.name",
-        "witness.replication_password_file",
+MAIN_SETTINGS = {
+    "Cluster and nodes": (
+        "cluster.name", "cluster.nodes", "cluster.witnesses", "node.name", "node.state_dir", "node.zone",
+        "witness.name", "witness.replication_password_file", "witness.zone",
     ),
-    "Proxy (in addition to `cluster.name` and `dcs.endpoints`)": (
-        "proxy.host",
-        "proxy.write_port",
-        "proxy.read_port",
-        "proxy.api_port",
-        "proxy.auth_token_file",
-        "proxy.agent_token_file",
-        "proxy.pool_mode",
-        "proxy.default_pool_size",
-        "proxy.max_client_conn",
+    "PostgreSQL": (
+        "postgres.data_dir", "postgres.bin_dir", "postgres.host", "postgres.listen_addresses", "postgres.port",
+        "postgres.socket_dir", "postgres.superuser_password_file", "postgres.replication_password_file",
+        "postgres.initdb_options", "postgres.parameters", "postgres.hba",
     ),
-    "Policy": ("durability", "synchronous_node_count", "max_failover_lag_bytes", "promotion", "NODE.promotable"),
-}
+    "The agent's API": (
+        "api.host", "api.listen_addresses", "api.port", "api.token_file", "api.read_token_file", "api.auth_token_file",
+    ),
+    "etcd and TLS": (
+        "dcs.endpoints", "dcs.user", "dcs.password_file", "tls.ca_file", "tls.cert_file", "tls.key_file",
+    ),
+    "Failure detection, fencing and hooks": (
+        "timeouts.unreachable_timeout_ms", "timeouts.hang_timeout_ms", "timeouts.storage_stall_timeout_ms",
+        "thresholds.disk_low_bytes", "fencing.command", "fencing.watchdog_device", "hooks.on_role_change",
+        "hooks.webhooks",
+    ),
+    "Backup repository": (
+        "backup.repository", "backup.key_file", "backup.s3_endpoint", "backup.s3_region", "backup.s3_key_file",
+        "backup.second",
+    ),
+    "Proxy": (
+        "proxy.host", "proxy.listen_addresses", "proxy.virtual_address", "proxy.write_port", "proxy.read_port",
+        "proxy.api_port", "proxy.workers", "proxy.auth_token_file", "proxy.agent_token_file", "proxy.pool_mode",
+        "proxy.default_pool_size", "proxy.max_client_conn", "proxy.admin_users", "proxy.tls_mode",
+        "timeouts.hold_timeout_ms",
+    ),
+    "Policy: failover": (
+        "durability", "synchronous_node_count", "max_failover_lag_bytes", "promotion", "paused", "NODE.promotable",
+        "NODE.priority",
+    ),
+    "Policy: traffic": (
+        "route", "max_read_lag_ms", "NODE.readable", "commit_tracking", "transaction_replay", "admission",
+        "max_concurrent_statements", "throttling", "quarantine", "first_response_disabled",
+    ),
+    "Policy: backups and objectives": (
+        "backup_full_interval_h", "backup_differential_interval_h", "backup_time_utc", "backup_verification_interval_h",
+        "backup_retention_days", "objective_rto_ms", "objective_rpo_ms", "objective_availability_percent",
+    ),
+}  # fmt: skip
+"""The settings that the operator of any cluster may need. A lint test limits their number."""
+DEVELOPER_OPTIONS = (
+    "timeouts.heartbeat_interval_ms", "timeouts.confirmed_hang_timeout_ms",
+    "timeouts.confirmed_storage_stall_timeout_ms", "timeouts.health_stall_timeout_ms",
+    "timeouts.archive_segment_wait_ms", "timeouts.peer_timeout_ms", "timeouts.election_grace_ms",
+    "timeouts.leader_restart_grace_ms", "timeouts.election_timeout_ms", "timeouts.promotion_timeout_ms",
+    "timeouts.discard_wal_grace_ms", "timeouts.failover_cooldown_ms", "timeouts.standby_removal_timeout_ms",
+    "timeouts.read_lease_ms", "timeouts.agent_statement_timeout_ms", "timeouts.capture_upload_interval_ms",
+    "timeouts.rejoin_timeout_ms", "timeouts.probe_timeout_ms", "timeouts.dcs_request_timeout_ms",
+    "timeouts.dcs_hedge_delay_ms", "timeouts.dcs_watch_timeout_ms", "timeouts.server_connect_timeout_ms",
+    "timeouts.proxy_lease_s", "timeouts.node_lease_s", "hooks.retry_delay_s", "prewarm_max_list_kib",
+    "breaker_failure_threshold", "breaker_open_ms", "backup_start_delay_s", "standby_readmit_delay_ms",
+)  # fmt: skip
+"""Parameters of Holdfast's own algorithms. A setting that is in neither table is an advanced setting."""
 SETTING_COLUMNS = ("Setting", "Type", "Default", "Range", "Description")
 
 
-def render_settings_page() -> str:
-    """Return the settings page. Every setting of a process appears once."""
-    sections: dict[str, Any] = {
-        name: (*get_args(field.annotation), field.annotation)[0]  # an optional section is `Model | None`
-        for model in PROCESSES.values()
-        for name, field in model.model_fields.items()
+def render_settings_pages() -> dict[str, str]:
+    """Return the pages of settings by path. Every setting is on exactly one of them."""
+    rows = describe_policy()
+    for section, model in list_sections().items():
+        rows |= describe_settings(f"{section}.", model)
+    main = {title: [rows.pop(name) for name in names] for title, names in MAIN_SETTINGS.items()}
+    developer = {name: rows.pop(name) for name in DEVELOPER_OPTIONS}
+    return {
+        "docs/reference/settings.md": render_main_settings(main),
+        "docs/reference/advanced-settings.md": render_advanced_settings(rows),
+        "docs/reference/developer-options.md": render_developer_options(developer),
     }
-    groups = {name: describe_settings(f"{name}.", model) for name, model in sections.items()}
-    policy = describe_settings("", Policy) | describe_settings("NODE.", NodeTags)
-    policy |= describe_settings("classes.CLASS.", TrafficClass)
-    rows = {name: row for group in (*groups.values(), policy) for name, row in group.items()}
+
+
+def render_main_settings(groups: dict[str, list[tuple[str, ...]]]) -> str:
     lines = [
         NOTICE,
         "# Settings",
+        "",
+        "This page lists the settings that the operator of any cluster may need, including all required ones.",
+        "The others are [advanced settings](advanced-settings.md), for particular features and environments, and",
+        "[developer options](developer-options.md).",
         "",
         "`holdfast run agent`, `holdfast run witness` and `holdfast run proxy` each read one TOML file "
         "(`--config FILE`), in which",
@@ -132,28 +163,73 @@ def render_settings_page() -> str:
         "The *policy* is stored in etcd and applies to the whole cluster without a restart: "
         "use `holdfast config policy show`",
         "and `holdfast config policy set NAME=VALUE...`.",
-        "",
-        "## Basic settings",
     ]
-    for title, names in BASIC_SETTINGS.items():
-        lines += ["", f"### {title}", "", *render_table(SETTING_COLUMNS, [rows.pop(name) for name in names])]
-    lines += ["", "### Commands (in addition to `cluster.name`, `[dcs]` and `[tls]`)", ""]
+    for title, rows in groups.items():
+        lines += ["", f"## {title}", "", *render_table(SETTING_COLUMNS, rows)]
+    lines += ["", "## Commands", "", "The file of the commands has `cluster.name`, `[dcs]`, `[tls]` and these:", ""]
     lines += render_table(SETTING_COLUMNS, list(describe_settings("api.", ClientApiSettings).values()))
-    lines += ["", "## Advanced"]
-    for section, model in sections.items():
-        if advanced := [rows[name] for name in groups[section] if name in rows]:
-            text = re.sub(r"\A``\[\w+\]``: ", "", inspect.getdoc(model) or "")
-            readers = ", ".join(name for name, process in PROCESSES.items() if section in process.model_fields)
-            lines += ["", f"### [{section}]", "", f"{text[0].upper()}{text[1:]} Read by: {readers}.", ""]
-            lines += render_table(SETTING_COLUMNS, advanced)
-    lines += ["", "### Advanced policy", "", *render_table(SETTING_COLUMNS, [rows[n] for n in policy if n in rows])]
+    lines += ["", "## Tables of each file", ""]
+    tables = [(name, ", ".join(f"`[{s}]`" for s in model.model_fields)) for name, model in PROCESSES.items()]
+    lines += render_table(("Process", "Tables"), tables)
+    lines += ["", "Use the same `[timeouts]`, `[thresholds]` and backup repository in all files that have them."]
+    return "\n".join(lines) + "\n"
+
+
+def render_advanced_settings(rows: dict[str, tuple[str, ...]]) -> str:
+    lines = [
+        NOTICE,
+        "# Advanced settings",
+        "",
+        "These settings adapt particular features, such as captures and traffic classes, or suit particular",
+        "environments. All are optional. Set them like the [main settings](settings.md).",
+        *render_sections(rows),
+    ]
     columns = [name for name, field in TrafficClass.model_fields.items() if field.annotation is int]
     classes = [(f"`{name}`", *(str(getattr(c, column)) for column in columns)) for name, c in BUILT_IN_CLASSES.items()]
     lines += ["", "Built-in traffic classes (a session that matches no class is `normal`):", ""]
     lines += render_table(("CLASS", *columns), classes)
     variables = [(f"`{name}`", text) for name, text in sorted(ENVIRONMENT.items())]
-    lines += ["", "### Environment variables", "", *render_table(("Variable", "Description"), variables)]
+    lines += ["", "## Environment variables", "", *render_table(("Variable", "Description"), variables)]
     return "\n".join(lines) + "\n"
+
+
+def render_developer_options(rows: dict[str, tuple[str, ...]]) -> str:
+    lines = [
+        NOTICE,
+        "# Developer options",
+        "",
+        "These are parameters of Holdfast's own algorithms, intended for tests and for the diagnosis of problems.",
+        "In production, change one only if a message or a page of this manual advises it: an unsuitable value can",
+        "cause or delay a failover. Set them like the [main settings](settings.md).",
+        *render_sections(rows),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def render_sections(rows: dict[str, tuple[str, ...]]) -> Iterator[str]:
+    """Yield the lines of one table for each section that has any of ``rows``, and of one for the policy."""
+    for section, model in list_sections().items():
+        if selected := [row for name, row in rows.items() if name.startswith(f"{section}.")]:
+            text = re.sub(r"\A``\[\w+\]``: ", "", inspect.getdoc(model) or "")
+            readers = ", ".join(name for name, process in PROCESSES.items() if section in process.model_fields)
+            yield from ("", f"## [{section}]", "", f"{text[0].upper()}{text[1:]} Read by: {readers}.", "")
+            yield from render_table(SETTING_COLUMNS, selected)
+    yield from ("", "## Policy", "")
+    yield from render_table(SETTING_COLUMNS, [rows[name] for name in describe_policy() if name in rows])
+
+
+def list_sections() -> dict[str, Any]:
+    """Return the model of each section of the processes' files, by name."""
+    return {
+        name: (*get_args(field.annotation), field.annotation)[0]  # an optional section is `Model | None`
+        for model in PROCESSES.values()
+        for name, field in model.model_fields.items()
+    }
+
+
+def describe_policy() -> dict[str, tuple[str, ...]]:
+    rows = describe_settings("", Policy) | describe_settings("NODE.", NodeTags)
+    return rows | describe_settings("classes.CLASS.", TrafficClass)
 
 
 def describe_settings(prefix: str, model: type[BaseModel]) -> dict[str, tuple[str, ...]]:
@@ -337,7 +413,7 @@ def main() -> int:
         raise SystemExit(f"tools/reference.py: describe {', '.join(sorted(unknown))} in ENVIRONMENT")
     different = False
     pages = {
-        "docs/reference/settings.md": render_settings_page(),
+        **render_settings_pages(),
         "docs/reference/commands.md": render_commands_page(),
         "docs/reference/metrics.md": render_metrics_page(),
         "packaging/helm/holdfast/files/holdfast-rules.yml": render_shared_files({}, ExportOptions())[
