@@ -19,6 +19,7 @@ from holdfast.postgres.process import PidFile, Postmaster, kill_server_processes
 from holdfast.postgres.session import connect
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from holdfast.system.account import OsUser
+from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_atomically
 
@@ -119,6 +120,9 @@ class IsolatedServer:
                 prepare_threshold=None,
             )
         return session
+
+    def list_pids(self) -> list[int]:
+        return [] if self.postmaster is None else list_process_tree(self.postmaster.pid)
 
     def require_alive(self) -> None:
         """Raise `PostgresError`, with the reason from the log, if the server has exited."""

@@ -25,12 +25,12 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.process import read_child_titles
-from holdfast.postgres.recovery_parameters import build_recovery_options
 from holdfast.postgres.session import SUPERUSER_SETTINGS
+from holdfast.postgres.stepwise_replay import ReplayState, StepwiseReplay, read_replay_state
 from holdfast.postgres.wal.control_file import compute_record_end, read_control, skip_page_header
 from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.account import OsUser
-from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.threads import run_in_thread
 
@@ -39,22 +39,12 @@ SESSION_SETTINGS = {**SUPERUSER_SETTINGS, "lock_timeout": "1s"}
 """A lock that replay has taken is not released while replay waits."""
 _POLL_S = 0.01
 _SETTINGS = {
-    "hot_standby": "on",
-    "max_standby_archive_delay": "-1",
-    "max_standby_streaming_delay": "-1",
     "shared_buffers": "128MB",
-    "wal_recycle": "off",
     "wal_keep_size": "0",
     "wal_retrieve_retry_interval": "10",
-    "log_min_messages": "fatal",
     "log_statement": "none",
     "log_min_duration_statement": "-1",
 }
-_STATE_QUERY = """
-SELECT pg_last_wal_replay_lsn()::text, extract(epoch FROM pg_last_xact_replay_timestamp())::float8 * 1000,
-       EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'RecoveryApplyDelay'),
-       pg_is_wal_replay_paused()
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,15 +60,6 @@ class Workspace:
         """Remove all servers and files, also those of a killed agent."""
         for directory in (self.directory / "copy", self.directory / "backup", self.directory):
             await remove_standby(self.installation, directory)
-
-
-@dataclass(frozen=True, slots=True)
-class ReplayState:
-    """The end of the last replayed record, and the time of the last commit replayed since the server's start."""
-
-    lsn: Lsn
-    commit_ms: float | None
-    waits_for_delay: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,16 +92,16 @@ class ArchiveStandby:
         self.wal = wal
         self._reserve_bytes = reserve_bytes
         self._size = wal.archive.segment_bytes
-        self._settings = {
-            **_SETTINGS,
-            "recovery_target_timeline": str(wal.archive.history.timeline),
-            **(settings or {}),
-        }
-        self.provided_lsn = redo_lsn - redo_lsn % self._size
+        self._settings = {**_SETTINGS, **(settings or {})}
+        self._replay = StepwiseReplay(server, wal.archive.history.timeline, self._size, redo_lsn)
+
+    @property
+    def provided_lsn(self) -> int:
+        return self._replay.provided_lsn
 
     async def start(self) -> None:
         await run_in_thread(self._prepare)
-        await self._spawn()
+        await self._replay.spawn(self._settings)
 
     async def provide(self, limit: int) -> None:
         """Extend the server's WAL up to ``limit``. The rest of the segment stays zeroed."""
@@ -130,23 +111,23 @@ class ArchiveStandby:
             numbers = range(number, min(number + LOOKAHEAD_SEGMENTS, (limit - 1) // self._size + 1))
             paths = await asyncio.gather(*map(self.wal.get, numbers))
             for number, path in zip(numbers, paths, strict=True):
-                await run_in_thread(self._write, number, path, min(limit - number * self._size, self._size))
+                await run_in_thread(self._replay.provide, path, self.wal.archive.get_segment_name(number), limit)
 
     async def poll(self) -> ReplayState | None:
         """Return the server's state, or None if it does not accept connections yet."""
         self.server.require_alive()
         await run_in_thread(require_space, self.server.data_dir, self._reserve_bytes)
         try:
-            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self._list_pids):
+            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self.server.list_pids):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
-                ((lsn, commit_ms, waits, is_paused),) = await (await session.execute(_STATE_QUERY)).fetchall()
+                state = await read_replay_state(session)
         except (psycopg.OperationalError, TimeoutError):
             return None
-        if is_paused:  # the primary was restarted with a higher max_connections or a similar parameter
+        if state.is_paused:  # the primary was restarted with a higher max_connections or a similar parameter
             await self.server.kill()
-            await self._spawn()
+            await self._replay.spawn(self._settings)
             return None
-        return ReplayState(Lsn.parse(lsn), commit_ms, waits)
+        return state
 
     async def replay_to(self, lsn: int, progress: StageCallback) -> None:
         """Replay all records before ``lsn``, at which a record begins or ends, and wait for connections."""
@@ -182,7 +163,7 @@ class ArchiveStandby:
         """Shut down a server that accepts connections, so that its directory can be copied."""
         bulk_files: dict[int, set[int]] = {}
         with suppress(psycopg.Error, TimeoutError):  # unlisted files are copied
-            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self._list_pids):
+            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self.server.list_pids):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
                 cursor = await session.execute("SELECT oid, datname FROM pg_database WHERE datallowconn")
                 for oid, name in await cursor.fetchall():
@@ -200,14 +181,6 @@ class ArchiveStandby:
         with suppress(FileNotFoundError):
             (self.server.data_dir / "pg_tblspc").chmod(0o700)
 
-    def _list_pids(self) -> list[int]:
-        postmaster = self.server.postmaster
-        return [] if postmaster is None else list_process_tree(postmaster.pid)
-
-    async def _spawn(self) -> None:
-        server = self.server
-        server.spawn(self._settings, await build_recovery_options(server.installation, server.data_dir, server.user))
-
     def _prepare(self) -> None:
         data_dir = self.server.data_dir
         user = self.server.user
@@ -215,24 +188,11 @@ class ArchiveStandby:
         clear_wal(self.server)
         for path in (self.server.log_file, *(data_dir / name for name in ("postmaster.pid", "tablespace_map"))):
             path.unlink(missing_ok=True)
-        write_atomically(data_dir / "standby.signal", b"", user)
         if history.timeline > 1:
             write_atomically(data_dir / "pg_wal" / format_history_name(history.timeline), history.text, user)
         data_dir.chmod(0o700)
         # This stops replay at CREATE TABLESPACE, which would link to the directory of the node's own server.
         (data_dir / "pg_tblspc").chmod(0o500)
-
-    def _write(self, number: int, segment: Path, end: int) -> None:
-        path = self.server.data_dir / "pg_wal" / self.wal.archive.get_segment_name(number)
-        start = self.provided_lsn % self._size
-        content = segment.read_bytes()[:end]
-        if start == 0:
-            write_atomically(path, content.ljust(self._size, b"\0"), self.server.user)
-        else:
-            with os.fdopen(os.open(path, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
-                file.seek(start)
-                file.write(content[start:])
-        self.provided_lsn = number * self._size + end
 
 
 def clear_wal(server: IsolatedServer) -> None:

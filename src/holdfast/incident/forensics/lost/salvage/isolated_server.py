@@ -1,8 +1,4 @@
-"""Temporary standby, started on a copy of a stopped data directory, that replays WAL up to a chosen LSN.
-
-It has no upstream, no archiving and no TCP listener. Replay is controlled by copying only the WAL up to the requested
-LSN into its ``pg_wal``.
-"""
+"""Temporary standby, started on a copy of a stopped data directory, that replays WAL up to a chosen LSN."""
 
 from __future__ import annotations
 
@@ -22,10 +18,9 @@ from holdfast.postgres.config import MAX_SOCKET_PATH_BYTES
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.layout import get_free_bytes
-from holdfast.postgres.recovery_parameters import build_recovery_options
+from holdfast.postgres.stepwise_replay import StepwiseReplay, read_replay_state
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, is_placeholder, list_timelines
-from holdfast.system.cpu_wait import list_process_tree
-from holdfast.system.files import make_directory, supports_reflink
+from holdfast.system.files import make_directory, supports_reflink, write_atomically
 from holdfast.system.threads import run_in_thread
 
 RESERVED_SPACE_BYTES = 256 * 1024 * 1024
@@ -36,27 +31,19 @@ _EXCLUDED_ENTRIES = frozenset(
 _RELATION_FILE = re.compile(r"base/\d+/\d+(\.\d+)?")
 """A segment of a table's or index's main fork in the default tablespace."""
 _POLL_S = 0.005
-_WAL_CHUNK_BYTES = 16 * 1024 * 1024
 _SESSION_SETTINGS = {"lock_timeout": "100ms", "constraint_exclusion": "off", "enable_seqscan": "off", "jit": "off"}
 """Only replay holds locks, and it is paused. Constraint exclusion would run the functions in CHECK constraints.
 
 The planner would scan a table of moderate size once for each batch of locations.
 """
 
-_STANDBY_SETTINGS = {
-    "log_min_messages": "fatal",
-    "hot_standby": "on",
-    "max_standby_archive_delay": "-1",
-    "shared_buffers": "32MB",
-    "max_standby_streaming_delay": "-1",
-    "wal_retrieve_retry_interval": "5",
-}
+_STANDBY_SETTINGS = {"shared_buffers": "32MB", "wal_retrieve_retry_interval": "5"}
 
 
 class IsolatedCopy:
     """Temporary standby. Call `create` and `start`, alternate `replay_to` and `connect`, and always call `close`."""
 
-    def __init__(self, instance: Instance, timeline: int, segment_bytes: int) -> None:
+    def __init__(self, instance: Instance, timeline: int, segment_bytes: int, redo_lsn: Lsn) -> None:
         self._instance = instance
         self._timeline = timeline
         self._segment_bytes = segment_bytes
@@ -72,17 +59,17 @@ class IsolatedCopy:
             self._socket_dir,
             instance.settings.port,
         )
-        self._copied_lsn = Lsn(0)
+        self._replay = StepwiseReplay(self._server, timeline, segment_bytes, redo_lsn)
         self._replayed_lsn = Lsn(0)
         self._opened_segment = ""
         self._changed_ns = 0
         self._is_ready = False
 
-    async def create(self, redo: Lsn, limit: Lsn, *, may_share: bool) -> None:
-        """Copy the data directory and the WAL from ``redo`` to ``limit``. Raises `HostEnvironmentError` or `OSError`.
+    async def create(self, limit: Lsn, *, may_share: bool) -> None:
+        """Copy the data directory and the WAL up to ``limit``. Raises `HostEnvironmentError` or `OSError`.
 
         With ``may_share``, tables and indexes may be hard links, so that replay modifies the original's. The original
-        must then be one that cannot start without replaying all of its WAL from ``redo``, which repeats every such
+        must then be one that cannot start without replaying all of its WAL from ``redo_lsn``, which repeats every such
         change, and the copy must not be promoted.
         """
         socket = self._socket_dir / f".s.PGSQL.{self._instance.settings.port}"
@@ -108,13 +95,11 @@ class IsolatedCopy:
             await copy_tree(link.resolve(), tablespace_dir)
             link.unlink()
             link.symlink_to(tablespace_dir)
-        self._copied_lsn = Lsn(redo - redo % self._segment_bytes)
         await run_in_thread(self._copy_wal, limit)
 
     async def start(self) -> None:
         """Start the server and wait until it accepts connections. Raises `PostgresError` or `HostEnvironmentError`."""
-        options = await build_recovery_options(self._instance.installation, self._data_dir, self._instance.user)
-        self._server.spawn({**_STANDBY_SETTINGS, "recovery_target_timeline": str(self._timeline)}, options)
+        await self._replay.spawn(_STANDBY_SETTINGS)
         await self._server.wait_until_ready()
         self._is_ready = True
 
@@ -124,13 +109,11 @@ class IsolatedCopy:
         session = await self.connect("postgres")
         while True:
             try:
-                cursor = await session.execute("SELECT pg_last_wal_replay_lsn()::text")
-                row = await cursor.fetchone()
+                state = await read_replay_state(session)
             except psycopg.OperationalError as error:
                 self._server.require_alive()
                 raise PostgresError(f"salvage server does not respond: {error}") from error
-            if row is not None and row[0] is not None:
-                self._replayed_lsn = Lsn.parse(row[0])
+            self._replayed_lsn = state.lsn
             if self._replayed_lsn > past_lsn:
                 return
             await asyncio.sleep(_POLL_S)
@@ -155,8 +138,7 @@ class IsolatedCopy:
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
     def list_pids(self) -> list[int]:
-        postmaster = self._server.postmaster
-        return [] if postmaster is None else list_process_tree(postmaster.pid)
+        return self._server.list_pids()
 
     def read_progress(self) -> object:
         """Return a value that changes while files are copied or WAL is replayed.
@@ -164,7 +146,7 @@ class IsolatedCopy:
         Files do not count once queries can run, because user code could write temporary files forever.
         """
         if self._is_ready:
-            return self._copied_lsn, self._replayed_lsn
+            return self._replay.provided_lsn, self._replayed_lsn
         # Recovery changes no file as long as its pages fit into shared buffers.
         for pid in self.list_pids():
             with contextlib.suppress(OSError):
@@ -186,19 +168,8 @@ class IsolatedCopy:
             make_directory(self._data_dir / name, user)
         for timeline in list_timelines(source):
             if timeline <= self._timeline and not is_placeholder(source, timeline):
-                self._write_file(
-                    wal_dir / format_history_name(timeline), (source / format_history_name(timeline)).read_bytes()
-                )
-        self._write_file(self._data_dir / "standby.signal", b"")
-
-    def _write_file(self, path: Path, content: bytes) -> None:
-        path.write_bytes(content)
-        self._set_owner(path)
-
-    def _set_owner(self, path: Path) -> None:
-        path.chmod(0o600)
-        if self._instance.user is not None:
-            os.chown(path, self._instance.user.uid, self._instance.user.gid)
+                name = format_history_name(timeline)
+                write_atomically(wal_dir / name, (source / name).read_bytes(), user)
 
     def _supports_hard_links(self) -> bool:
         try:
@@ -219,28 +190,9 @@ class IsolatedCopy:
     def _copy_wal(self, limit: Lsn) -> None:
         """Extend the copy's WAL up to ``limit``. The rest of the segment stays zeroed."""
         source = self._instance.layout.wal_dir
-        while self._copied_lsn < limit:
-            name = self._find_segment(source, self._copied_lsn)
-            path = self._data_dir / "pg_wal" / name
-            offset = self._copied_lsn % self._segment_bytes
-            size = min(int(limit - self._copied_lsn), self._segment_bytes - offset, _WAL_CHUNK_BYTES)
-            if not path.exists():
-                self._make_segment(path)
-            descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
-            with os.fdopen(descriptor, "wb", buffering=0) as copy, (source / name).open("rb") as original:
-                copy.seek(offset)
-                size = os.sendfile(descriptor, original.fileno(), offset, size)
-            if not size:
-                raise PostgresError(f"WAL segment {source / name} ends before {self._copied_lsn}")
-            self._copied_lsn = Lsn(self._copied_lsn + size)
-
-    def _make_segment(self, path: Path) -> None:
-        """Create a zeroed segment. Set its owner before the rename, because the server exits if it cannot read it."""
-        temporary = self._work_dir / path.name
-        with temporary.open("xb") as file:
-            file.truncate(self._segment_bytes)
-        self._set_owner(temporary)
-        temporary.rename(path)
+        while self._replay.provided_lsn < limit:
+            name = self._find_segment(source, self._replay.provided_lsn)
+            self._replay.provide(source / name, name, limit)
 
     def _find_segment(self, source: Path, lsn: Lsn) -> str:
         """Return the segment's name on the newest timeline, up to the node's own, that has it."""

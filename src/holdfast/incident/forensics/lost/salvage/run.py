@@ -58,7 +58,7 @@ class SalvageJob:
         self._spool = spool
         self._control = control
         self._progress = progress
-        self._copy = IsolatedCopy(instance, report.timeline, control.segment_bytes)
+        self._copy = IsolatedCopy(instance, report.timeline, control.segment_bytes, control.redo)
         self._reader = TupleReader(self._copy, hides_messages=encryptor is not None)
         self._output = SalvageOutput(report, encryptor)
         self._missing: Counter[str] = Counter()
@@ -131,7 +131,7 @@ class SalvageJob:
         self._progress("copying the data directory to read lost rows", None)
         # Reading prepared transactions promotes the copy, which then writes changes that are not in the original's WAL.
         may_share = not prepared and await is_crashed_primary(self._instance)
-        await self._copy.create(self._control.redo, first, may_share=may_share)
+        await self._copy.create(first, may_share=may_share)
         await self._copy.start()
         self._total_work = total_work
         self._progress("reading lost rows", 0.0)
