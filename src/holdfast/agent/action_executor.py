@@ -61,6 +61,9 @@ class ActionExecutor(Coordinator):
         event_log: EventLog,
         on_done: Callable[[], None],
         capture: CaptureHooks,
+        is_remote_hold_pending: Callable[[], bool],
+        find_demotion_blocker: Callable[[], Awaitable[str | None]],
+        count_ready_slots: Callable[[], Awaitable[int]],
     ) -> None:
         self._settings = settings
         self._timeouts = settings.timeouts
@@ -83,9 +86,9 @@ class ActionExecutor(Coordinator):
         self._start_count = 0
         self._promoting: tuple[int, int] | None = None
         """The epoch of the last promotion request, and ``_start_count`` at that time."""
-        self.is_remote_hold_pending: Callable[[], bool] = bool  # replaced by the HA loop
-        self.find_demotion_blocker: Callable[[], Awaitable[str | None]] | None = None  # set by the HA loop
-        self.count_ready_slots: Callable[[], Awaitable[int]] | None = None  # set by the HA loop
+        self._is_remote_hold_pending = is_remote_hold_pending
+        self._find_demotion_blocker = find_demotion_blocker
+        self._count_ready_slots = count_ready_slots
         self.rebuilding = False
         self.bootstrapping = False
         self.finished_jobs: list[tuple[type[a.Action], BaseException | None]] = []
@@ -152,7 +155,7 @@ class ActionExecutor(Coordinator):
     async def _inspect_stopped_server(self, rule: str, o: Observation) -> None:
         """Find the end of WAL and, in a switchover, check the slots and unlogged rows, which can no longer change."""
         is_switching = is_switching_away(o)
-        blocker = await self.find_demotion_blocker() if is_switching and self.find_demotion_blocker else None
+        blocker = await self._find_demotion_blocker() if is_switching else None
         if blocker is not None:
             is_regional = o.region is not None and o.region.is_switching
             kind = "region.switchover_aborted" if is_regional else "switchover.aborted"
@@ -313,7 +316,7 @@ class ActionExecutor(Coordinator):
             deadline_ms = monotonic_ms() + self._timeouts.switchover_drain_timeout_ms
             quiet_from_ms = 0
             while (now_ms := monotonic_ms()) < deadline_ms:
-                if self.is_remote_hold_pending():  # statements from the other region are invisible while in transit
+                if self._is_remote_hold_pending():  # statements from the other region are invisible while in transit
                     quiet_from_ms = now_ms + self._timeouts.remote_hold_margin_ms
                 elif now_ms >= quiet_from_ms and await self._server.count_active_transactions() == 0:
                     break
@@ -365,7 +368,7 @@ class ActionExecutor(Coordinator):
         last_receive_ms = o.stopped_ms if o.stopped_end_of_wal is not None else self._server.last_receive_ms
         receive_age_ms = 0 if last_receive_ms is None else max(0, monotonic_ms() - last_receive_ms)
         self._last_contact_ms = find_last_contact_ms(o, monotonic_ms() - receive_age_ms)
-        ready_slots = await self.count_ready_slots() if self.count_ready_slots else 0
+        ready_slots = await self._count_ready_slots()
         participant = ElectionParticipant(
             o.member, action.epoch, position, history, replayed_lsn, receive_age_ms, o.is_wal_verified, ready_slots
         )

@@ -57,7 +57,6 @@ class ConfigService:
         self._status_pid: int | None = None
         self._status_expires_ms = 0
         self.restarts = RestartHandler(agent, instance, self.check)
-        agent.pending_restart = self._get_pending_restart
         try:
             instance.configuration.configure(instance.settings, ClusterConfig.from_json(self._path.read_bytes()))
         except FileNotFoundError:
@@ -72,7 +71,7 @@ class ConfigService:
     def config(self) -> ClusterConfig:
         return self._instance.configuration.cluster_config
 
-    def _get_pending_restart(self) -> tuple[str, ...]:
+    def list_pending_restart(self) -> tuple[str, ...]:
         return self._status.pending_restart if self._status_pid == self._instance.postmaster_pid else ()
 
     async def run(self) -> None:

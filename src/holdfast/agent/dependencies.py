@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.persistent_state import IdGenerator, PersistentStateStore
 from holdfast.agent.probes import PeerClient, SessionProbe
 from holdfast.agent.region import RegionClient
@@ -136,6 +137,7 @@ class AgentDependencies:
     event_log: EventLog
     id_generator: IdGenerator
     create_capture_hooks: Callable[[AgentContext], CaptureHooks]
+    features: FeatureHooks
     access_control: AccessControl | None = None
     """None disables isolation of this node."""
     region_client: RegionClient | None = None

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import structlog
@@ -104,6 +104,19 @@ class Agent:
         self.services = OptionalServices(timeouts, lambda failed: self.findings.replace("services", failed))
         self._publisher = NodePublisher(dcs, keys, timeouts)
         self._capture = dependencies.create_capture_hooks(self)
+        self._features = features = dependencies.features
+        self.region = RegionMonitor(dcs, self._dcs_cache, keys, timeouts, dependencies.region_client, self._wake.set)
+        self.control = ClusterControl(
+            server,
+            dcs,
+            self._dcs_cache,
+            keys,
+            event_log,
+            timeouts,
+            lambda: self._last_observation,
+            self.build_report,
+            features,
+        )
         self._executor = ActionExecutor(
             settings,
             server,
@@ -116,12 +129,12 @@ class Agent:
             self.event_log,
             self._wake.set,
             self._capture,
+            self.region.is_hold_pending,
+            self.control.find_demotion_blocker,
+            features.count_ready_slots,
         )
         self._executor.bootstrapping = bootstrap
         self._lease_keeper = LeaseKeeper(server, dcs, self._dcs_cache, keys, timeouts, self._peers, self._wake.set)
-        self.control = ClusterControl(
-            server, dcs, self._dcs_cache, keys, event_log, timeouts, lambda: self._last_observation
-        )
         self._switchover_scheduler = SwitchoverScheduler(
             dcs, self._dcs_cache, keys, timeouts, self.control, event_log, self.serves_writes
         )
@@ -141,13 +154,6 @@ class Agent:
         self.retries_first_start = False  # instead of exiting, if the settings or the host prevent it
         self._streaming_from: Member | None = None
         self._exit_watch: asyncio.Task[None] | None = None
-        self.report_extensions: list[Callable[[NodeReport], NodeReport]] = []  # filled by services
-        self.pending_restart: Callable[[], tuple[str, ...]] = tuple  # replaced by the configuration service
-        self.is_draining: Callable[[], bool] = bool  # replaced by the restart handler
-        self.region = RegionMonitor(dcs, self._dcs_cache, keys, timeouts, dependencies.region_client, self._wake.set)
-        self._executor.is_remote_hold_pending = self.region.is_hold_pending
-        self.control.build_report = self.build_report
-        self._executor.find_demotion_blocker = self.control.find_demotion_blocker
         self._slot_manager = SlotManager(server, timeouts, self._peers, event_log, lambda: self._last_observation)
 
     async def prepare(self) -> None:
@@ -218,10 +224,6 @@ class Agent:
         """Make `run` return, leaving PostgreSQL, the watchdogs and the node's record to the next agent."""
         self._stopping = self._is_leaving = True
         self._wake.set()
-
-    def set_slot_counter(self, count_ready_slots: Callable[[], Awaitable[int]]) -> None:
-        """Set the source of `ElectionParticipant.ready_slots`, which must be quick and raise nothing."""
-        self._executor.count_ready_slots = count_ready_slots
 
     def reconfigure(self, settings: NodeSettings | WitnessSettings) -> None:
         """Use the fencing command and the hooks of ``settings`` from now on."""
@@ -751,7 +753,12 @@ class Agent:
     def serves_reads(self) -> bool:
         o = self._last_observation
         decision = self._decision
-        if o is None or o.retiring_since_ms is not None or self.is_draining() or self._isolation.blocks_clients:
+        if (
+            o is None
+            or o.retiring_since_ms is not None
+            or self._features.is_draining()
+            or self._isolation.blocks_clients
+        ):
             return False
         if decision is not None and o.cluster_state is not None and o.cluster_state.phase is EpochPhase.STANDBY:
             # A standby region also serves reads while the other one is unreachable.
@@ -824,11 +831,10 @@ class Agent:
             self._isolation.description,
             self.findings.current,
         )
-        for extend in self.report_extensions:
-            report = extend(report)
+        report = self._features.extend_report(report)
         return replace(
             report,
-            pending_restart=self.pending_restart(),
+            pending_restart=self._features.list_pending_restart(),
             disk_low_bytes=self.settings.thresholds.disk_low_bytes,
             is_idle=self.pacer.is_idle,
         )

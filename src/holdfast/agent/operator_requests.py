@@ -6,7 +6,7 @@ import asyncio
 import json
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -16,6 +16,7 @@ from pydantic import JsonValue
 
 from holdfast import __version__
 from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
@@ -82,6 +83,8 @@ class ClusterControl:
         event_log: EventLog,
         timeouts: Timeouts,
         last_observation: Callable[[], Observation | None],
+        build_report: Callable[[], NodeReport],
+        features: FeatureHooks,
     ) -> None:
         self._server = server
         self._dcs = dcs
@@ -90,20 +93,10 @@ class ClusterControl:
         self._event_log = event_log
         self._timeouts = timeouts
         self._last_observation = last_observation
-        self.list_slots_not_ready: Callable[[str], Awaitable[list[str]]] | None = None
-        """Describes the logical slots that a switchover to a node would lose. The slot service sets it."""
-        self.list_logical_slots: Callable[[], Awaitable[list[str]]] | None = None
-        """Names the logical slots, even of a stopped server. It can raise `HoldfastError` and `OSError`."""
+        self._build_report = build_report
+        self._features = features
         self._consent = SwitchoverConsent()
         """The consent for the last switchover. It is not stored, so a restarted agent accepts no loss."""
-        self.list_unlogged_files: Callable[[], Awaitable[list[str]]] | None = None
-        """Names the files of the stopped server that a promotion would empty. Raises `HoldfastError` and `OSError`."""
-        self.list_unlogged_tables: Callable[[], Awaitable[list[str]]] | None = None
-        """Names the relations that a promotion would empty. It can raise `PostgresError`."""
-        self.build_report: Callable[[], NodeReport] | None = None
-        """Returns the report of this node; None on a witness."""
-        self.start_game_day: Callable[[dict[str, Any], Requester | None], Awaitable[tuple[bool, str]]] | None = None
-        """The handler of the game day service; None on a witness."""
 
     def _record(self, kind: str, epoch: int, timestamp: HlcTimestamp, **detail: JsonValue) -> None:
         """Record an event with its requester, if any. ``timestamp`` must be taken before the change is visible."""
@@ -212,10 +205,10 @@ class ClusterControl:
         target, message = select_target(o, to) if o is not None else (None, NOT_READY_MESSAGE)
         if o is None or o.cluster_state is None or target is None or target == o.node:
             return target, message
-        if self.list_slots_not_ready is None or not (problems := await self.list_slots_not_ready(target)):
+        if not (problems := await self._features.list_slots_not_ready(target)):
             return target, message
         for other, reason in (select_target(o, node) for node in o.cluster_state.data_nodes if to is None):
-            if other is not None and not await self.list_slots_not_ready(other):
+            if other is not None and not await self._features.list_slots_not_ready(other):
                 return other, reason
         if lose_slots:
             return target, "; ".join((message, *problems))
@@ -226,16 +219,16 @@ class ClusterControl:
 
     async def _list_slots(self) -> frozenset[str]:
         try:
-            return frozenset(await self.list_logical_slots() if self.list_logical_slots else ())
+            return frozenset(await self._features.list_logical_slots())
         except (HoldfastError, OSError) as error:
             raise HoldfastError(f"could not check the logical slots: {error}. Try again") from error
 
     async def _check_unlogged(self, *, force: bool) -> str | None:
         """Return the refusal of a switchover that would, or might, empty an unlogged relation."""
-        if force or self.list_unlogged_tables is None:
+        if force:
             return None
         try:
-            names = await self.list_unlogged_tables()
+            names = await self._features.list_unlogged_tables()
         except PostgresError as error:
             return f"the switchover might empty unlogged tables: {error}. Try again, or use --force"
         if not names:
@@ -306,9 +299,7 @@ class ClusterControl:
         return True, "scheduled switchover cancelled"
 
     async def request_game_day(self, body: dict[str, Any]) -> tuple[bool, str]:
-        if self.start_game_day is None:
-            return False, "this is a witness: send the request to the primary's agent"
-        return await self.start_game_day(body, CURRENT_REQUESTER.get())
+        return await self._features.start_game_day(body, CURRENT_REQUESTER.get())
 
     async def change_node(self, body: dict[str, Any]) -> tuple[bool, str]:
         """Start to add, remove or reinitialize a node. Only the primary's or the relay's agent accepts this."""
@@ -355,13 +346,12 @@ class ClusterControl:
     async def _wait_for_archive(self, state: ClusterState, *, dry_run: bool) -> Observation:
         """Return an observation in which the region has all WAL that is archived now. Raises `HoldfastError`."""
         assert state.region is not None
-        assert self.build_report is not None
         started_ms = monotonic_ms()
         while (o := self._last_observation()) is not None and o.cluster_state == state and o.state_problem is None:
             is_relay = o.node == state.relay
             # Another node's copy of the relay's report understates the age of the check, so it never counts.
             elapsed_ms = monotonic_ms() - started_ms if is_relay else 0
-            own = self.build_report()
+            own = self._build_report()
             reports = {name: report for name in state.data_nodes if (report := get_fresh_report(o, name))}
             if (blocker := region_requests.find_archive_blocker(state, reports | {o.node: own}, elapsed_ms)) is None:
                 return o
@@ -424,10 +414,10 @@ class ClusterControl:
         return f"logical slots are not known to be ready on the target ({format_names(sorted(names))})"
 
     async def _find_unlogged_loss(self) -> str | None:
-        if self._consent.loses_unlogged or self.list_unlogged_files is None:
+        if self._consent.loses_unlogged:
             return None
         try:
-            paths = await self.list_unlogged_files()
+            paths = await self._features.list_unlogged_files()
         except (HoldfastError, OSError) as error:
             return f"could not check for unlogged tables: {error}"
         return f"unlogged tables or sequences would be emptied ({format_names(paths)})" if paths else None

@@ -53,9 +53,8 @@ class RegionLagMonitor:
         self._tracker = RegionTracker()
         self._measured_ms = 0
         self._was_standby = False
-        agent.report_extensions.append(self._extend_report)
 
-    def _extend_report(self, report: NodeReport) -> NodeReport:
+    def extend_report(self, report: NodeReport) -> NodeReport:
         """Add the last measurement, without its figures if it is outdated."""
         o = self._agent.observation
         measured = self._agent.region.health

@@ -24,7 +24,9 @@ class RestartHandler:
         self._instance = instance
         self._check_configuration = check_configuration
         self._draining_pid: int | None = None
-        agent.is_draining = lambda: instance.postmaster_pid in (self._draining_pid, instance.restart_pid)
+
+    def is_draining(self) -> bool:
+        return self._instance.postmaster_pid in (self._draining_pid, self._instance.restart_pid)
 
     async def request(self, role: str | None) -> tuple[bool, str]:
         """Restart the server if it has ``role``. With None, only check that it would start again."""

@@ -21,6 +21,7 @@ from holdfast.agent.crash_reporter import CrashReporter
 from holdfast.agent.dcs_leader_service import DcsLeaderService
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.durability_monitor import DurabilityMonitor
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi, serve_probes
@@ -57,6 +58,7 @@ from holdfast.cluster.cdc import service as cdc
 from holdfast.core.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
@@ -85,6 +87,7 @@ from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import find_server_processes
+from holdfast.postgres.rejoin import Seed
 from holdfast.postgres.server import Server
 from holdfast.system import pacing, systemd
 from holdfast.system.files import remove_durably, revoke_group_access
@@ -105,15 +108,31 @@ async def run_node(
     """
     token = Tokens.from_file(settings.api.token_file, "api.token_file")
     await _require_finished_adoption(settings, dcs)
-    server, version = _create_server(settings)
+    # The services need the server and the agent, whose hooks therefore refer to variables that are assigned below.
+    server, version = _create_server(settings, lambda *arguments: seeder.seed(*arguments))
     instance = server.instance
     collector = CaptureCollector(instance, settings.capture)
-    dependencies = _create_node_dependencies(settings, dcs, token, server, collector)
+
+    def extend_report(report: NodeReport) -> NodeReport:
+        for source in (warmer, backups.archiver, backups.rescuer, backups.fallback, backups.second_archiver, lag):
+            report = source.extend_report(report)
+        return report
+
+    features = FeatureHooks(
+        list_slots_not_ready=lambda node: slots.list_not_ready(node),
+        list_logical_slots=lambda: slots.list_names(),
+        count_ready_slots=lambda: slots.count_ready(),
+        list_unlogged_tables=server.durability.list_unlogged_tables,
+        list_unlogged_files=server.durability.list_unlogged_files,
+        start_game_day=lambda body, requester: game_days.handle_request(body, requester),
+        list_pending_restart=lambda: configuration.list_pending_restart(),
+        is_draining=lambda: configuration.restarts.is_draining(),
+        extend_report=extend_report,
+    )
+    dependencies = _create_node_dependencies(settings, dcs, token, server, collector, features)
     request = BootstrapRequest(settings.node.state_dir)
     agent = Agent(settings, dependencies, bootstrap=bootstrap or request.exists)
-    agent.control.list_unlogged_tables = server.durability.list_unlogged_tables
-    agent.control.list_unlogged_files = server.durability.list_unlogged_files
-    configuration = config_service.ConfigService(agent, instance)
+    configuration: config_service.ConfigService = config_service.ConfigService(agent, instance)
     process = ProcessControl(agent, settings, read_settings, configuration)
     await agent.prepare()
     policy_copier = policy_copy.PolicyCopier(agent, instance)
@@ -121,13 +140,15 @@ async def run_node(
     log.info("agent.started", node=settings.node.name, postgresql=version)
     outcomes = _create_outcome_service(agent, instance, token)
     advisor = IndexAdvisor(agent, instance)
-    warmer = _create_prewarm_service(agent, instance, token)
-    backups = _create_backup_services(agent, instance, token)
-    server.seed = Seeder(agent, instance, backups.archiver).seed
-    slots = _create_slot_service(agent, instance, token, configuration)
+    responder = _create_responder(agent, instance)
+    warmer = _create_prewarm_service(agent, instance, token, responder.pauses_background_work)
+    backups = _create_backup_services(agent, instance, token, responder.pauses_background_work)
+    seeder: Seeder = Seeder(agent, instance, backups.archiver)
+    slots: cdc.SlotService = _create_slot_service(agent, instance, token, configuration)
     statistics = StatisticsService(instance)
     trials = _create_trial_service(agent, instance, configuration)
-    responder = _create_responder(agent, instance, backups.service, warmer)
+    lag = RegionLagMonitor(agent, instance)
+    game_days: GameDayService = _create_game_day_service(agent, server)
     services = (
         *(advisor, configuration, responder, slots, statistics, trials, warmer, *backups),
         ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
@@ -147,8 +168,8 @@ async def run_node(
         RegionConfigCopier(agent, instance, token),
         HealthChecker(settings, agent, dcs, server.sample_health),
         CrashReporter(agent, server.crashes),
-        RegionLagMonitor(agent, instance),
-        _create_game_day_service(agent, server),
+        lag,
+        game_days,
         ProbationMemoryLimiter(agent, instance, server.crashes, agent.dcs_cache.quarantined_queries),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
@@ -215,49 +236,49 @@ def _create_recorder(agent: Agent, instance: Instance, archiver: Archiver) -> Co
     )
 
 
-def _create_backup_services(agent: Agent, instance: Instance, token: Tokens) -> _BackupServices:
+def _create_backup_services(
+    agent: Agent, instance: Instance, token: Tokens, is_paused: Callable[[], bool]
+) -> _BackupServices:
     job_runner = jobs.JobRunner(agent)
     archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
-    agent.report_extensions.append(archiver.extend_report)
     recorder = _create_recorder(agent, instance, archiver)
+    reserved_bytes: dict[int, int] = {}
     service = backup.BackupService(
-        agent, instance, archiver, recorder, job_runner, partial(agent.findings.replace, "backup")
+        agent,
+        instance,
+        archiver,
+        recorder,
+        job_runner,
+        partial(agent.findings.replace, "backup"),
+        is_paused,
+        reserved_bytes,
     )
     report_findings = partial(agent.findings.replace, "delayed standby")
     rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
     fallback = ArchiveFallback(agent, instance)
-    agent.report_extensions += rescuer.extend_report, fallback.extend_report
     report_findings = partial(agent.findings.replace, "second archive")
     second_archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, report_findings, archiver)
-    agent.report_extensions.append(second_archiver.extend_report)
     report_findings = partial(agent.findings.replace, "second backup")
     second_recorder = _create_recorder(agent, instance, second_archiver)
     second_service = backup.BackupService(
-        agent, instance, second_archiver, second_recorder, job_runner, report_findings
+        agent, instance, second_archiver, second_recorder, job_runner, report_findings, is_paused, reserved_bytes
     )
-    second_service.is_paused = lambda: service.is_paused()
-    second_service.reserved_bytes = service.reserved_bytes
     backup.register_restore_points(job_runner, (service, second_service))
     return _BackupServices(
         job_runner, archiver, service, rescuer, fallback, second_archiver, second_service, recorder, second_recorder
     )
 
 
-def _create_prewarm_service(agent: Agent, instance: Instance, token: Tokens) -> prewarm.PrewarmService:
+def _create_prewarm_service(
+    agent: Agent, instance: Instance, token: Tokens, is_paused: Callable[[], bool]
+) -> prewarm.PrewarmService:
     client = HttpPeerClient(agent.settings.timeouts, token, tls=agent.settings.tls)
-    service = prewarm.PrewarmService(agent, instance, client)
-    service.find_remote_primary = agent.find_remote_primary
-    agent.report_extensions.append(service.extend_report)
-    return service
+    return prewarm.PrewarmService(agent, instance, client, is_paused, agent.find_remote_primary)
 
 
-def _create_responder(
-    agent: Agent, instance: Instance, backups: backup.BackupService, warmer: prewarm.PrewarmService
-) -> response.FirstResponder:
+def _create_responder(agent: Agent, instance: Instance) -> response.FirstResponder:
     report = partial(agent.findings.replace, "first response")
-    responder = response.FirstResponder(agent, instance, lambda: agent.observation, agent.build_report, report)
-    backups.is_paused = warmer.is_paused = responder.pauses_background_work
-    return responder
+    return response.FirstResponder(agent, instance, lambda: agent.observation, agent.build_report, report)
 
 
 def _create_check_scheduler(agent: Agent, responder: response.FirstResponder) -> checks.CheckScheduler:
@@ -275,11 +296,7 @@ def _create_slot_service(
     client = HttpPeerClient(agent.settings.timeouts, token, tls=agent.settings.tls)
     report = partial(agent.findings.replace, "logical slots")
     restart = partial(configuration.restarts.request, "standby")
-    service = cdc.SlotService(agent, instance, client, lambda: agent.observation, report, restart)
-    agent.control.list_slots_not_ready = service.list_not_ready
-    agent.control.list_logical_slots = service.list_names
-    agent.set_slot_counter(service.count_ready)
-    return service
+    return cdc.SlotService(agent, instance, client, lambda: agent.observation, report, restart)
 
 
 def _create_trial_service(
@@ -303,19 +320,17 @@ def _create_subscription_service(agent: Agent, server: Server) -> SubscriptionSe
 
 
 def _create_game_day_service(agent: Agent, server: Server) -> GameDayService:
-    service = GameDayService(
+    return GameDayService(
         agent,
         partial(agent.control.switchover, None),
         server.crashes.inject_crash,
         server.durability.list_unlogged_tables,
         lambda: agent.control.cluster_state,
     )
-    agent.control.start_game_day = service.handle_request
-    return service
 
 
 def _create_node_dependencies(
-    settings: NodeSettings, dcs: Dcs, token: Tokens, server: Server, collector: CaptureCollector
+    settings: NodeSettings, dcs: Dcs, token: Tokens, server: Server, collector: CaptureCollector, features: FeatureHooks
 ) -> AgentDependencies:
     instance = server.instance
     peer_client = HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls)
@@ -330,6 +345,7 @@ def _create_node_dependencies(
         event_log=EventLog(dcs, settings.node.name, settings.timeouts),
         id_generator=IdGenerator(),
         create_capture_hooks=lambda agent: CaptureManager(agent, collector),
+        features=features,
         access_control=server,
         region_client=peer_client.fetch_region,
     )
@@ -413,7 +429,7 @@ def _follow_topology(settings: NodeSettings | WitnessSettings, voter: Agent | Wi
     return lambda: voter.control.build_topology(configured)
 
 
-def _create_server(settings: NodeSettings) -> tuple[Server, str]:
+def _create_server(settings: NodeSettings, seed: Seed) -> tuple[Server, str]:
     """Create the state directory, and return the node's server with its PostgreSQL version."""
     try:
         settings.node.state_dir.mkdir(parents=True, exist_ok=True)
@@ -429,7 +445,7 @@ def _create_server(settings: NodeSettings) -> tuple[Server, str]:
     installation = find_installation(postgres.bin_dir, state_dir / "postgresql", postgres.os_user, major)
     encryptor = Encryptor(settings.capture.recipients) if settings.capture.recipients else None
     before_rewind = partial(lost.report_lost_transactions, encryptor=encryptor)
-    server = Server(postgres, name, installation, settings.timeouts, state_dir, before_rewind)
+    server = Server(postgres, name, installation, settings.timeouts, state_dir, before_rewind, seed=seed)
     server.instance.layout.repair_modes()  # a rewind can precede the first start
     revoke_group_access(state_dir, server.instance.user)
     return server, ".".join(map(str, installation.version))

@@ -9,6 +9,7 @@ import structlog
 
 from holdfast.agent.coordinator import Coordinator
 from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.feature_hooks import NO_FEATURES
 from holdfast.agent.fencing.command import FencingCommand
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.observation_builder import Observer, PollResult, find_leader_or_candidate
@@ -66,7 +67,15 @@ class Witness:
         )
         self._health_recorder = HealthStatusRecorder(event_log)
         self.control = ClusterControl(
-            self, dcs, self._dcs_cache, keys, event_log, timeouts, lambda: self._last_observation
+            self,
+            dcs,
+            self._dcs_cache,
+            keys,
+            event_log,
+            timeouts,
+            lambda: self._last_observation,
+            self.build_report,
+            NO_FEATURES,
         )
         self.findings = HealthFindings(event_log, lambda: self.control.epoch)
         self._last_observation: Observation | None = None

@@ -76,6 +76,8 @@ class BackupService:
         recorder: ConfigurationRecorder,
         runner: JobRunner,
         report_findings: Callable[[list[Finding]], None],
+        is_paused: Callable[[], bool],
+        reserved_bytes: dict[int, int],
     ) -> None:
         self._agent = agent
         self._instance = instance
@@ -94,9 +96,9 @@ class BackupService:
         self._epoch = self._epoch_seen_ms = 0
         self._wake = asyncio.Event()
         self._has_cleaned_up = asyncio.Event()
-        self.is_paused: Callable[[], bool] = lambda: False
+        self._is_paused = is_paused
         """True while the node has no resources for a scheduled test restore. Backups continue."""
-        self.reserved_bytes: dict[int, int] = {}
+        self._reserved_bytes = reserved_bytes
         """The space that running test restores may take, by repository. The services of a node share it."""
         self._scheduled_test_id = ""
         for kind, function, access in (
@@ -140,7 +142,7 @@ class BackupService:
 
     async def _evaluate(self) -> None:
         agent = self._agent
-        if self.is_paused():
+        if self._is_paused():
             self._runner.cancel(self._scheduled_test_id, "the node is short of resources: see `holdfast check now`")
         is_primary = agent.serves_writes()
         if not is_primary:
@@ -158,7 +160,7 @@ class BackupService:
         if is_primary:
             self._report_findings(list(rules.list_findings(self._build_view(), is_scheduled=self._settings.scheduled)))
         kind = rules.find_due_job(self._build_view()) if self._settings.scheduled else None
-        if kind is not None and not (kind is JobKind.VERIFICATION and self.is_paused()):
+        if kind is not None and not (kind is JobKind.VERIFICATION and self._is_paused()):
             job = await self._runner.start(kind.qualify(self._number), {"is_scheduled": True})
             if job.kind == JobKind.VERIFICATION.qualify(self._number) and job.parameters == {"is_scheduled": True}:
                 self._scheduled_test_id = job.id
@@ -407,16 +409,16 @@ class BackupService:
                 f"not enough space for a test restore in {directory} on {self._instance.node}: {needed_bytes:,} bytes "
                 f"needed, {free_bytes:,} free. Set postgres.salvage_dir to a larger volume, or use another --node"
             )
-        if free_bytes < needed_bytes + sum(self.reserved_bytes.values()):
+        if free_bytes < needed_bytes + sum(self._reserved_bytes.values()):
             raise HostEnvironmentError(
                 f"not enough space in {directory} on {self._instance.node} to test both repositories at once. "
                 "Wait for the other test restore, or use another --node"
             )
-        self.reserved_bytes[self._number] = backup.size_bytes + backup.size_bytes // 10
+        self._reserved_bytes[self._number] = backup.size_bytes + backup.size_bytes // 10
         try:
             yield
         finally:
-            del self.reserved_bytes[self._number]
+            del self._reserved_bytes[self._number]
 
     async def _expire(self, request: BackupRequest, progress: JobProgress) -> ExpiryPlan:
         listing = await self.read_listing()

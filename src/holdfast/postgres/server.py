@@ -69,6 +69,8 @@ class Server:
         timeouts: Timeouts,
         state_dir: Path,
         before_rewind: rejoin.BeforeRewind | None = None,
+        *,
+        seed: rejoin.Seed | None,
     ) -> None:
         """Raise ConfigurationError for invalid settings, and HostEnvironmentError if no OS user can run the server."""
         self.instance = Instance(settings, node, installation, timeouts, state_dir)
@@ -76,7 +78,7 @@ class Server:
         self._cpu_wait = CpuWaitMeter(self.instance.list_responding_pids)
         self._writes = activity_stats.WriteCounter()
         self._before_rewind = before_rewind
-        self.seed: rejoin.Seed | None = None
+        self._seed = seed
         self.crashes = CrashMonitor(self.instance)
         self.commit_waits = CommitWaitMonitor(self.instance)
         self.durability = DurabilityCheck(self.instance, self.commit_waits)
@@ -489,7 +491,7 @@ class Server:
         or ConfigurationError (the directory belongs to another cluster).
         """
         try:
-            await rejoin.clone(self.instance, source, member, progress, self.seed)
+            await rejoin.clone(self.instance, source, member, progress, self._seed)
         finally:
             await self.instance.inspect_data_dir()
 

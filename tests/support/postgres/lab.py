@@ -80,6 +80,7 @@ class Lab:
             timeouts or Timeouts(),
             self.root / node / "state",
             report_lost_transactions,
+            seed=None,
         )
         self.servers.append(server)
         return server

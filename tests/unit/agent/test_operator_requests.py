@@ -12,6 +12,7 @@ import pytest
 
 from holdfast.agent.action_executor import ActionExecutor
 from holdfast.agent.dcs_cache import DcsCache
+from holdfast.agent.feature_hooks import NO_FEATURES, FeatureHooks
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.membership import delete_node_records
 from holdfast.agent.operator_requests import ClusterControl, ControlledServer
@@ -35,12 +36,16 @@ def dcs() -> MemoryDcs:
     return MemoryDcs("main", MemoryBackend())
 
 
-def stale_control(dcs: MemoryDcs, name: str, o: Observation | None = None) -> ClusterControl:
+def stale_control(
+    dcs: MemoryDcs, name: str, o: Observation | None = None, features: FeatureHooks = NO_FEATURES
+) -> ClusterControl:
     """Return the control of an agent whose cache has the cluster state but receives no later updates."""
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(make_state(), 1)
     event_log = EventLog(dcs, name, TIMEOUTS)
-    return ClusterControl(cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: o)
+    return ClusterControl(
+        cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: o, Mock(), features
+    )
 
 
 async def stored(dcs: MemoryDcs) -> Policy:
@@ -142,12 +147,14 @@ async def test_primary_reports_a_synchronous_standby_in_its_own_zone(dcs: Memory
 async def test_switchover_needs_each_loss_to_be_accepted(
     dcs: MemoryDcs, force: bool, lose_slots: bool, hint: str
 ) -> None:
-    local = stale_control(dcs, "n1", leading())
-    paired = stale_control(dcs, "n1", leader())
-    for control in (local, paired):
-        control.list_slots_not_ready = AsyncMock(return_value=["feed is not ready"])
-        control.list_logical_slots = AsyncMock(return_value=["feed"])
-        control.list_unlogged_tables = AsyncMock(return_value=["cache"])
+    features = replace(
+        NO_FEATURES,
+        list_slots_not_ready=AsyncMock(return_value=["feed is not ready"]),
+        list_logical_slots=AsyncMock(return_value=["feed"]),
+        list_unlogged_tables=AsyncMock(return_value=["cache"]),
+    )
+    local = stale_control(dcs, "n1", leading(), features)
+    paired = stale_control(dcs, "n1", leader(), features)
     body = {"operation": "switchover", "dry_run": True, "force": force, "lose_slots": lose_slots}
     results = [
         await paired.change_region(body),
@@ -165,8 +172,10 @@ async def test_slot_created_during_the_checkpoint_prevents_the_switchover(dcs: M
     server = AsyncMock(checkpoint=AsyncMock(side_effect=lambda: problems.append("feed is not ready")))
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(make_state(), 1)
-    control = ClusterControl(server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading)
-    control.list_slots_not_ready = AsyncMock(return_value=problems)
+    features = replace(NO_FEATURES, list_slots_not_ready=AsyncMock(return_value=problems))
+    control = ClusterControl(
+        server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, Mock(), features
+    )
     started, message = await control.switchover(None)
     assert not started
     assert "--lose-slots" in message
@@ -185,8 +194,10 @@ async def test_unlogged_table_created_during_the_checkpoint_needs_force(
     assert revision is not None
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(o.cluster_state, revision)
-    control = ClusterControl(server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, lambda: o)
-    control.list_unlogged_tables = AsyncMock(return_value=tables)
+    features = replace(NO_FEATURES, list_unlogged_tables=AsyncMock(return_value=tables))
+    control = ClusterControl(
+        server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, lambda: o, Mock(), features
+    )
     if is_paired:
         started, message = await control.change_region({"operation": "switchover", "force": force})
     else:
@@ -201,8 +212,10 @@ async def start_switchover(dcs: MemoryDcs, *, force: bool, lose_slots: bool) -> 
     assert revision is not None
     cache = DcsCache(dcs, KEYS, lambda: None)
     cache.update_cluster_state(make_state(), revision)
-    control = ClusterControl(AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading)
-    control.list_logical_slots = AsyncMock(return_value=["ready"])
+    features = replace(NO_FEATURES, list_logical_slots=AsyncMock(return_value=["ready"]))
+    control = ClusterControl(
+        AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, Mock(), features
+    )
     assert (await control.switchover("n2", force=force, lose_slots=lose_slots))[0]
     return control
 
@@ -212,7 +225,7 @@ async def decide_after_shutdown(control: ClusterControl) -> tuple[a.Action, ...]
     o = stopped(FINAL, control.cluster_state, remote=None, peers={"n2": peer(N2, position=FINAL)})
     executor = ActionExecutor(*(Mock() for _ in inspect.signature(ActionExecutor).parameters))
     executor._server = AsyncMock()
-    executor.find_demotion_blocker = control.find_demotion_blocker
+    executor._find_demotion_blocker = control.find_demotion_blocker
     await executor._inspect_stopped_server("switchover.stop", o)
     return decide(replace(o, may_demote=executor._observer.may_demote)).actions
 
@@ -234,7 +247,8 @@ async def test_loss_that_arises_during_the_drain_aborts_the_switchover_unless_ac
     dcs: MemoryDcs, slots: object, files: object, force: bool, lose_slots: bool, is_aborted: bool
 ) -> None:
     control = await start_switchover(dcs, force=force, lose_slots=lose_slots)
-    control.list_logical_slots = AsyncMock(side_effect=slots)
-    control.list_unlogged_files = AsyncMock(side_effect=files)
+    control._features = replace(
+        NO_FEATURES, list_logical_slots=AsyncMock(side_effect=slots), list_unlogged_files=AsyncMock(side_effect=files)
+    )
     expected = a.StartPostgres(standby=False) if is_aborted else a.OpenSwitchoverEpoch(N2)
     assert await decide_after_shutdown(control) == (expected,)

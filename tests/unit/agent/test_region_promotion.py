@@ -30,7 +30,7 @@ def create_control(observations: list[Observation], *checks: ArchiveFallbackRepo
     control = stale_control(MemoryDcs("main"), "n1")
     control._last_observation = Mock(side_effect=observations)
     reports = [report(N1, streaming=False, goal_state="relay", archive_fallback=check) for check in checks]
-    control.build_report = Mock(side_effect=reports)
+    control._build_report = Mock(side_effect=reports)
     return control
 
 

@@ -45,7 +45,7 @@ class Primary:
         type(agent).policy = PropertyMock(side_effect=lambda: self.cache.policy)
         archiver = Mock(number=1, get_repository=AsyncMock(return_value=self.repository))
         self.recorder = run._create_recorder(agent, Mock(), archiver)
-        self.service = BackupService(agent, Mock(), archiver, self.recorder, Mock(), Mock())
+        self.service = BackupService(agent, Mock(), archiver, self.recorder, Mock(), Mock(), lambda: False, {})
 
     async def resync(self) -> tuple[DcsEntry, ...]:
         entries = (await self.dcs.list(KEYS.prefix)).entries

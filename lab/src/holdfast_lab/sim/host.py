@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from holdfast.agent.dependencies import AgentDependencies
+from holdfast.agent.feature_hooks import NO_FEATURES
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.persistent_state import PersistentState, PersistentStateStore
 from holdfast.agent.region import RegionClient
@@ -101,6 +102,7 @@ class SimulatedHost(SimulatedMachine):
             event_log=TraceEventLog(self, dcs, timeouts),
             id_generator=self._factory.create_id_generator(env, self.name),
             create_capture_hooks=lambda agent: CaptureManager(agent, SimulatedCollector()),
+            features=NO_FEATURES,
             region_client=self.region_client,
         )
         self.agent = agent = Agent(self.settings, dependencies, bootstrap=bootstrap)

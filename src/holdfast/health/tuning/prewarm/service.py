@@ -46,7 +46,14 @@ class HotBlockClient(Protocol):
 class PrewarmService:
     """Prewarming loop, active while the policy sets a rate. ``hot_blocks`` is the list served to standbys."""
 
-    def __init__(self, agent: AgentContext, instance: Instance, client: HotBlockClient) -> None:
+    def __init__(
+        self,
+        agent: AgentContext,
+        instance: Instance,
+        client: HotBlockClient,
+        is_paused: Callable[[], bool],
+        find_remote_primary: Callable[[], NodeRecord | None],
+    ) -> None:
         self._agent = agent
         self._timeouts = agent.settings.timeouts
         self._caches = BufferCache(instance)
@@ -55,8 +62,8 @@ class PrewarmService:
         self._leader_epoch = 0
         self._reported_reasons: set[str] = set()
         """Missing-extension messages already recorded in the event log."""
-        self.is_paused: Callable[[], bool] = lambda: False
-        self.find_remote_primary: Callable[[], NodeRecord | None] = lambda: None
+        self._is_paused = is_paused
+        self._find_remote_primary = find_remote_primary
         self.hot_blocks = ""
         self.report: CacheReport | None = None
 
@@ -74,7 +81,7 @@ class PrewarmService:
                     self._reported_reasons.clear()
                     continue
                 try:
-                    if not self.is_paused():
+                    if not self._is_paused():
                         await self._run_iteration()
                 except ExtensionMissingError as missing:
                     self._publish_report(CacheReport(), [missing])
@@ -97,7 +104,7 @@ class PrewarmService:
                 self.hot_blocks = await self._caches.list_hot_blocks(1024 * self._agent.policy.prewarm_max_list_kib)
                 self._publish_report(CacheReport(), [])
         elif self._is_promotable_standby() and self._is_refresh_due():
-            record = self._agent.find_leader_record() or self.find_remote_primary()
+            record = self._agent.find_leader_record() or self._find_remote_primary()
             if record is not None and (hot_blocks := await self._client.fetch_hot_blocks(record.api_url)):
                 self.hot_blocks = hot_blocks
                 await self._load_missing_blocks(self._is_promotable_standby, self._timeouts.prewarm_interval_ms)
@@ -144,7 +151,7 @@ class PrewarmService:
         for batch in uncached.batches:
             rate = self._rate_mib_per_s()
             started_ms = monotonic_ms()
-            if not rate or self.is_paused() or not should_continue() or started_ms >= end_ms:
+            if not rate or self._is_paused() or not should_continue() or started_ms >= end_ms:
                 break
             if batch.database in missing_extensions:
                 continue
