@@ -35,6 +35,7 @@ from rich.table import Table
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.proxy_status import CommitTrackingStatus
 from holdfast_lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.startup import temporary_cluster
@@ -56,9 +57,8 @@ SETTLE_S = 0.1
 HEALTHY_TIMEOUT_S = 300.0
 
 
-async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
-    results: dict[str, Any] = (await read_proxy_status(cluster))["commit_tracking"]
-    return results
+async def read_tracking_status(cluster: LocalCluster) -> CommitTrackingStatus:
+    return (await read_proxy_status(cluster))["commit_tracking"]
 
 
 async def set_commit_tracking(cluster: LocalCluster, on: bool) -> None:

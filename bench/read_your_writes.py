@@ -99,7 +99,7 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace, console: C
     dsns = (cluster.write_dsn,)
     plain = ReadYourWritesChecker(dsns, schema="plain", limit=options.pairs // 10, read_dsn=cluster.read_dsn, **shared)
     routed = ReadYourWritesChecker(dsns, schema="routed", limit=options.pairs, **shared)
-    results = {"read_only_port": await run_pairs(plain, standbys, console)}
+    results: dict[str, Any] = {"read_only_port": await run_pairs(plain, standbys, console)}
     results["routed"] = await run_pairs(routed, standbys, console)
     results["proxy"] = (await read_proxy_status(cluster))["reads"]
     return results

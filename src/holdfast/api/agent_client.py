@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from pydantic import TypeAdapter
 
@@ -35,6 +35,7 @@ from holdfast.core.model.event import Event
 from holdfast.core.model.lost_transactions import LostTransactionReport, parse_reports
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.outcome import OutcomeResult
+from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.progress import WaitCondition, timeout_unless
@@ -145,10 +146,11 @@ class AgentClient:
     async def fetch_config_status(self) -> NodeConfigStatus:
         return await self._get("/config", NodeConfigStatus.from_json, Timeouts.config_check_timeout_ms // 3)
 
-    async def fetch_proxy_status(self, tls_name: str | None = None) -> dict[str, Any]:
+    async def fetch_proxy_status(self, tls_name: str | None = None) -> ProxyStatus:
         """Return the status of the proxy that ``url`` names instead of an agent, verified as ``tls_name`` if given."""
         parse = TypeAdapter(dict[str, Any]).validate_json
-        return await self._get("/status", parse, PROXY_STATUS_TIMEOUT_MS, server_hostname=tls_name)
+        document = await self._get("/status", parse, PROXY_STATUS_TIMEOUT_MS, server_hostname=tls_name)
+        return cast(ProxyStatus, document)
 
     async def download(self, path: str, name: str) -> AsyncIterator[bytes]:
         """Yield the contents of the file ``name``.

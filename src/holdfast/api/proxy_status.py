@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 from dataclasses import dataclass
-from typing import Any
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.system.security.tls import get_proxy_api_name
 
@@ -19,7 +19,7 @@ class ProxyResponse:
     """A proxy's ``/status`` document, or None with the ``problem``, which completes a sentence about the proxy."""
 
     proxy: ProxyRecord
-    status: dict[str, Any] | None = None
+    status: ProxyStatus | None = None
     problem: str = ""
     was_queried: bool = True
     """False if the proxy's settings put its API out of this host's reach, or if it serves another cluster."""
@@ -34,7 +34,7 @@ async def query_proxies(cluster: ClusterClient) -> list[ProxyResponse]:
     return [response for response in responses if response.was_queried or response.proxy.home_cluster is None]
 
 
-async def read_proxy_status(cluster: ClusterClient) -> dict[str, Any]:
+async def read_proxy_status(cluster: ClusterClient) -> ProxyStatus:
     """Return the status of the first proxy, for drills and benchmarks. Raises `HoldfastError`."""
     response = await query_proxy(cluster, cluster.topology.proxies[0])
     if response.status is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import click
 
@@ -12,6 +11,7 @@ from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option, print_json
 from holdfast.cli.policy import submit_request
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.proxy_status import AdmissionStatus
 
 
 @click.group()
@@ -83,7 +83,7 @@ def end(as_json: bool) -> None:
     submit_request("/ramp", {"action": "end"}, as_json)
 
 
-def _format_port(port: str, state: dict[str, Any]) -> Iterator[str]:
+def _format_port(port: str, state: AdmissionStatus) -> Iterator[str]:
     limit = "no limit" if state["limit"] is None else f"limit {state['limit']}"
     yield f"{port}: {limit}; {state['in_flight']} in flight, {state['waiting']} waiting; baseline {state['baseline']}"
     ramp_state = state["ramp"]

@@ -22,6 +22,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_move import ClusterMove, MoveReport
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
+from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.topology import format_process_name
 from holdfast.core.pgwire import messages as m
 from holdfast.dcs.etcd import EtcdDcs
@@ -303,7 +304,7 @@ class ClusterMover:
     def is_serving(self) -> bool:
         return self.active.is_serving()
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> ProxyStatus:
         return self.active.status()
 
     def metrics(self) -> bytes:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 import structlog
 from pydantic import JsonValue
@@ -31,6 +31,7 @@ from holdfast.core.model.findings import Finding
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
+from holdfast.core.model.proxy_status import HistogramStatus, LatencyStatus, ProxyStatus
 from holdfast.core.model.ramp import RampAction, RampRequest
 from holdfast.core.model.traffic_series import TrafficSeries
 from holdfast.core.pgwire import messages as m
@@ -792,16 +793,19 @@ class Proxy:
         """Return whether writes can be served."""
         return self.endpoints[EndpointKind.WRITE].has_target()
 
-    def latency_status(self) -> dict[str, Any]:
+    def latency_status(self) -> LatencyStatus:
         """Return the histograms of each port, for the traffic classes of the policy and any former ones."""
         classes = self.routing.policy.get_traffic_classes()
         ports = {
-            kind.value: {name: endpoint.latency[name].status() for name in sorted({*classes, *endpoint.latency})}
+            kind.value: {
+                name: cast(HistogramStatus, endpoint.latency[name].status())
+                for name in sorted({*classes, *endpoint.latency})
+            }
             for kind, endpoint in self.endpoints.items()
         }
         return {"bounds_s": list(LATENCY_BOUNDS_S), "ports": ports}
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> ProxyStatus:
         """Return the document that ``/status`` serves."""
         cluster_state = self.routing.cluster_state
         primary = self.routing.get_primary()

@@ -15,6 +15,7 @@ from holdfast.api.monitoring.tls_metrics import TLS_METRICS
 from holdfast.api.openapi import Operation, add_openapi_page
 from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import TlsSettings
+from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.system.http_server import HttpRoute, HttpServer, cache_under_load, report_liveness
 from holdfast.system.security.tls import read_expiry
 
@@ -38,12 +39,12 @@ class ProxyStatusSource(Protocol):
 
     def is_serving(self) -> bool: ...
 
-    def status(self) -> dict[str, object]: ...
+    def status(self) -> ProxyStatus: ...
 
     def metrics(self) -> bytes: ...
 
 
-def render_proxy_metrics(status: dict[str, object], policy: Policy, tls: TlsSettings | None) -> bytes:
+def render_proxy_metrics(status: ProxyStatus, policy: Policy, tls: TlsSettings | None) -> bytes:
     metrics = render_metrics(PROXY_METRICS, status) + render_metrics(POLICY_METRICS, policy)
     return metrics + render_metrics(TLS_METRICS, read_expiry(tls))
 

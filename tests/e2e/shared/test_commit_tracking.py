@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from holdfast.api.proxy_status import read_proxy_status
 from holdfast.api.requests import send_request
 from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.proxy_status import CommitTrackingStatus
 from holdfast_lab.drill.checks.commit_outcomes import CommitOutcomeChecker, ReportedOutcome
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import current_leader, read_cluster_state, wait_until_healthy
@@ -25,9 +25,8 @@ MIN_CRASHES = 2
 MAX_CRASHES = 8
 
 
-async def read_tracking_status(cluster: LocalCluster) -> dict[str, Any]:
-    status: dict[str, Any] = (await read_proxy_status(cluster))["commit_tracking"]
-    return status
+async def read_tracking_status(cluster: LocalCluster) -> CommitTrackingStatus:
+    return (await read_proxy_status(cluster))["commit_tracking"]
 
 
 async def test_reported_commit_outcomes_match_rows_after_crashes(policy_cluster: LocalCluster) -> None:

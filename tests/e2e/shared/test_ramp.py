@@ -29,7 +29,7 @@ async def wait_for_admission(cluster: LocalCluster, wanted: Callable[[dict[str, 
     """Wait until the admission status of the read-write port satisfies ``wanted``, and return it."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:
-            now: dict[str, Any] = (await read_proxy_status(cluster))["admission"]["write"]
+            now: dict[str, Any] = dict((await read_proxy_status(cluster))["admission"]["write"])
             if wanted(now):
                 return now
             await asyncio.sleep(0.05)

@@ -38,7 +38,9 @@ async def test_each_failure_is_counted_once_without_values(
         with pytest.raises(psycopg.OperationalError):
             await cluster.connect(read=False, **login)
     status = proxy.errors.status()
-    assert {(e["database"], e["sqlstate"], e["recent"], e["example"].split(" (")[0]) for e in status["errors"]} == {
+    assert {
+        (e["database"], e["sqlstate"], e["recent"], str(e["example"]).split(" (")[0]) for e in status["errors"]
+    } == {
         ("app", "22012", 3, f"user app, query {fingerprint(b'select 1 / $1').id}"),
         ("app", "42601", 1, "user app"),
         ("app", "22P02", 1, f"user app, query {fingerprint(b'select 1::int').id}"),

@@ -10,6 +10,7 @@ import pytest
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.monitoring.proxy_metrics import NAMED_SERIES_MAX, PROXY_METRICS
 from holdfast.core.model.client_errors import OTHER
+from holdfast.core.model.proxy_status import PoolStatus
 from holdfast.core.model.ramp import RampAction
 from tests.integration.proxy.test_admission import admission, set_policy
 from tests.support.metrics import parsed, scrape
@@ -73,7 +74,18 @@ async def test_nonexistent_database_creates_no_label(cluster: Cluster, shared_pr
 async def test_database_and_pool_labels_are_bounded(cluster: Cluster) -> None:
     status = (await cluster.start()).status()
     names = [f"tenant{number}" for number in range(NAMED_SERIES_MAX + 7)]
-    pool = {"user": "app", "class": "normal", "size": 1, "open": 0, "idle": 0, "waiting": 0, "nearly_full": 0}
+    pool: PoolStatus = {
+        "user": "app",
+        "database": "",
+        "class": "normal",
+        "size": 1,
+        "open": 0,
+        "idle": 0,
+        "waiting": 0,
+        "capped_by_server": False,
+        "use_percent": 0,
+        "nearly_full": False,
+    }
     status["databases"] = {name: {"transactions": 1, "transaction_ms": 0, "wait_ms": 0} for name in names}
     status["pools"] = {"write": [{**pool, "database": name} for name in names]}
     now = parsed(render_metrics(PROXY_METRICS, status).decode())

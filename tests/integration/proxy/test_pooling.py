@@ -14,6 +14,7 @@ from pydantic import ValidationError
 
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import NodeState
+from holdfast.core.model.proxy_status import PoolStatus
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from tests.support.proxy.cluster import KEYS, Cluster, Pair, fetch, until
 from tests.support.proxy.fixtures import ServerMaker, with_oldest_and_newest
@@ -49,7 +50,7 @@ class Pooled:
         assert self.cluster.proxy is not None
         return self.cluster.proxy.endpoints[EndpointKind.WRITE]
 
-    def pools(self) -> list[dict[str, Any]]:
+    def pools(self) -> list[PoolStatus]:
         return self._endpoint.pools.status()
 
     def held(self) -> int:

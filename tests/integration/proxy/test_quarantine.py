@@ -18,6 +18,7 @@ import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.crash import BackendEvidence, CrashReport
+from holdfast.core.model.proxy_status import QuarantineStatus
 from holdfast.core.model.quarantine import QuarantineDecision, QuarantinedQuery, QuarantineState
 from holdfast.core.pgwire import messages as m
 from holdfast.core.quarantine_rules import apply_operator_decision
@@ -46,7 +47,7 @@ def quarantine(cluster: Cluster) -> Quarantine:
     return cluster.proxy.quarantine
 
 
-def entries(cluster: Cluster) -> dict[str, dict[str, Any]]:
+def entries(cluster: Cluster) -> dict[str, QuarantineStatus]:
     return {entry["id"]: entry for entry in quarantine(cluster).status()}
 
 

@@ -7,7 +7,7 @@ import math
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 import psycopg
 import pytest
@@ -76,7 +76,7 @@ class Overload:
         await self.start(SLOW.format("three"), *preamble)
         await self.wait_until_blocked(3)
 
-    def count(self, key: str) -> int:
+    def count(self, key: Literal["running", "waiting", "limit"]) -> float:
         return sum(limit[key] for limit in self.throttle.status()["limits"])
 
     async def wait_until_queued(self, count: int) -> None:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from ipaddress import IPv4Address
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import psutil
 import psycopg
@@ -22,6 +22,7 @@ from holdfast.api.cluster_move import find_unready_proxies, list_own_proxies
 from holdfast.api.procedure.hold import HoldError, hold_clients
 from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.core.model.cluster_move import ClusterMove
+from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.deploy.vip.network import is_listening
@@ -96,7 +97,7 @@ async def test_killed_worker_loses_only_its_clients_and_its_replacement_has_its_
     await service.console("resume template1")  # an error unless every worker has paused it
     status = await service.status()
     assert [worker["restarts"] for worker in status["workers"]] == [1, 1]
-    assert not describe_restrictions(status)
+    assert not describe_restrictions(cast(ProxyStatus, status))
 
     workers = psutil.Process(service.process.pid).children()
     assert is_listening(IPv4Address("127.0.0.1"), service.cluster.write_port)

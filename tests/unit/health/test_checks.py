@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli import main
-from holdfast.cluster.ops.proxy_warnings import describe_restrictions
+from holdfast.cluster.ops.proxy_warnings import parse_findings
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.core.model.json_record import get_adapter
 from holdfast.health.checks import service
@@ -39,8 +39,8 @@ def test_causes_precede_symptoms_and_advice() -> None:
 def test_findings_of_other_versions_are_read() -> None:
     sent = {"code": "unheard_of", "severity": "alarm", "message": "m", "detail": "", "hint": "", "added": 1}
     assert get_adapter(Finding).validate_python(sent).to_dict()["hint"]
-    status: Any = {"breakers": [], "quarantine": [], "reads": {"standbys": []}, "admission": {}, "pools": {}}
-    (finding,) = describe_restrictions(status | {"findings": [LOCK.to_dict()]})
+    status: Any = {"findings": [LOCK.to_dict() | {"added": 1}]}
+    (finding,) = parse_findings(status)
     assert finding.code == LOCK.code
 
 

@@ -15,6 +15,10 @@ async def test_new_ramp_does_not_show_the_load_of_the_former_primary() -> None:
     admission.on_primary_serving(2)
     load = ServerLoad(sync_wait_ms=3, io_wait_percent=4, cache_miss_percent=5)
     admission.update_server_load(load, 2)
-    assert admission.status()["ramp"]["server"] == asdict(load)
+    ramp = admission.status()["ramp"]
+    assert ramp is not None
+    assert ramp["server"] == asdict(load)
     admission.on_primary_serving(3)
-    assert admission.status()["ramp"]["server"] == asdict(UNKNOWN_LOAD)
+    ramp = admission.status()["ramp"]
+    assert ramp is not None
+    assert ramp["server"] == asdict(UNKNOWN_LOAD)

@@ -23,6 +23,7 @@ from holdfast.core.config.policy import MAX_OBJECTIVE_WINDOW_DAYS, Policy
 from holdfast.core.config.timeouts import BUDGET_IDLE_SAVE_INTERVAL_S, BUDGET_SAVE_INTERVAL_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
+from holdfast.core.model.proxy_status import BudgetStatus
 from holdfast.dcs.interface import Dcs
 
 log = structlog.get_logger(__name__)
@@ -54,7 +55,7 @@ class BudgetLedger:
     def _now_ms(self) -> int:
         return round(self._dcs.clock.wall_ms)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> BudgetStatus:
         """Return the totals since the process started, and the records of which the DCS lacks the latest state."""
         self._count()
         records = [asdict(record) for record in self._records]

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final
 
 from holdfast.api.monitoring.exposition import Metric, Samples, ms_to_seconds
 from holdfast.core.model.client_errors import OTHER
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
+from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.quarantine import QuarantineState
 
-ProxyStatus = Mapping[str, Any]
 ValueGetter = str | Callable[[Any], Any]
 """Key in a part of the status, or a function that computes a value from that part."""
 
@@ -84,7 +84,9 @@ def _sample_quarantine(status: ProxyStatus) -> Samples:
 def _sample_primary_reads(status: ProxyStatus) -> Samples:
     reads = status["reads"]
     return [
-        *((reason, reads[f"on_primary_{reason}"]) for reason in ("not_replayed", "no_standby", "busy")),
+        ("not_replayed", reads["on_primary_not_replayed"]),
+        ("no_standby", reads["on_primary_no_standby"]),
+        ("busy", reads["on_primary_busy"]),
         ("retried", reads["retried_on_primary"]),
     ]
 

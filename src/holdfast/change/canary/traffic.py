@@ -35,7 +35,7 @@ class ReadTraffic:
         previous = self._counts
         self._counts = {}
         for response in await query_proxies(self._cluster):
-            report = (response.status or {}).get("canary")
+            report = None if response.status is None else response.status["canary"]
             if report is None or report["canary_id"] != self._route.canary_id:
                 continue
             counts = self._counts[report["series"]] = Counter({(f, c, b): n for f, c, b, n in report["counts"]})

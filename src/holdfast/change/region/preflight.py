@@ -48,9 +48,11 @@ async def find_refusals(home: ClusterClient, state: ClusterState, standby: Clust
     reports = await home.fetch_required_reports(*(name for name in state.voters if name in home.topology.addresses))
     versions = {name: report.version for name, report in reports.items() if report is not None}
     for response in await query_proxies(home):
-        if version := (response.status or {}).get("version"):
+        if response.status is None:
+            continue
+        if version := response.status.get("version"):
             versions[f"proxy {response.proxy.name}"] = version
-        for finding in parse_findings(response.status or {}):
+        for finding in parse_findings(response.status):
             if "proxy.agent_token_file" in str(finding):  # the proxy needs it to read the quorum LSN
                 yield f"proxy {response.proxy.name} cannot relay replication: {finding}"
     if len(set(versions.values())) > 1:  # a version without regions could no longer read the cluster state

@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any
 
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import pluralize
 from holdfast.core.model.json_record import get_adapter
+from holdfast.core.model.proxy_status import (
+    AdmissionStatus,
+    BreakerStatus,
+    PoolStatus,
+    ProxyStatus,
+    QuarantineStatus,
+    StandbyReadStatus,
+    ThrottlingStatus,
+)
 from holdfast.core.model.server_activity import WINDOW_SAMPLES, ThrottleRule
 
 _THROTTLE_REASONS: Mapping[str, str] = {
@@ -18,16 +26,14 @@ _THROTTLE_REASONS: Mapping[str, str] = {
 }
 
 
-def describe_restrictions(
-    proxy_status: Mapping[str, Any], texts: Mapping[str, str] | None = None
-) -> tuple[Finding, ...]:
+def describe_restrictions(proxy_status: ProxyStatus, texts: Mapping[str, str] | None = None) -> tuple[Finding, ...]:
     """Describe the restrictions in a proxy's ``/status``. ``texts`` has the throttled queries by fingerprint."""
     return (
         *parse_findings(proxy_status),
-        *_describe_logins(proxy_status.get("login_storm_waiters", 0)),
+        *_describe_logins(proxy_status["login_storm_waiters"]),
         *_describe_breakers(proxy_status["breakers"]),
         *_describe_quarantine(proxy_status["quarantine"]),
-        *_describe_throttling(proxy_status.get("throttling", {}), texts or {}),
+        *_describe_throttling(proxy_status["throttling"], texts or {}),
         *_describe_lagging_standbys(proxy_status["reads"]["standbys"]),
         *(text for port, state in proxy_status["admission"].items() for text in _describe_admission(port, state)),
         *(
@@ -39,9 +45,9 @@ def describe_restrictions(
     )
 
 
-def parse_findings(proxy_status: Mapping[str, Any]) -> list[Finding]:
+def parse_findings(proxy_status: ProxyStatus) -> list[Finding]:
     """Return the findings that a proxy reports about itself."""
-    return [_parse_finding(value) for value in proxy_status.get("findings", ())]
+    return [_parse_finding(value) for value in proxy_status["findings"]]
 
 
 def _parse_finding(value: object) -> Finding:
@@ -57,7 +63,7 @@ def _describe_logins(waiters: int) -> Iterator[Finding]:
         yield Finding("login_storm", Severity.WARNING, message, hint=hint, action="the proxy paces logins")
 
 
-def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[Finding]:
+def _describe_breakers(breakers: list[BreakerStatus]) -> Iterator[Finding]:
     for b in breakers:
         if b["since_ms"] is not None:
             since = f"circuit breaker for {b['node']} open for {b['since_ms'] / 1000:.1f} s"
@@ -67,7 +73,7 @@ def _describe_breakers(breakers: list[dict[str, Any]]) -> Iterator[Finding]:
             )
 
 
-def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[Finding]:
+def _describe_quarantine(queries: list[QuarantineStatus]) -> Iterator[Finding]:
     for s in queries:
         counts = f"{s['in_flight']} running, {s['waiting']} waiting, {s['refused']} refused"
         message = f"QUARANTINE {s['id']} ({s['state']}; {counts})"
@@ -75,8 +81,8 @@ def _describe_quarantine(queries: list[dict[str, Any]]) -> Iterator[Finding]:
         yield Finding("crashing_query", Severity.WARNING, message, hint=hint, action="the query is restricted")
 
 
-def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[Finding]:
-    for limit in state.get("limits", ()):
+def _describe_throttling(state: ThrottlingStatus, texts: Mapping[str, str]) -> Iterator[Finding]:
+    for limit in state["limits"]:
         subject = f"class {limit['class']}"
         if limit["query"] is not None:
             subject = f"query {limit['query']} of {subject}"
@@ -90,13 +96,14 @@ def _describe_throttling(state: Mapping[str, Any], texts: Mapping[str, str]) -> 
             if limit["rule"] == ThrottleRule.EXPENSIVE:
                 amount = f"{min(limit['limit'], state['cpus']):g} of {state['cpus']:g} CPUs"
             line = f"THROTTLED {subject} to {amount} ({limit['running']} running, {limit['waiting']} waiting): {reason}"
-        message = f"{line}: {texts[limit['query']]}" if limit["query"] in texts else line
+        text = texts.get(limit["query"] or "")
+        message = line if text is None else f"{line}: {text}"
         hint = "Add the missing index or change the query; see `holdfast check tuning`."
         action = "" if state["mode"] == "observe" else "the proxy limits it"
         yield Finding("expensive_query", Severity.WARNING, message, hint=hint, action=action)
 
 
-def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[Finding]:
+def _describe_lagging_standbys(standbys: list[StandbyReadStatus]) -> Iterator[Finding]:
     for s in standbys:
         if s["replay_lsn"] is not None and not s["eligible"] and s["exclusions"]:
             lag = "too far" if s["lag_ms"] is None else f"{s['lag_ms'] / 1000:.1f} s"
@@ -104,11 +111,11 @@ def _describe_lagging_standbys(standbys: list[dict[str, Any]]) -> Iterator[Findi
             yield Finding("reads_excluded", Severity.NOTICE, message, subject=s["node"])
 
 
-def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[Finding]:
+def _describe_admission(port: str, state: AdmissionStatus) -> Iterator[Finding]:
     """Describe an active ramp or limit, if statements are waiting or were recently rejected."""
     ramp = state["ramp"]
-    refused = state.get("recent_rejected", 0)
-    details = [f"{state['waiting']} waiting"] if ramp is not None or state.get("recent_waiting") else []
+    refused = state["recent_rejected"]
+    details = [f"{state['waiting']} waiting"] if ramp is not None or state["recent_waiting"] else []
     details += [f"{refused} refused in the last minute"] if refused else []
     if ramp is not None:
         held = ", HELD by the operator" if ramp["held"] else ""
@@ -124,8 +131,8 @@ def _describe_admission(port: str, state: dict[str, Any]) -> Iterator[Finding]:
         )
 
 
-def _describe_pool(port: str, pool: dict[str, Any]) -> Iterator[Finding]:
-    if not pool.get("nearly_full"):
+def _describe_pool(port: str, pool: PoolStatus) -> Iterator[Finding]:
+    if not pool["nearly_full"]:
         return
     waiting_text = f", {pluralize(pool['waiting'], 'session')} waiting" if pool["waiting"] else ""
     used = f"{pool['use_percent']} % of its connections in use over {WINDOW_SAMPLES} s{waiting_text}"

@@ -290,7 +290,8 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
 def _collect_versions(reports: NodeReports, responses: Sequence[ProxyResponse]) -> dict[str, str]:
     versions = {name: report.version for name, report in reports.items() if report is not None}
     for response in responses:
-        if version := (response.status or {}).get("version", response.proxy.version):
+        version = response.proxy.version if response.status is None else response.status["version"]
+        if version:
             versions[f"proxy {response.proxy.name}"] = str(version)
     return versions
 

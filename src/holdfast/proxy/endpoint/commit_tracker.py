@@ -24,6 +24,7 @@ from holdfast.core.model.commit_token import (
 )
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.outcome import TransactionOutcome
+from holdfast.core.model.proxy_status import CommitTrackingStatus
 from holdfast.proxy.endpoint.token_source import TokenSource
 from holdfast.proxy.protocol.response_queue import CommitToken
 from holdfast.proxy.routing.router import Routing, ServerTarget
@@ -74,7 +75,7 @@ class CommitTracker(TokenSource):
             await self._http_session.close()
             self._http_session = None
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> CommitTrackingStatus:
         return {
             "enabled": self.is_enabled,
             "commits": self.commits,

@@ -11,7 +11,7 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -24,6 +24,7 @@ from holdfast.core.model.client_errors import (
     TransactionCount,
     get_tolerated_share,
 )
+from holdfast.core.model.proxy_status import ClientErrorStatus
 
 log = structlog.get_logger(__name__)
 
@@ -171,7 +172,7 @@ class ErrorCounter:
             transactions.add(max(0, total - transactions.total))
             transactions.total = total
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ClientErrorStatus:
         """Return the fields of `ClientErrors`, and ``totals``: the cumulative counts by database and SQLSTATE."""
         self._update_transactions()
         baselines = {name: series.baseline for name, series in self._transactions.items() if series.has_baseline}

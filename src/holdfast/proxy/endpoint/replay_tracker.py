@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from enum import StrEnum
 
+from holdfast.core.model.proxy_status import ReplayStatus
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.transaction_record import RecordMemory
 
@@ -25,9 +26,11 @@ class ReplayTracker:
         self.memory = RecordMemory()
         self.results: Counter[ReplayResult | IneligibleReason] = Counter()
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> ReplayStatus:
         return {
-            **{result.value: self.results[result] for result in ReplayResult},
+            "replayed": self.results[ReplayResult.REPLAYED],
+            "mismatched": self.results[ReplayResult.MISMATCHED],
+            "abandoned": self.results[ReplayResult.ABANDONED],
             "ineligible": {reason.value: self.results[reason] for reason in IneligibleReason},
             "recorded_bytes": self.memory.used_bytes,
         }

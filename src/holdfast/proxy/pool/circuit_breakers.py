@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from pydantic import JsonValue
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.model.proxy_status import BreakerStatus
 from holdfast.proxy.admission.circuit_breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
 from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.routing.router import ServerTarget
@@ -127,7 +127,7 @@ class CircuitBreakers:
             self._record_event("breaker.opened", target.epoch, {"node": target.node, "failures": breaker.failures})
         self._on_change()
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[BreakerStatus]:
         now_ms = _now_ms()
         return [
             {

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
+from typing import cast
 
 from holdfast.core.model.client_identity import InterruptedOutcome
+from holdfast.core.model.proxy_status import PortCounterStatus
 from holdfast.proxy.protocol.connection_loss import ConnectionLoss
 
 
@@ -70,8 +72,9 @@ class EndpointCounters:
         self.get_class_counters(traffic_class).rolled_back += not is_unknown
         return InterruptedOutcome.UNKNOWN if is_unknown else InterruptedOutcome.ROLLED_BACK
 
-    def status(self) -> dict[str, object]:
-        return {name: value for name, value in asdict(self).items() if not name.startswith("_")}
+    def status(self) -> PortCounterStatus:
+        counters = {name: value for name, value in asdict(self).items() if not name.startswith("_")}
+        return cast(PortCounterStatus, counters)
 
     def pop_max_wait_ms(self) -> dict[str, int]:
         """Return, by traffic class, the longest hold that ended since the previous call."""

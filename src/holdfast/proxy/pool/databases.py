@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 from weakref import WeakSet
 
+from holdfast.core.model.proxy_status import DatabaseStatus
 from holdfast.core.pgwire.replication import get_replication_mode
 from holdfast.proxy.admission.limiter import DatabaseStats
 from holdfast.proxy.pool.active_holds import ActiveHolds
@@ -102,9 +103,15 @@ class DatabaseRegistry:
         is_switching = self.is_switching and not is_replication
         return self.is_paused or is_switching or (database is not None and database.is_paused)
 
-    def status(self) -> dict[str, dict[str, float]]:
-        fields = "transactions", "transaction_ms", "wait_ms"
-        return {database.name: {name: getattr(database.stats, name) for name in fields} for database in self}
+    def status(self) -> dict[str, DatabaseStatus]:
+        return {
+            database.name: {
+                "transactions": database.stats.transactions,
+                "transaction_ms": database.stats.transaction_ms,
+                "wait_ms": database.stats.wait_ms,
+            }
+            for database in self
+        }
 
     def inherit(self, other: DatabaseRegistry) -> None:
         """Copy the admin state and the catalogs of the proxy whose clients are moving here from another cluster."""

@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 from pydantic import JsonValue
 
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
+from holdfast.core.model.proxy_status import PoolStatus
 from holdfast.proxy.admission.sustained_conditions import PoolUtilization
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
@@ -147,10 +148,12 @@ class PoolManager:
             if usage.is_nearly_full:
                 record_event("pool.recovered", None, {"port": port, **_describe_pool(*pool_id)})
 
-    def status(self) -> list[dict[str, object]]:
+    def status(self) -> list[PoolStatus]:
         return [
             {
-                **_describe_pool(pool.key, pool.traffic_class),
+                "user": pool.key.user,
+                "database": pool.key.database,
+                "class": pool.traffic_class,
                 "open": pool.open_count,
                 "idle": len(pool.idle),
                 "waiting": pool.waiting_count,

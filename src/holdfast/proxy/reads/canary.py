@@ -6,11 +6,12 @@ import random
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
 from holdfast.core.model.canary import FAILED_BUCKET, CanaryRoute, find_bucket
+from holdfast.core.model.proxy_status import CanaryReadStatus
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.pool.server_connection import ServerConnection
 
@@ -71,9 +72,13 @@ class CanaryTraffic:
         self._sampling_rates = [_SAMPLES_PER_S / max(count, _SAMPLES_PER_S) for count in self._offered]
         self._offered = [0, 0]
 
-    def status(self) -> dict[str, Any]:
-        """Return the part of ``/status``. Each of ``counts`` is [fingerprint, is canary, bucket, reads so far]."""
+    def status(self) -> CanaryReadStatus:
         route = self.route
         counts = [[*key, count] for key, count in self._counts.items()]
-        identity = {"canary_id": route.canary_id, "series": self._series}
-        return {**identity, "node": route.node, "share_percent": route.share_percent, "counts": counts}
+        return {
+            "canary_id": route.canary_id,
+            "series": self._series,
+            "node": route.node,
+            "share_percent": route.share_percent,
+            "counts": counts,
+        }

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Hashable
-from typing import Any, Final
+from typing import Final
 
 from holdfast.core.config.policy import Policy
+from holdfast.core.model.proxy_status import StaleCacheStatus
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.core.sql.sqlcommenter import strip_tags
@@ -90,7 +91,7 @@ class StaleCache(OptionalFeature):
         self.hits += 1
         return build_stale_notice(cached.age_s) + cached.data
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> StaleCacheStatus:
         return {"entries": len(self._results), "size_bytes": self._results.size_bytes, "hits": self.hits}
 
 

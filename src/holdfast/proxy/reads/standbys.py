@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final, cast
 from weakref import WeakSet
 
 import structlog
@@ -22,6 +22,7 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import ProxyContactResult
+from holdfast.core.model.proxy_status import ReadCounterStatus, ReadStatus
 from holdfast.core.model.session_options import build_parameters
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.catalog import CatalogCache
@@ -561,9 +562,9 @@ class ReadReplicaSet:
         for replica in self._members:
             replica.pools.close_idle(should_close)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ReadStatus:
         return {
-            **{name: getattr(self.counters, name) for name in ReadCounters.__slots__},
+            **cast(ReadCounterStatus, {name: getattr(self.counters, name) for name in ReadCounters.__slots__}),
             "standbys": [
                 {
                     "node": r.target.node,

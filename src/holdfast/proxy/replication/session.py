@@ -15,6 +15,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.proxy_status import ReplicationStatus
 from holdfast.core.model.region import REGION_APPLICATION_NAME
 from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.core.pgwire import messages as m
@@ -184,7 +185,7 @@ class ReplicationSessions:
             if session.process_id == process_id and hmac.compare_digest(session.cancel_key, secret):
                 await self.endpoint.cancel(session.server)
 
-    def status(self) -> dict[str, float]:
+    def status(self) -> ReplicationStatus:
         sessions = list(self)
         now_s = time.monotonic()
         return {

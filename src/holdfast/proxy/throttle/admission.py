@@ -9,7 +9,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from typing import Any
 
 from pydantic import JsonValue
 
@@ -17,6 +16,7 @@ from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.config.timeouts import WorkerTimeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS, QuotaScope, classify_session
 from holdfast.core.model.node_health import UNKNOWN_LOAD, ServerLoad
+from holdfast.core.model.proxy_status import AdmissionStatus, RampStatus
 from holdfast.core.model.ramp import RampAction
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
@@ -381,7 +381,7 @@ class Admission(AdmissionBase):
     def _describe_ramp(self, ramp: Ramp) -> dict[str, JsonValue]:
         return {"percent": ramp.percent, "limit": ramp.limit, "baseline": ramp.baseline}
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> AdmissionStatus:
         limiter = self.limiter
         ramp = self.ramp
         now_ms = _now_ms()
@@ -405,10 +405,12 @@ class Admission(AdmissionBase):
             },
         }
 
-    def _build_ramp_status(self, ramp: Ramp) -> dict[str, Any]:
+    def _build_ramp_status(self, ramp: Ramp) -> RampStatus:
         now_ms = _now_ms()
         return {
-            **self._describe_ramp(ramp),
+            "percent": ramp.percent,
+            "limit": ramp.limit,
+            "baseline": ramp.baseline,
             "epoch": self.epoch,
             "step_ms": round(now_ms - ramp.step_started_ms),
             "since_ms": round(now_ms - ramp.started_ms),

@@ -13,12 +13,13 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 from pydantic import JsonValue
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy, QuarantineMode
 from holdfast.core.model.crash import CrashReport
+from holdfast.core.model.proxy_status import QuarantineStatus
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.pgwire import messages as m
 from holdfast.core.quarantine_rules import add_crash, is_expired, pass_probation
@@ -388,7 +389,7 @@ class Quarantine(OptionalFeature):
         duration_ms = 1000 * self._policy.quarantine_duration_s
         return None if existing is None or is_expired(existing, _wall_ms(), duration_ms) else existing
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[QuarantineStatus]:
         """Describe the quarantined queries without their text, because the status page needs no token."""
         return [
             {

@@ -14,13 +14,14 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from holdfast.core.config.policy import Policy, ThrottlingMode
 from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
 from holdfast.core.model.first_response import IncidentKind, WriteRestriction
+from holdfast.core.model.proxy_status import PortThrottleStatus, ThrottleLimitStatus, ThrottlingStatus
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport, ThrottleRule
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import Fingerprint, fingerprint, has_data_statement
@@ -771,10 +772,10 @@ class Throttle:
             kind, rule.value, {"subject": subject, "class": traffic_class, "mode": self.mode.value}
         )
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> PortThrottleStatus:
         """Describe the limits without the text of their queries, because the status page needs no token."""
         queues = self._admission.limiter.queues
-        limits: list[dict[str, Any]] = [
+        limits: list[ThrottleLimitStatus] = [
             {
                 "query": query.query.id,
                 "class": query.key.traffic_class,
@@ -801,7 +802,7 @@ class Throttle:
         return {"mode": self.mode.value, "cpus": self._cpus, "requeues": self.requeued_count, "limits": limits}
 
 
-def describe_throttling(throttles: Mapping[str, Throttle]) -> dict[str, Any]:
+def describe_throttling(throttles: Mapping[str, Throttle]) -> ThrottlingStatus:
     """Combine the `Throttle.status` of each port, by the port's name."""
     states = {port: throttle.status() for port, throttle in throttles.items()}
     return {

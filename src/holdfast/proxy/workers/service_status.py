@@ -14,9 +14,10 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import TlsSettings
 from holdfast.core.config.timeouts import WorkerTimeouts
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.proxy_status import ProxyStatus, WorkerStatus
 from holdfast.proxy.group import SharedGauges, WorkerGauge
 from holdfast.proxy.status import render_proxy_metrics
-from holdfast.proxy.workers.status_merge import extract_counters, merge_status
+from holdfast.proxy.workers.status_merge import extract_counters, merge_status, merge_workers
 from holdfast.proxy.workers.worker_set import WorkerSlot, call_workers, is_answered, wait_for_answers
 
 
@@ -51,7 +52,7 @@ class ServiceStatus:
     def retire(self, number: int) -> None:
         """Keep the counters that have been shown for a worker that has exited."""
         if (raw := self._documents.pop(number, None)) is not None:
-            document = json.loads(raw)
+            document: ProxyStatus = json.loads(raw)
             cluster = document["cluster"]
             self._retired[cluster] = merge_status([self._retired.get(cluster, {}), extract_counters(document)])
 
@@ -82,8 +83,11 @@ class ServiceStatus:
         while not (await self._ask("status") and self._documents):  # noqa: ASYNC110 - all are being replaced
             await asyncio.sleep(WorkerTimeouts.heartbeat_interval_s)
         if not self._has_synced and len(self._documents) == len(self._slots):
-            documents = map(json.loads, self._documents.values())
+            documents = self._parse_documents().values()
             self._has_synced = all(document["dcs_connected"] or document["phase"] for document in documents)
+
+    def _parse_documents(self) -> dict[int, ProxyStatus]:
+        return {number: json.loads(raw) for number, raw in sorted(self._documents.items())}
 
     def has_synced(self) -> bool:
         return self._has_synced
@@ -95,23 +99,25 @@ class ServiceStatus:
     def is_serving(self) -> bool:
         return any(is_serving for _, is_serving in self._health)
 
-    def status(self) -> dict[str, object]:
-        documents = {number: json.loads(raw) for number, raw in sorted(self._documents.items())}
+    def status(self) -> ProxyStatus:
+        documents = self._parse_documents()
         late = {number for number, call in self._calls["status"].items() if not call.done()}
         ranked = sorted(documents, key=lambda number: (number in late, -documents[number]["epoch"]))
         newest = documents[ranked[0]]
         parts = [documents[number] for number in ranked if documents[number]["cluster"] == newest["cluster"]]
-        status = merge_status([*parts, self._retired.get(newest["cluster"], {})])
-        status |= {key: newest[key] for key in ("phase", "primary", "switchover_target")}
+        status = merge_workers(parts, self._retired.get(newest["cluster"], {}))
+        for key in ("phase", "primary", "switchover_target"):
+            status[key] = newest[key]
         current = [d for number, d in documents.items() if number not in late and d["phase"] is not None] or [newest]
-        status |= {key: all(document[key] for document in current) for key in ("serving", "dcs_connected")}
+        status["serving"] = all(document["serving"] for document in current)
+        status["dcs_connected"] = all(document["dcs_connected"] for document in current)
         outages_ms = [document.get("dcs_outage_ms") for document in current]
         status["dcs_outage_ms"] = max((outage_ms for outage_ms in outages_ms if outage_ms is not None), default=None)
         # The metrics name only the first databases, so the order must not depend on which worker has used them.
         databases = status["databases"]
         self._database_order |= dict.fromkeys(databases)
         status["databases"] = {name: databases[name] for name in self._database_order if name in databases}
-        status["workers"] = [self._describe(slot, documents.get(slot.number, {})) for slot in self._slots]
+        status["workers"] = [self._describe(slot, documents.get(slot.number)) for slot in self._slots]
         status["findings"] += [_build_finding(slot).to_dict() for slot in self._slots if not self.is_responsive(slot)]
         return status
 
@@ -119,12 +125,12 @@ class ServiceStatus:
         heartbeat_s = self._gauges.read(WorkerGauge.HEARTBEAT_MS)[slot.number - 1] / 1000
         return slot.has_started and time.monotonic() - heartbeat_s < WorkerTimeouts.unresponsive_s
 
-    def _describe(self, slot: WorkerSlot, document: dict[str, Any]) -> dict[str, object]:
+    def _describe(self, slot: WorkerSlot, document: ProxyStatus | None) -> WorkerStatus:
         return {
             "number": slot.number,
             "pid": slot.pid,
             "restarts": slot.restarts,
-            "clients": document.get("clients", 0),
+            "clients": 0 if document is None else document["clients"],
             "responsive": self.is_responsive(slot),
         }
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, cast
+
+from holdfast.core.model.proxy_status import ProxyStatus
 
 _Path = tuple[str, ...]
 _Merge = Callable[[list[Any]], Any]
@@ -73,6 +75,11 @@ _CUMULATIVE: Final = (
     "transaction_replay.ineligible", "client_errors.totals",
 )  # fmt: skip
 """The counters, which must not decrease when a worker exits."""
+
+
+def merge_workers(documents: Sequence[ProxyStatus], exited: Mapping[str, object]) -> ProxyStatus:
+    """Combine at least one worker's document with the counters of the workers that have ``exited``."""
+    return cast(ProxyStatus, merge_status([*documents, exited]))
 
 
 def merge_status(documents: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
