@@ -67,6 +67,12 @@ def test_no_regex_group_has_possessive_quantifier() -> None:
     assert [relative(path) for path in package_files() if possessive.search(path.read_text())] == []
 
 
+def test_product_does_not_use_the_file_tests_of_pathlib() -> None:
+    """Since Python 3.14, they hide I/O errors. Use `holdfast.system.file_status`."""
+    method = re.compile(r"(\.(exists|is_file|is_dir|is_symlink)\(\)|\bPath\.(exists|is_file|is_dir|is_symlink),)")
+    assert [relative(path) for path in ROOT.glob("src/**/*.py") if method.search(path.read_text())] == []
+
+
 def test_no_handler_swallows_all_exceptions() -> None:
     finding = [finding for path in python_files() for finding in blind_handlers(path)]
     assert not finding, "\n".join(finding)

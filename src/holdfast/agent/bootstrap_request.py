@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably
 from holdfast.system.threads import run_in_thread
 
@@ -18,7 +19,7 @@ class BootstrapRequest:
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / REQUEST_FILE
-        self.exists = self._path.exists()
+        self.exists = path_exists(self._path)
 
     async def remove_when(self, cluster_exists: Callable[[], bool]) -> None:
         while self.exists:

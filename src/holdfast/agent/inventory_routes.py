@@ -15,6 +15,7 @@ from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEn
 from holdfast.postgres import volumes
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import list_unlogged_relations, read_inventory
+from holdfast.system.file_status import path_exists
 from holdfast.system.threads import run_in_thread
 
 
@@ -68,6 +69,6 @@ def _require_location(instance: Instance, location: Path) -> None:
     location = location.resolve()
     target = volumes.Volumes(None, None, {"new": location})
     volumes.require_exclusive(instance.layout, target, (), instance.installation.major)
-    existing = next(path for path in (location, *location.parents) if path.exists())
+    existing = next(path for path in (location, *location.parents) if path_exists(path))
     if not os.access(existing, os.W_OK):
         raise volumes.build_creation_error(instance.layout, location, f'"{existing}" is not writable')

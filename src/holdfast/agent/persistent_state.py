@@ -21,6 +21,7 @@ from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.json_record import StrictRecord, find_unknown_field, get_adapter
 from holdfast.system.account import OsUser
 from holdfast.system.disk import DiskExecutor
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import write_durably
 
 STATE_FILE = "promise.json"
@@ -107,7 +108,7 @@ class PersistentStateFile(PersistentStateStore):
         self._deadline_ms = deadline_ms
 
     def load(self, cluster: str) -> None:
-        if (marker := self._path.with_name(RELEASED_FILE)).exists():
+        if path_exists(marker := self._path.with_name(RELEASED_FILE)):
             raise ConfigurationError(
                 f"this node was released ({marker} exists): disable the agent's service, or run `holdfast adopt`"
             )

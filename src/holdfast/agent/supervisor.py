@@ -18,6 +18,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from holdfast.system.file_status import path_exists
+
 SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD})
 """The signals that stay blocked, and are received synchronously."""
 _STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
@@ -117,7 +119,7 @@ def _run_agent(command: list[str]) -> tuple[int, bool]:
 
 def _stop_server(data_dir: Path, logs: LogCopier) -> None:
     """Shut down a server that the agent has left running, for example in a paused cluster."""
-    if not (data_dir / "postmaster.pid").exists():
+    if not path_exists(data_dir / "postmaster.pid"):
         return
     import asyncio
 

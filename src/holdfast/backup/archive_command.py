@@ -9,6 +9,7 @@ from __future__ import annotations
 from holdfast.backup.segments import LocalWal
 from holdfast.core.model.lsn import Lsn
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import sync_directory, write_atomically
 
 
@@ -20,7 +21,7 @@ def queue_inherited_segments(wal: LocalWal, archived_lsn: Lsn, owner: OsUser | N
     timeline_start_lsn = wal.history[-1].switch_lsn if wal.history else 0
     for lsn in range(archived_lsn, timeline_start_lsn - wal.segment_bytes + 1, wal.segment_bytes):
         name = wal.name_segment(lsn)
-        if not (wal.directory / name).exists():
+        if not path_exists(wal.directory / name):
             missing.append(name)
             continue
         (status_dir / f"{name}.done").unlink(missing_ok=True)
@@ -36,7 +37,7 @@ def find_archived_lsn(wal: LocalWal, previous_lsn: Lsn) -> Lsn:
     lsn = int(previous_lsn)
     while lsn + wal.segment_bytes <= wal.end.lsn:
         name = wal.name_segment(lsn)
-        if not (wal.directory / "archive_status" / f"{name}.done").exists() and (wal.directory / name).exists():
+        if not path_exists(wal.directory / "archive_status" / f"{name}.done") and path_exists(wal.directory / name):
             break
         lsn += wal.segment_bytes
     return Lsn(lsn)

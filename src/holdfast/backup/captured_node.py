@@ -24,6 +24,7 @@ from holdfast.postgres.volumes import list_entries
 from holdfast.postgres.wal.control_file import ControlFile, read_control
 from holdfast.postgres.wal.timelines import format_history_name, parse_segment_number
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import path_exists
 from holdfast.system.threads import run_in_thread
 
 _SETTINGS = {"default_transaction_read_only": "on"}
@@ -81,7 +82,7 @@ async def start_captured_node(
     archive = await _merge_archives(source / "pg_wal", end, control.segment_bytes, repository)
 
     async def fetch(name: str, target: Path) -> bool:
-        if (source / "pg_wal" / name).exists():
+        if path_exists(source / "pg_wal" / name):
             return bool(await run_in_thread(shutil.copyfile, source / "pg_wal" / name, target))
         return repository is not None and await repository.engine.fetch_wal(name, target)
 
@@ -110,7 +111,7 @@ async def _merge_archives(
 ) -> Archive:
     """Return the archive as it would be if the node's own timeline were the committed one."""
     history_file = wal_dir / format_history_name(end.timeline)
-    history = CommittedHistory(end.timeline, history_file.read_text() if history_file.exists() else "")
+    history = CommittedHistory(end.timeline, history_file.read_text() if path_exists(history_file) else "")
     archive = Archive(history, segment_bytes, frozenset(), ()) if repository is None else await read_archive(repository)
     names = archive.segments | {path.name for path in list_entries(wal_dir) if not path.suffix}
     segments = frozenset(name for name in names if parse_segment_number(name, segment_bytes) * segment_bytes < end.lsn)

@@ -24,6 +24,7 @@ from holdfast.postgres.programs import ProgramResult, run_executable
 from holdfast.postgres.session import SUPERUSER_SETTINGS
 from holdfast.postgres.wal.shutdown_checkpoint import compute_crc32c
 from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import write_atomically
 
 ProgressCallback = Callable[[float], None]
@@ -225,7 +226,7 @@ class PgBackRest:
         for _ in range(2):  # in PostgreSQL 18, the CRC is four bytes further on
             content += struct.pack("=I", compute_crc32c(content))
         content = content.ljust(_BLOCK_BYTES, b"\0")
-        if not path.exists() or path.read_bytes() != content:  # a power failure can leave it empty
+        if not path_exists(path) or path.read_bytes() != content:  # a power failure can leave it empty
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, content, None)
         return directory

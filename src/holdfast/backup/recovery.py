@@ -58,6 +58,7 @@ from holdfast.postgres.wal.timelines import (
     read_history,
 )
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import is_symlink
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
@@ -347,7 +348,7 @@ class _SegmentFeeder:
     def remove_unused_links(self) -> None:
         """Remove what was prepared for tablespaces that were created after the stop point."""
         for link in self._links:
-            if link.is_symlink() and is_empty(link.readlink()):
+            if is_symlink(link) and is_empty(link.readlink()):
                 link.readlink().rmdir()
                 link.unlink()
 
@@ -396,7 +397,7 @@ class _SegmentFeeder:
             segments = {n: await self._wal.get(n) for n in range(record.lsn // size, number + 1)}
             self._patch |= build_patch(record.lsn, segments, size)
             link = self._server.data_dir / "pg_tblspc" / match[1]
-            if not link.is_symlink():  # otherwise, it was created during the backup
+            if not is_symlink(link):  # otherwise, it was created during the backup
                 make_directory(self._tablespace_dir / link.name, self._server.user)
                 link.symlink_to(self._tablespace_dir / link.name)
                 self._links.append(link)

@@ -23,6 +23,7 @@ from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.postgres.wal.timelines import find_timeline_at, format_segment_name, parse_segment_number
 from holdfast.system.account import OsUser
 from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import sync_directory, write_atomically
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
@@ -70,7 +71,7 @@ def install_segment(source: Path, wal_dir: Path, owner: OsUser | None) -> None:
     content = source.read_bytes()
     temporary = wal_dir / "xlogtemp.holdfast"
     try:
-        if not (wal_dir / source.name).exists():
+        if not path_exists(wal_dir / source.name):
             write_atomically(temporary, content, owner, synced=True)
             with suppress(FileExistsError):
                 os.link(temporary, wal_dir / source.name, follow_symlinks=False)

@@ -24,6 +24,7 @@ from holdfast.core.model.errors import BackupError, ConfigurationError, Reposito
 from holdfast.postgres.environment import build_environment
 from holdfast.system import linux
 from holdfast.system.disk import run_on_disk_thread
+from holdfast.system.file_status import is_directory
 from holdfast.system.files import make_directory, open_atomically, sync_directory
 from holdfast.system.storage.encryption import Readable, Writable
 
@@ -75,7 +76,7 @@ class _DirectoryBackend(Backend):
         self._root = root
 
     def _locate(self, key: str) -> Path:
-        if not self._root.is_dir():
+        if not is_directory(self._root):
             raise OSError("the directory does not exist")
         if key.startswith("/") or ".." in key.split("/"):
             raise OSError(f"invalid object name {key!r}")
@@ -106,7 +107,7 @@ class _DirectoryBackend(Backend):
         return sizes
 
     def list_directories(self, prefix: str) -> list[str]:
-        return [path.name for path in self._locate(prefix).iterdir() if path.is_dir()]
+        return [path.name for path in self._locate(prefix).iterdir() if is_directory(path)]
 
     def delete(self, key: str) -> None:
         self._locate(key).unlink(missing_ok=True)

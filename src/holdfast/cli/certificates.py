@@ -10,6 +10,7 @@ import click
 
 from holdfast.cli.output import json_option, print_json
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.system.file_status import path_exists
 
 if TYPE_CHECKING:
     from holdfast.system.security.renewal import CertificateFile
@@ -32,7 +33,7 @@ def create_ca(directory: Path, name: str, as_json: bool) -> None:
     """Create a CA in DIRECTORY, for example to replace the current one."""
     from holdfast.system.security.pki import CertificateAuthority
 
-    if (directory / "ca.crt").exists():
+    if path_exists(directory / "ca.crt"):
         raise ConfigurationError(f"{directory} already contains a CA: choose another directory")
     try:
         CertificateAuthority.create(name).save(directory)
@@ -61,7 +62,7 @@ def issue(
     if path.suffix in ("", ".key"):
         raise ConfigurationError(f"--output {path}: name a certificate file, such as {name}.crt")
     file = CertificateFile(path, name, addresses)
-    if path.exists() or file.key_path.exists():
+    if path_exists(path) or path_exists(file.key_path):
         raise ConfigurationError(
             f"{path} or {file.key_path} exists: use `holdfast cluster certificates renew`, or choose another --output"
         )

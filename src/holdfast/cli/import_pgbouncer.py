@@ -10,6 +10,7 @@ import click
 
 from holdfast.cli.output import expand_commands, json_option, print_json
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.system.file_status import path_exists
 
 if TYPE_CHECKING:
     from holdfast.core.config.settings import ProxySettings
@@ -40,7 +41,7 @@ def import_pgbouncer(file: Path, cluster: str, dcs_urls: tuple[str, ...], output
     from holdfast.proxy.admin.pgbouncer.ini import PgBouncerIni
     from holdfast.system.files import write_atomically
 
-    if output is not None and output.exists():
+    if output is not None and path_exists(output):
         raise ConfigurationError(f"--output {output} already exists: choose another file, or remove it first")
     try:
         converted = import_config(PgBouncerIni.parse("\n".join(_read_lines(file))))

@@ -16,6 +16,7 @@ from holdfast.cli.exit_status import run_async
 from holdfast.cli.output import StepPrinter, echo
 from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
+from holdfast.system.file_status import path_exists
 
 _DEFAULT_HBA = ["hostssl all all all scram-sha-256"]
 _OWN_SETTINGS = Path("/tmp/agent.toml")
@@ -113,7 +114,7 @@ def bootstrap(ctx: click.Context) -> None:
 
     path = CONFIG_DIRECTORY / "agent.toml"
     settings = parse_settings(read_config(path), NodeSettings, str(path), os.environ)
-    if not _OWN_SETTINGS.exists():
+    if not path_exists(_OWN_SETTINGS):
         write_durably(_OWN_SETTINGS, read_config(path), None)
     if not run_with_cluster(lambda cluster: may_create_database(settings, cluster, StepPrinter()), discover=False):
         return

@@ -33,6 +33,7 @@ from holdfast.cli.output import (
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.formatting import format_bytes, format_duration
 from holdfast.core.model.lsn import Lsn
+from holdfast.system.file_status import is_regular_file
 
 if TYPE_CHECKING:
     from holdfast.backup.archived_wal import StageCallback
@@ -248,7 +249,7 @@ def read_backup_settings(
     location = None
     if source is None or "://" in source:
         location = source
-    elif path.is_file():
+    elif is_regular_file(path):
         settings = read_section(path)
     elif (local := load_local_clusters()).has_cluster(path):
         settings = local.read_first_node(path).backup

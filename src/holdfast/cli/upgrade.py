@@ -27,6 +27,7 @@ from holdfast.cli.output import (
 from holdfast.cli.procedure import print_plan
 from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
+from holdfast.system.file_status import is_directory, path_exists
 
 if TYPE_CHECKING:
     from holdfast.api.client import ClusterClient
@@ -50,7 +51,7 @@ def _check_bin_dir(_context: click.Context, _option: click.Parameter, directory:
     from holdfast.postgres.installation import inspect_bin_dir
 
     if directory is not None and isinstance(problem := inspect_bin_dir(directory, "setting"), str):
-        hint = f"Try {directory / 'bin'}" if (directory / "bin/postgres").exists() else "See `pg_config --bindir`"
+        hint = f"Try {directory / 'bin'}" if path_exists(directory / "bin/postgres") else "See `pg_config --bindir`"
         raise click.BadParameter(f"{directory}: {problem}. {hint}.")
     return directory
 
@@ -155,7 +156,7 @@ def _open_target(location: Path, name: str | None) -> ClusterClient:
     from holdfast.api.client import ClusterClient
     from holdfast.core.config.settings import parse_client_settings
 
-    if location.is_dir():
+    if is_directory(location):
         return load_local_clusters().open(location)
     hint = f"name a configuration file of cluster {name} with --target"
     if not os.path.exists(location):

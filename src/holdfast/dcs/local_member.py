@@ -26,6 +26,7 @@ from holdfast.dcs.etcd import EtcdDcs
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.dcs.leased_record import LeasedRecord
 from holdfast.system.commands import run_command
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
 from holdfast.system.tasks import cancel_and_wait
 
@@ -72,11 +73,11 @@ class LocalMember:
 
     @property
     def has_data(self) -> bool:
-        return (self.data_dir / _DATA).exists()
+        return path_exists(self.data_dir / _DATA)
 
     @property
     def was_removed(self) -> bool:
-        return (self.data_dir / _NOT_A_MEMBER).exists()
+        return path_exists(self.data_dir / _NOT_A_MEMBER)
 
 
 def find_local_member(settings: DcsSettings) -> LocalMember | None:
@@ -99,7 +100,7 @@ async def restart_as_only_member(local: LocalMember) -> None:
             result = await run_command(("systemctl", "restart", UNIT), {}, timeout_s, Timeouts().kill_timeout_ms)
             if not result.ok:
                 raise HostEnvironmentError(f"could not restart {UNIT} ({result.message}): run the command as root")
-            while request.exists():  # noqa: ASYNC110 - another process removes it
+            while path_exists(request):  # noqa: ASYNC110 - another process removes it
                 await asyncio.sleep(Timeouts.dcs_retry_interval_ms / 1000)
     except OSError as error:
         reason = error.strerror or "timed out"
@@ -120,7 +121,7 @@ async def prepare_start(local: LocalMember, settings: DcsSettings, cluster: str)
         members = await _try_listing(client)
         joined_epoch = local.data_dir / _JOINED_EPOCH
         is_unlisted = bool(members) and _find_entry(local, members) is None
-        if is_unlisted and joined_epoch.exists():
+        if is_unlisted and path_exists(joined_epoch):
             is_superseded = await _read_forced_epoch(settings, cluster, members) < int(joined_epoch.read_text())
             members = () if is_superseded else members
         may_start_unconfirmed = (local.has_data or local.is_initial) and not local.was_removed
@@ -148,7 +149,7 @@ def _read_boot_id() -> str:
 def _consume_force_request(local: LocalMember) -> bool:
     """Remove the request, and return whether it was made since the host booted."""
     request = local.data_dir / _FORCE_REQUEST
-    is_current = request.exists() and request.read_text() == _read_boot_id()
+    is_current = path_exists(request) and request.read_text() == _read_boot_id()
     remove_durably(request)
     return is_current
 
@@ -203,7 +204,7 @@ async def _wait_for_change(
 def prepare_to_join(local: LocalMember, entry: EtcdMember, members: Sequence[EtcdMember]) -> dict[str, str]:
     """Set aside the data of an earlier membership, and return the variables with which etcd joins ``members``."""
     joined = local.data_dir / _JOINED_ID
-    has_joined = joined.exists() and joined.read_text() == entry.id
+    has_joined = path_exists(joined) and joined.read_text() == entry.id
     if not has_joined:
         if local.has_data:
             shutil.rmtree(local.data_dir / _FORMER_DATA, ignore_errors=True)

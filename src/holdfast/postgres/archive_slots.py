@@ -9,6 +9,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import SuperuserSession
 from holdfast.postgres.wal.retention import ARCHIVE_SLOTS
+from holdfast.system.file_status import is_regular_file, is_symlink
 from holdfast.system.files import make_directory, write_durably
 
 SESSION = "archive"
@@ -64,7 +65,7 @@ class RetentionSlot:
 def read_slot_states(layout: InstanceLayout) -> dict[str, bytes]:
     """Return the state files of a stopped server's retention slots, by slot name. Raises `OSError`."""
     paths = {name: layout.data_dir / "pg_replslot" / name / "state" for name in ARCHIVE_SLOTS}
-    return {name: path.read_bytes() for name, path in paths.items() if path.is_file() and not path.is_symlink()}
+    return {name: path.read_bytes() for name, path in paths.items() if is_regular_file(path) and not is_symlink(path)}
 
 
 def write_slot_states(layout: InstanceLayout, states: dict[str, bytes]) -> None:

@@ -15,6 +15,7 @@ from holdfast.postgres.programs import ProgramResult, run_executable, run_progra
 from holdfast.postgres.schema import BOOTSTRAP_SQL, FIRST_NORMAL_OID
 from holdfast.postgres.startup_errors import classify_log_error
 from holdfast.postgres.volumes import Volumes, discard_staging, install_staged, is_empty, prepare_staging
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import write_durably
 from holdfast.system.threads import run_in_thread
 
@@ -115,7 +116,7 @@ async def _skip_system_oids(instance: Instance) -> None:
 
 
 def _require_empty(layout: InstanceLayout) -> None:
-    was_interrupted = layout.incomplete_marker.exists() and layout.incomplete_marker.read_bytes() == _INITDB_MARKER
+    was_interrupted = path_exists(layout.incomplete_marker) and layout.incomplete_marker.read_bytes() == _INITDB_MARKER
     if not was_interrupted and not is_empty(layout.data_dir):
         raise ConfigurationError(
             f"postgres.data_dir = {str(layout.data_dir)!r} is not empty: a new cluster requires an empty "

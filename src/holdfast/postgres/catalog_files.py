@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from holdfast.system.file_status import path_exists
+
 _PG_CLASS: Final = 1259
 _PG_DATABASE: Final = 1262
 _CATALOG_VERSION_OFFSET: Final = 12
@@ -39,14 +41,14 @@ def list_unlogged_files(data_dir: Path) -> list[str]:
     """
     version = read_version_directory_name(data_dir, int((data_dir / "PG_VERSION").read_text()))
     roots = [data_dir / "base", *(link / version for link in (data_dir / "pg_tblspc").iterdir())]
-    databases = [path for root in roots if root.exists() for path in root.iterdir() if path.name.isdigit()]
+    databases = [path for root in roots if path_exists(root) for path in root.iterdir() if path.name.isdigit()]
     paths = []
     for database in databases:
         for name in os.listdir(database):  # several times faster than a glob, and the clients are waiting
             if not name.endswith("_init"):
                 continue
             main = database / name.removesuffix("_init")
-            if main.exists() and not filecmp.cmp(main, database / name, shallow=False):
+            if path_exists(main) and not filecmp.cmp(main, database / name, shallow=False):
                 paths.append(str(main.relative_to(data_dir)))
     return sorted(paths)
 
@@ -61,7 +63,7 @@ def may_hold_data(data_dir: Path, major: int, tablespace_oid: int) -> bool:
             if any(row.startswith(oid, offset) for offset in range(_NAME_END, len(row), len(oid))):
                 return True
         for database in (*data_dir.glob("base/[0-9]*"), *data_dir.glob(f"pg_tblspc/*/PG_{major}_*/[0-9]*")):
-            if not (database / "PG_VERSION").exists():
+            if not path_exists(database / "PG_VERSION"):
                 continue  # the catalogs are in the database's default tablespace
             for row in _read_rows(database, _PG_CLASS):
                 if row.startswith(oid, _RELTABLESPACE_OFFSET) and not row.startswith(b"t", persistence_offset):

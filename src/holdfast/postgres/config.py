@@ -26,6 +26,7 @@ from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.tls import ServerTlsFiles, build_verification_options
 from holdfast.system.account import is_running_as
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, write_atomically, write_if_changed
 
 _log = structlog.get_logger(__name__)
@@ -373,7 +374,7 @@ class ConfigWriter:
         """Map the agent's OS user in `pg_ident.conf`, replacing any other node's entry and keeping all other lines."""
         path = self._layout.data_dir / "pg_ident.conf"
         line = f'{_IDENT_MAP} "{user}" postgres'.encode()
-        lines = path.read_bytes().splitlines() if path.exists() else []
+        lines = path.read_bytes().splitlines() if path_exists(path) else []
         desired = [*(other for other in lines if not other.startswith(f"{_IDENT_MAP} ".encode())), line]
         if lines != desired:
             write_atomically(path, b"\n".join([*desired, b""]), self._layout.owner)
@@ -411,7 +412,7 @@ class ConfigWriter:
 
     def _ensure_include(self) -> None:
         path = self._layout.data_dir / "postgresql.conf"
-        lines = path.read_text().splitlines() if path.exists() else []
+        lines = path.read_text().splitlines() if path_exists(path) else []
         kept = [line for line in lines if not _INCLUDE_LINE.match(line)]
         write_if_changed(path, "\n".join([*kept, f"include '{CONF_FILE}'", ""]), self._layout.owner)
 

@@ -28,6 +28,7 @@ from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.session import NotAcceptingError
 from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
@@ -101,14 +102,18 @@ def _create_directory(instance: Instance, writer: ConfigWriter) -> Path:
     contents: dict[str, bytes | str] = {
         "global/pg_control": control,
         "postgresql.conf": (data_dir / "postgresql.conf").read_bytes() + f"\ninclude '{CONF_FILE}'\n".encode(),
-        AUTO_CONF_FILE: path.read_bytes() if (path := data_dir / AUTO_CONF_FILE).exists() else b"",
+        AUTO_CONF_FILE: path.read_bytes() if path_exists(path := data_dir / AUTO_CONF_FILE) else b"",
         CONF_FILE: writer.render(RuntimeConfig()),
         "pg_hba.conf": writer.render_hba(),
     }
     for name, content in contents.items():
         write_atomically(directory / name, content, user)
     for path in data_dir.iterdir():  # included files and certificates
-        if path.name not in contents and not _NOT_LINKED.match(path.name) and (path.is_file() or path.suffix == ".d"):
+        if (
+            path.name not in contents
+            and not _NOT_LINKED.match(path.name)
+            and (is_regular_file(path) or path.suffix == ".d")
+        ):
             (directory / path.name).symlink_to(path)
     return directory
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.postgres.config import CONF_FILE, quote_setting
+from holdfast.system.file_status import is_regular_file
 
 _MAX_DEPTH: Final = 10
 _INCLUDES: Final = ("include", "include_if_exists", "include_dir")
@@ -73,7 +74,7 @@ class ConfigReader:
     def _read_text(self, path: Path, depth: int = 0, *, is_optional: bool = False) -> str:
         try:
             if self._may_read(path.resolve()) and depth <= _MAX_DEPTH:
-                if path.is_file():
+                if is_regular_file(path):
                     return path.read_text(encoding="utf-8", errors="replace")
                 if is_optional:
                     return ""

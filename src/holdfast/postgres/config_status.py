@@ -17,6 +17,7 @@ from holdfast.postgres.config_check import AUTO_CONF_FILE
 from holdfast.postgres.installation import Installation, inspect_bin_dir
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.recovery_parameters import RECOVERY_PARAMETERS
+from holdfast.system.file_status import is_regular_file
 
 # pg_settings.pending_restart stays set if a new entry is removed again, and misses command-line options.
 _PENDING_QUERY: Final = """
@@ -78,7 +79,7 @@ async def add_server_status(instance: Instance, status: NodeConfigStatus) -> Nod
 def _find_previous_bin_dir(postmaster: psutil.Process, instance: Instance) -> str | None:
     with contextlib.suppress(OSError, psutil.Error):
         program = Path(postmaster.exe())  # unlike the command line, it does not follow a link that has been changed
-        if program.is_file() and not program.samefile(instance.installation.get_program_path("postgres")):
+        if is_regular_file(program) and not program.samefile(instance.installation.get_program_path("postgres")):
             return str(program.parent)
     return None
 

@@ -32,6 +32,7 @@ from holdfast.postgres.wal.control_file import read_control
 from holdfast.system import pacing
 from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.disk import DiskTimeoutError
+from holdfast.system.file_status import path_exists
 from holdfast.system.procfs import read_counters, read_kernel_file
 
 _log = structlog.get_logger(__name__)
@@ -197,5 +198,5 @@ async def is_crashed_primary(instance: Instance) -> bool:
     except PostgresError as error:
         _log.warning("could not read the control file", node=instance.node, error=str(error))
         return False
-    is_base_backup = await asyncio.to_thread((layout.data_dir / "backup_label").exists)
+    is_base_backup = await asyncio.to_thread(path_exists, layout.data_dir / "backup_label")
     return control.state in ("in production", "in crash recovery") and not is_base_backup

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.system.account import OsUser, resolve_os_user
+from holdfast.system.file_status import is_directory, path_exists
 
 MIN_MAJOR_VERSION = 14
 PROGRAMS = ("initdb", "postgres", "pg_basebackup", "pg_rewind", "pg_waldump", "pg_controldata", "pg_resetwal")
@@ -86,7 +87,7 @@ def find_default_installation(major: int | None = None) -> Installation:
     ]
     if usable := [i for i in candidates if i.major >= MIN_MAJOR_VERSION]:
         return max(usable, key=lambda i: (i.major == major, i.version))
-    fetched = inspect_bin_dir(FETCHED_BIN_DIR.resolve(), "fetched") if FETCHED_BIN_DIR.exists() else ""
+    fetched = inspect_bin_dir(FETCHED_BIN_DIR.resolve(), "fetched") if path_exists(FETCHED_BIN_DIR) else ""
     if isinstance(fetched, Installation) and fetched.major >= MIN_MAJOR_VERSION:
         return fetched
     older = f" (found only {', '.join(str(i) for i in candidates)})" if candidates else ""
@@ -177,7 +178,7 @@ def _make_private_copy(installation: Installation, directory: Path | None, user:
         )
     major, minor = installation.version
     target = directory / f"postgresql-{major}.{minor}"
-    if not target.is_dir():
+    if not is_directory(target):
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
         staging = directory / f".{target.name}.{os.getpid()}"
         shutil.rmtree(staging, ignore_errors=True)
@@ -187,7 +188,7 @@ def _make_private_copy(installation: Installation, directory: Path | None, user:
             staging.rename(target)
         except OSError as error:
             shutil.rmtree(staging, ignore_errors=True)
-            if not target.is_dir():  # another process may have created it
+            if not is_directory(target):  # another process may have created it
                 raise HostEnvironmentError(f"cannot copy PostgreSQL to {target}: {error}; {_HINT}") from error
     copy = Installation(target / "bin", installation.version, installation.source)
     if not _can_run_as(copy, user):

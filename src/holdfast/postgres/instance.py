@@ -53,6 +53,7 @@ from holdfast.postgres.wal.timelines import list_timelines, remove_histories_abo
 from holdfast.system.account import resolve_os_user
 from holdfast.system.cpu_wait import CpuAwareDeadline
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
 
 T = TypeVar("T")
@@ -236,7 +237,7 @@ class Instance:
         def is_suspect() -> bool:
             pid_file = PidFile.read(self.layout.data_dir)
             status = "" if pid_file is None else pid_file.status
-            return status == "stopping" or (status in _STARTED_STATUSES and not self.configuration.socket.exists())
+            return status == "stopping" or (status in _STARTED_STATUSES and not path_exists(self.configuration.socket))
 
         return await self.run_disk_io("socket", is_suspect) and not await self._is_reachable()
 
@@ -329,7 +330,7 @@ class Instance:
 
     async def remove_salvage_server(self) -> None:
         """Kill and remove what a salvage has left. Raises `PostgresError` if a process survives."""
-        if await asyncio.to_thread(self.salvage_dir.exists):
+        if await asyncio.to_thread(path_exists, self.salvage_dir):
             await self.kill_processes(self.salvage_dir / "data", None)
             await asyncio.to_thread(shutil.rmtree, self.salvage_dir, ignore_errors=True)
 
@@ -452,7 +453,7 @@ class Instance:
         path = self.layout.passfile
 
         def refresh() -> None:
-            if path.exists():  # an election removes the file, which must not come back
+            if path_exists(path):  # an election removes the file, which must not come back
                 self.configuration.write_passfile(path)
 
         async with self._config_lock:
@@ -570,7 +571,7 @@ class Instance:
 
     def _get_session_host(self) -> str:
         """Return the socket directory, or the TCP address if the socket file of the running server was removed."""
-        is_removed = self.running and not self.configuration.socket.exists()
+        is_removed = self.running and not path_exists(self.configuration.socket)
         return self.settings.local_address if is_removed else str(self.layout.socket_dir)
 
     async def prune_logs_if_due(self) -> None:
@@ -591,7 +592,7 @@ class Instance:
             return None
         with contextlib.suppress(OSError):
             self.promoted_externally = is_promoted_externally(self.layout)
-            self.is_rewound = self.layout.rewound_marker.exists()
+            self.is_rewound = path_exists(self.layout.rewound_marker)
         return self.layout.read_system_identifier()
 
     async def close_sessions(self) -> None:

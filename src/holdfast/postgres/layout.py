@@ -13,6 +13,7 @@ import psutil
 from holdfast.core.model.cluster_state import INCARNATION
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import make_directory, remove_durably, revoke_group_access, write_durably
 
 WORK_DIR = "pgsql_tmp.holdfast"
@@ -122,9 +123,9 @@ class InstanceLayout:
 
     def is_complete(self) -> bool:
         return (
-            not self.incomplete_marker.exists()
-            and (self.data_dir / "PG_VERSION").is_file()
-            and (self.data_dir / "global" / "pg_control").is_file()
+            not path_exists(self.incomplete_marker)
+            and is_regular_file(self.data_dir / "PG_VERSION")
+            and is_regular_file(self.data_dir / "global" / "pg_control")
         )
 
     def read_major_version(self) -> int | None:

@@ -20,6 +20,7 @@ from holdfast.postgres.volumes import record_volumes
 from holdfast.postgres.wal.retention import AGENT_SLOTS
 from holdfast.postgres.wal.timelines import is_placeholder
 from holdfast.system import pacing
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import write_atomically
 
 _IS_NODE_MISSING_QUERY = r"""
@@ -179,11 +180,11 @@ class ServerRepairs:
         wal_dir = self._instance.layout.wal_dir
         due = [name for name, count in self._postponed.items() if count != archived_count]
         for name in due:
-            if (wal_dir / name).exists() and not (wal_dir / "archive_status" / f"{name}.done").exists():
+            if path_exists(wal_dir / name) and not path_exists(wal_dir / "archive_status" / f"{name}.done"):
                 write_atomically(wal_dir / "archive_status" / f"{name}.ready", b"", self._instance.user)
             del self._postponed[name]
             self._retried.add(name)
-        if failed is None or failed in due or not (ready := wal_dir / "archive_status" / f"{failed}.ready").exists():
+        if failed is None or failed in due or not path_exists(ready := wal_dir / "archive_status" / f"{failed}.ready"):
             return bool(due)
         if failed.endswith(".history") and not is_placeholder(wal_dir, int(failed[:8], 16)):
             return bool(due)

@@ -18,6 +18,7 @@ from urllib.parse import quote, unquote
 
 from holdfast.postgres import volumes
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.system.file_status import is_directory, is_regular_file, is_symlink
 from holdfast.system.files import make_directory, sync_directory, sync_file
 
 _TEMPORARY = re.compile(r"\..+\.\w{8}")
@@ -47,15 +48,15 @@ def find_unreadable(layout: InstanceLayout, major: int) -> list[Path]:
 
 def protect_from_rewind(layout: InstanceLayout, major: int) -> None:
     """Set aside all foreign entries, and the configuration files that pg_rewind could not overwrite."""
-    files = [path for name in volumes.CONFIGURATION_FILES if (path := layout.data_dir / name).is_file()]
-    unwritable = [path for path in files if path.is_symlink() or not has_access(layout, path, os.W_OK)]
+    files = [path for name in volumes.CONFIGURATION_FILES if is_regular_file(path := layout.data_dir / name)]
+    unwritable = [path for path in files if is_symlink(path) or not has_access(layout, path, os.W_OK)]
     set_aside(layout, [*find_foreign(layout, major), *unwritable])
 
 
 def set_aside(layout: InstanceLayout, entries: Iterable[Path]) -> None:
     """Move entries out of the server's directories until `restore_set_aside` is called."""
     for entry in entries:
-        is_tree = entry.is_dir() and not entry.is_symlink() and entry.name != volumes.LOST_AND_FOUND
+        is_tree = is_directory(entry) and not is_symlink(entry) and entry.name != volumes.LOST_AND_FOUND
         if is_tree and entry.parent != layout.data_dir:
             raise OSError(errno.EBUSY, "directory may be in use by another program", str(entry))
         make_directory(layout.set_aside_dir, layout.owner)
@@ -80,7 +81,7 @@ def restore_set_aside(layout: InstanceLayout, *, replace: bool) -> None:
             or (os.path.lexists(entry) and not replace)
         ):
             continue
-        if all(path.is_dir() and not path.is_symlink() for path in (entry, saved)):
+        if all(is_directory(path) and not is_symlink(path) for path in (entry, saved)):
             with contextlib.suppress(OSError):
                 volumes.merge_missing(entry, saved, overwrite=volumes.is_extension_data(entry))
         volumes.remove_entry(entry)
@@ -104,9 +105,9 @@ def move_entry(source: Path, target: Path) -> None:
 
 def copy_entry(source: Path, target: Path) -> None:
     file_stat = source.lstat()
-    if source.is_symlink():
+    if is_symlink(source):
         target.symlink_to(source.readlink())
-    elif source.is_dir():
+    elif is_directory(source):
         target.mkdir(mode=0o700)
         for entry in source.iterdir():
             copy_entry(entry, target / entry.name)
@@ -121,7 +122,7 @@ def copy_entry(source: Path, target: Path) -> None:
 
 def _is_server_writable(layout: InstanceLayout, directory: Path) -> bool:
     """Return whether the server may change a directory. An agent that runs as root must not follow links elsewhere."""
-    return directory.is_dir() and has_access(layout, directory, os.W_OK)
+    return is_directory(directory) and has_access(layout, directory, os.W_OK)
 
 
 def has_access(layout: InstanceLayout, path: Path, access: int) -> bool:

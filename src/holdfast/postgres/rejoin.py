@@ -48,6 +48,7 @@ from holdfast.postgres.wal.timelines import (
     parse_history,
     read_history,
 )
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import open_atomically, remove_durably, write_durably
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
@@ -394,7 +395,7 @@ async def clone(
                 f"postgres.data_dir = {str(layout.data_dir)!r} is not empty and is not a PostgreSQL data directory: "
                 "name another directory, or move its content away"
             )
-        if layout.incomplete_marker.exists():
+        if path_exists(layout.incomplete_marker):
             await run_in_thread(operator_files.restore_set_aside, layout, replace=True)
         async with instance.prevent_postmaster_start():
             await _install_base_backup(instance, source, member, progress, seed)
@@ -481,7 +482,7 @@ async def _run_basebackup(
         return
     fault = classify_log_error(result.combined_output)
     if fault is not None and NO_SPACE.search(result.combined_output):
-        if layout.incomplete_marker.exists():  # free the space that a failed rewind left unusable
+        if path_exists(layout.incomplete_marker):  # free the space that a failed rewind left unusable
             await run_in_thread(volumes.discard_contents, layout, target_volumes, instance.installation.major)
         raise fault
     cause = next((line for line in result.stderr.splitlines() if "error:" in line), result.last_error)

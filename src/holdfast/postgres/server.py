@@ -46,6 +46,7 @@ from holdfast.postgres.session import AgentAuthenticationError, NoResponseError,
 from holdfast.postgres.unexpected_promotion import record_foreign_wal
 from holdfast.system.cpu_wait import CpuAwareTimeout, CpuWaitMeter
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably
 from holdfast.system.procfs import read_process_state
 
@@ -380,7 +381,7 @@ class Server:
         deadline_ms = self.instance.timeouts.agent_statement_timeout_ms
 
         def sample() -> HostResources:
-            self._device = os.stat(layout.agent_dir).st_dev if layout.agent_dir.exists() else None
+            self._device = os.stat(layout.agent_dir).st_dev if path_exists(layout.agent_dir) else None
             return HostResources(read_disk_space(layout.data_dir), read_disk_space(layout.wal_dir), read_pressure())
 
         return await self.instance.disk.call("resources", sample, deadline_ms)

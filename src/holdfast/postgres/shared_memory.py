@@ -12,6 +12,8 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
+from holdfast.system.file_status import path_exists
+
 _DSM_FILE_PREFIX = "/dev/shm/PostgreSQL."
 _SYSV_MAPPING_PREFIX = "/SYSV"
 _SYSV_SEGMENTS_FILE = Path("/proc/sysvipc/shm")
@@ -86,7 +88,7 @@ def _find_dsm_files(segment: int) -> frozenset[Path]:
         return frozenset()
     items = raw[_CONTROL_HEADER.size : _CONTROL_HEADER.size + count * _CONTROL_ITEM.size]
     others = (Path(f"{_DSM_FILE_PREFIX}{handle}") for (handle,) in _CONTROL_ITEM.iter_unpack(items))
-    return frozenset({first, *(file for file in others if file.exists())})
+    return frozenset({first, *(file for file in others if path_exists(file))})
 
 
 def remove_shared_memory(shared: SharedMemory) -> None:

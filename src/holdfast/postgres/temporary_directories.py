@@ -8,6 +8,7 @@ import psutil
 
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.volumes import discard_staging, list_work_directories
+from holdfast.system.file_status import path_exists
 
 _PROGRAMS = ("initdb", "pg_", "postgres", "pgbackrest")
 
@@ -19,7 +20,7 @@ def remove_stale_staging(layout: InstanceLayout) -> None:
 
 
 def remove_stale_staging_if_present(layout: InstanceLayout) -> None:
-    if any(path.exists() for path in list_work_directories(layout)):
+    if any(path_exists(path) for path in list_work_directories(layout)):
         remove_stale_staging(layout)
 
 

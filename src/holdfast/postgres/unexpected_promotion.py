@@ -12,6 +12,7 @@ from typing import Final
 
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.wal.shutdown_checkpoint import is_in_recovery
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
 
 _STANDBY: Final = "standby\n"
@@ -39,7 +40,7 @@ def is_promoted_externally(layout: InstanceLayout) -> bool:
     recorded = _read(layout)
     if recorded != _STANDBY:
         return recorded == _PROMOTED
-    if (layout.data_dir / "standby.signal").exists() or is_in_recovery(layout.data_dir):
+    if path_exists(layout.data_dir / "standby.signal") or is_in_recovery(layout.data_dir):
         return False
     with contextlib.suppress(OSError):  # on a full disk, the next call detects it again
         record_foreign_wal(layout)

@@ -25,6 +25,7 @@ from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout, is_mount_point
 from holdfast.postgres.mounts import record_mounts, require_mounted
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
+from holdfast.system.file_status import is_directory, is_regular_file, is_symlink, path_exists
 from holdfast.system.files import make_directory, remove_durably, sync_directory, write_durably
 
 LOST_AND_FOUND: Final = "lost+found"
@@ -74,9 +75,9 @@ def find_volumes(layout: InstanceLayout) -> Volumes:
             identifier = record["system_identifier"]
             wal = Path(record["wal"]) if record["wal"] else None
             tablespaces = {oid: Path(path) for oid, path in record["tablespaces"].items()}
-    if layout.wal_dir.is_symlink() or is_mount_point(layout.wal_dir):
+    if is_symlink(layout.wal_dir) or is_mount_point(layout.wal_dir):
         wal = layout.wal_dir.resolve()
-    elif layout.wal_dir.exists():
+    elif path_exists(layout.wal_dir):
         wal = None
     # DROP TABLESPACE removes the version directory, and with it the claim to the location.
     tablespaces = {oid: path for oid, path in tablespaces.items() if any(path.glob("PG_*")) or not layout.is_complete()}
@@ -89,14 +90,14 @@ def record_volumes(layout: InstanceLayout, volumes: Volumes | None = None) -> No
     record = {"system_identifier": volumes.system_identifier, "wal": volumes.wal, "tablespaces": volumes.tablespaces}
     path = layout.agent_dir / _VOLUMES_FILE
     text = json.dumps(record, default=str, sort_keys=True)
-    if not path.exists() or path.read_text() != text:
+    if not path_exists(path) or path.read_text() != text:
         write_durably(path, text, layout.owner)
     record_mounts(layout, volumes.paths)
 
 
 def read_tablespace_links(data_dir: Path) -> dict[str, Path]:
     """Return the tablespace locations of any data directory, by OID."""
-    return {link.name: link.resolve() for link in list_entries(data_dir / "pg_tblspc") if link.is_symlink()}
+    return {link.name: link.resolve() for link in list_entries(data_dir / "pg_tblspc") if is_symlink(link)}
 
 
 def list_entries(directory: Path) -> list[Path]:
@@ -219,7 +220,7 @@ def discard_contents(layout: InstanceLayout, volumes: Volumes, major: int) -> No
 
 def remove_entry(path: Path) -> None:
     """Remove a file, link or directory tree if it exists."""
-    if path.is_dir() and not path.is_symlink():
+    if is_directory(path) and not is_symlink(path):
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
@@ -229,7 +230,7 @@ def install_staged(layout: InstanceLayout, volumes: Volumes, major: int, marker:
     """Replace the server's files with the staged ones. If interrupted, `incomplete_marker` remains with `marker`."""
     staging = layout.staging_dir
     for link in (staging / "pg_wal", *list_entries(staging / "pg_tblspc")):
-        if link.is_symlink() and (target := link.readlink()).parent.name == WORK_DIR:
+        if is_symlink(link) and (target := link.readlink()).parent.name == WORK_DIR:
             link.unlink()
             if target.parents[1] != layout.wal_dir:
                 link.symlink_to(target.parents[1])
@@ -244,7 +245,7 @@ def install_staged(layout: InstanceLayout, volumes: Volumes, major: int, marker:
         os.chown(layout.data_dir, layout.owner.uid, layout.owner.gid)
     shutil.copymode(staging, layout.data_dir)
     remove_shared_memory(find_orphaned_shared_memory(layout.data_dir))
-    copied = {name for name in CONFIGURATION_FILES if (staging / name).exists()}
+    copied = {name for name in CONFIGURATION_FILES if path_exists(staging / name)}
     entries = [entry for entry in list_entries(layout.data_dir) if entry != volumes.wal]
     old = [entry for entry in entries if DATA_ENTRY.fullmatch(entry.name) or entry.name in copied]
     _swap_entries(layout.data_dir, old, staging, layout.retired_dir)
@@ -268,9 +269,9 @@ def merge_missing(source: Path, target: Path, *, overwrite: bool = False) -> Non
     """Move the entries that `target` lacks from `source`. Existing files, such as certificates, are kept."""
     for entry in list_entries(source):
         destination = target / entry.name
-        if not os.path.lexists(destination) or (overwrite and entry.is_file()):
+        if not os.path.lexists(destination) or (overwrite and is_regular_file(entry)):
             entry.rename(destination)
-        elif entry.is_dir() and destination.is_dir() and not destination.is_symlink():
+        elif is_directory(entry) and is_directory(destination) and not is_symlink(destination):
             with contextlib.suppress(OSError):  # the operator's directory may be read-only or a mount point
                 merge_missing(entry, destination, overwrite=overwrite or is_extension_data(entry))
     sync_directory(target)

@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import is_directory
 
 _FICLONE = 0x40049409  # ioctl_ficlone(2)
 _GROUP_ACCESS = stat.S_ISGID | stat.S_IRWXG
@@ -93,9 +94,9 @@ def remove_durably(path: Path) -> bool:
 
 def make_directory(path: Path, owner: OsUser | None, mode: int = 0o700) -> None:
     """Create a directory and its missing parents for ``owner``. Existing ones are not changed."""
-    if path.is_dir():
+    if is_directory(path):
         return
-    if not path.parent.is_dir():
+    if not is_directory(path.parent):
         make_directory(path.parent, owner, 0o711)
     path.mkdir(mode=mode)
     path.chmod(mode)

@@ -43,6 +43,7 @@ FINDERS = (
     "src/holdfast/backup/engines/programs.py",
     "src/holdfast/core/model/errors.py",
     "src/holdfast/system/account.py",
+    "src/holdfast/system/file_status.py",
     "src/holdfast/postgres/installation.py",
     "lab/src/holdfast_lab/sandbox/etcd_installation.py",
     "src/holdfast/dcs/etcd_version.py",

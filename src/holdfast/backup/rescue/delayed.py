@@ -39,6 +39,7 @@ from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import WalPosition, is_on_history
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.wal.control_file import ControlFile, read_control
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, write_durably
 from holdfast.system.threads import run_in_thread
 
@@ -169,7 +170,7 @@ class DelayedStandby:
         if standby.provided_lsn > before:
             self._advanced_at_s = time.monotonic()
         if state is not None:
-            if not await run_in_thread(self._seeded_file.exists):
+            if not await run_in_thread(path_exists, self._seeded_file):
                 cluster_id = (await self._source.get_repository()).record.cluster.cluster_id
                 await run_in_thread(write_durably, self._seeded_file, cluster_id, None)
             self.report = DelayedStandbyReport(
@@ -233,7 +234,7 @@ class DelayedStandby:
     ) -> ControlFile | None:
         """Return the control file of the existing directory, or None if it is missing or must be replaced."""
         server = self._server
-        if not self._seeded_file.exists() or self._seeded_file.read_text() != repository.record.cluster.cluster_id:
+        if not path_exists(self._seeded_file) or self._seeded_file.read_text() != repository.record.cluster.cluster_id:
             return None
         try:
             control = await read_control(server.installation, server.data_dir, server.user)

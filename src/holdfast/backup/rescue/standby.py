@@ -31,6 +31,7 @@ from holdfast.postgres.wal.control_file import compute_record_end, read_control,
 from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.threads import run_in_thread
 
@@ -198,7 +199,7 @@ class ArchiveStandby:
 def clear_wal(server: IsolatedServer) -> None:
     """Give a stopped server an empty ``pg_wal``. Its old segments may not be on the committed history. Blocks."""
     wal_dir = server.data_dir / "pg_wal"
-    if wal_dir.is_symlink():
+    if is_symlink(wal_dir):
         wal_dir.unlink()
     shutil.rmtree(wal_dir, ignore_errors=True)
     make_directory(wal_dir, server.user)
@@ -215,7 +216,7 @@ def require_space(directory: Path, needed_bytes: int) -> None:
 
 async def remove_standby(installation: Installation, work_dir: Path) -> None:
     """Kill the server of ``work_dir``, also one that an earlier process started, and remove the directory."""
-    if await asyncio.to_thread(work_dir.exists):
+    if await asyncio.to_thread(path_exists, work_dir):
         with suppress(FileNotFoundError):
             (work_dir / "data" / "pg_tblspc").chmod(0o700)
         await remove_leftovers(installation, work_dir)

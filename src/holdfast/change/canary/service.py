@@ -23,6 +23,7 @@ from holdfast.core.model.json_record import JsonRecord
 from holdfast.postgres.installation import Installation, inspect_bin_dir
 from holdfast.postgres.instance import Instance
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
 
 log = structlog.get_logger(__name__)
@@ -71,7 +72,7 @@ class TrialService:
         """True while the server has the change from a reload, or from its start."""
         self._changes_parameters = False
         instance.change_trial = self
-        if self._path.exists():
+        if path_exists(self._path):
             with contextlib.suppress(OSError, StoredStateError):
                 self._trial = _Trial.from_json(self._path.read_bytes())
             self._status = replace(_UNKNOWN, state="rolling_back")

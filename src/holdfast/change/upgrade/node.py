@@ -37,6 +37,7 @@ from holdfast.postgres.volumes import is_empty, list_entries, merge_missing, rem
 from holdfast.postgres.wal.control_file import read_control
 from holdfast.postgres.wal.timelines import format_history_name
 from holdfast.system.cgroups import count_cpus
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
 
@@ -69,7 +70,7 @@ class FirstNode:
 
     async def discard(self) -> None:
         """End the processes of a killed command, and remove everything that `install` has not moved."""
-        if not self.work_dir.exists():
+        if not path_exists(self.work_dir):
             return
         await run_in_thread(kill_programs_in, self.work_dir)
         for data_dir in (self.old_dir, self.new_dir):
@@ -222,7 +223,7 @@ class FirstNode:
         conf = self.new_dir / "postgresql.conf"
         write_durably(conf, f"{conf.read_text()}\n# From the source cluster\n{_render(base_parameters)}", self.user)
         self.configure(self.new_dir, {})
-        if (ident := self.old_dir / "pg_ident.conf").exists():
+        if path_exists(ident := self.old_dir / "pg_ident.conf"):
             write_durably(self.new_dir / ident.name, ident.read_bytes(), self.user)
         for entry in (*self._list_tablespace_entries(f"PG_{source.major}_"), self.old_dir):
             await run_in_thread(remove_entry, entry)
@@ -239,8 +240,8 @@ class FirstNode:
     async def install(self, register: Callable[[Instance, int], Awaitable[None]]) -> None:
         """Move the result to the data directory and ``register`` it, unless that has been done."""
         layout = self.layout
-        if is_empty(layout.data_dir) or layout.restore_marker.exists():
-            if not self.new_dir.exists():
+        if is_empty(layout.data_dir) or path_exists(layout.restore_marker):
+            if not path_exists(self.new_dir):
                 raise HostEnvironmentError(f"the upgraded copy {self.new_dir} is missing: abort, and start again")
             write_durably(layout.restore_marker, b"", self.user)  # the agent does not start meanwhile
             make_directory(layout.data_dir, self.user)
@@ -251,7 +252,7 @@ class FirstNode:
         await run_in_thread(shutil.rmtree, self.work_dir, ignore_errors=True)
 
     def _list_tablespace_entries(self, prefix: str) -> list[Path]:
-        locations = self._tablespaces_file.read_text().splitlines() if self._tablespaces_file.exists() else []
+        locations = self._tablespaces_file.read_text().splitlines() if path_exists(self._tablespaces_file) else []
         return [entry for path in locations for entry in list_entries(Path(path)) if entry.name.startswith(prefix)]
 
     def _open_server(self, installation: Installation, data_dir: Path) -> AbstractAsyncContextManager[IsolatedServer]:

@@ -28,6 +28,7 @@ from holdfast.postgres.config import DEFAULTS, MANAGED_SETTINGS
 from holdfast.postgres.installation import Installation, ensure_readable, find_default_installation, inspect_bin_dir
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.volumes import is_empty
+from holdfast.system.file_status import path_exists
 
 
 class UpgradeRefusedError(HoldfastError):
@@ -197,9 +198,9 @@ def check_first_host(node: FirstNode, server: ServerFacts, copies: int) -> Itera
     for path in (node.layout.data_dir, *map(Path, server.tablespaces)):
         if not is_empty(path):
             yield Refusal(f"directory {path} is not empty on this host", "use an empty target, on hosts of its own")
-        elif not os.access(path if path.exists() else path.parent, os.W_OK):
+        elif not os.access(path if path_exists(path) else path.parent, os.W_OK):
             yield Refusal(f"directory {path} cannot be written", "create it for the server's user on each target host")
-    paths = (node.work_dir.parent, *(path for path in map(Path, server.tablespaces) if path.exists()))
+    paths = (node.work_dir.parent, *(path for path in map(Path, server.tablespaces) if path_exists(path)))
     free_bytes = sum({path.stat().st_dev: get_free_bytes(path) for path in paths}.values())
     yield from rules.check_space(str(node.layout.data_dir), free_bytes, server.size_bytes * copies)
 

@@ -17,6 +17,7 @@ from holdfast.postgres.config import get_slot_node
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, sync_directory, write_durably
 
 _MARKER_FILE: Final = "holdfast.json"
@@ -163,7 +164,7 @@ class SlotStore:
         """Add slots to the stopped server, except those for which it lacks the WAL. The call blocks."""
         layout = self._instance.layout
         for name, (files, marker) in copies.items():
-            if (self._directory / name).exists() or not has_segment(layout, files.restart_lsn, segment_bytes):
+            if path_exists(self._directory / name) or not has_segment(layout, files.restart_lsn, segment_bytes):
                 continue
             for file, content in files.snapshots.items():
                 write_durably(layout.data_dir / "pg_logical/snapshots" / file, bytes.fromhex(content), layout.owner)

@@ -25,6 +25,7 @@ from holdfast.dcs.interface import ABSENT_REVISION
 from holdfast.dcs.local_member import ENVIRONMENT_FILE, UNIT, LocalMember, find_local_member, restart_as_only_member
 from holdfast.ha import manual_failover as rules
 from holdfast.ha.manual_failover import FailoverPlan
+from holdfast.system.file_status import path_exists
 
 _POLL_INTERVAL_S = Timeouts.dcs_member_poll_interval_ms / 1000
 _GRACE_S = Timeouts.manual_failover_grace_ms / 1000
@@ -163,7 +164,7 @@ async def _propose_without_dcs(cluster: ClusterClient, target: str | None) -> Fa
     if target not in (None, local.name, *running):
         raise HoldfastError(f"cannot fail over to {target}: its agent does not respond: start it, or omit --to")
     survivors = {name: report for name in cluster.nodes if (report := reports[name]) is not None}
-    is_witness = ENVIRONMENT_FILE.with_name("witness.toml").exists()
+    is_witness = path_exists(ENVIRONMENT_FILE.with_name("witness.toml"))
     if is_witness and not running:
         raise HoldfastError("cannot fail over: this host is a witness, and no node responds: start a node's agent")
     expected = running if is_witness else (local.name, *running)

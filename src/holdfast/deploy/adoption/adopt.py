@@ -68,6 +68,7 @@ from holdfast.postgres.session import APPLICATION_NAME, format_error
 from holdfast.postgres.unexpected_promotion import record_standby
 from holdfast.postgres.wal.retention import REWIND_SLOT
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, remove_durably, write_durably
 
 _START_AGENTS = (
@@ -85,7 +86,7 @@ async def plan_adoption(settings: NodeSettings, agent_file: Path, server: Runnin
     node = settings.node.name
     plan = Plan(node, "standby" if facts.is_standby else "primary")
     # The agent may run as another user than this command.
-    owner = files.find_owner(settings.node.state_dir if settings.node.state_dir.exists() else agent_file)
+    owner = files.find_owner(settings.node.state_dir if path_exists(settings.node.state_dir) else agent_file)
     store = open_state_store(settings, server.instance, owner)
     saved = store.current
     if (entry := await dcs.get(keys.cluster_state)) is not None:
@@ -124,7 +125,7 @@ async def plan_adoption(settings: NodeSettings, agent_file: Path, server: Runnin
 def open_state_store(settings: NodeSettings, instance: Instance, owner: OsUser | None = None) -> PersistentStateFile:
     """Load the agent's persistent state, even that of a released node. Raises `ConfigurationError`."""
     store = PersistentStateFile(settings.node.state_dir, instance.disk, settings.timeouts.stop_timeout_ms, owner)
-    if not (settings.node.state_dir / RELEASED_FILE).exists():
+    if not path_exists(settings.node.state_dir / RELEASED_FILE):
         store.load(settings.cluster.name)
     return store
 

@@ -20,6 +20,7 @@ from holdfast.postgres.config import CONF_FILE, STRIPPED_SETTINGS, quote_setting
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.overrides import format_redirection
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, remove_durably, write_durably
 
 CONFIG_FILES: Final = {"config_file": "postgresql.conf", "hba_file": "pg_hba.conf", "ident_file": "pg_ident.conf"}
@@ -47,7 +48,7 @@ def get_external_files(facts: ServerFacts, layout: InstanceLayout) -> dict[str, 
 def read_original(facts: ServerFacts, layout: InstanceLayout, setting: str) -> bytes:
     """Return the contents that one of `CONFIG_FILES` had before the first attempt; empty if it is missing."""
     paths = get_backup_dir(layout) / CONFIG_FILES[setting], Path(facts.get_value(setting))
-    return next((path.read_bytes() for path in paths if path.exists()), b"")
+    return next((path.read_bytes() for path in paths if path_exists(path)), b"")
 
 
 def save_originals(facts: ServerFacts, layout: InstanceLayout, agent_file: Path) -> None:
@@ -58,7 +59,7 @@ def save_originals(facts: ServerFacts, layout: InstanceLayout, agent_file: Path)
     sources = {name: Path(facts.get_value(setting)) for setting, name in CONFIG_FILES.items()}
     sources |= {name: layout.data_dir / name for name in ("postgresql.auto.conf", *PATRONI_FILES)}
     for name, source in {**sources, "agent.toml": agent_file}.items():
-        if source.exists() and not (target := get_backup_dir(layout) / name).exists():
+        if path_exists(source) and not path_exists(target := get_backup_dir(layout) / name):
             write_durably(target, source.read_bytes(), layout.owner)
 
 
@@ -125,7 +126,7 @@ def install_configuration(facts: ServerFacts, layout: InstanceLayout, managed: s
 def find_automatic_start(facts: ServerFacts) -> Path | None:
     """Return the ``start.conf`` of a Debian cluster that starts at boot (pg_createcluster(1))."""
     path = Path(facts.get_value("config_file")).with_name("start.conf")
-    return path if path.exists() and re.search(r"(?m)^\s*auto\b", path.read_text()) else None
+    return path if path_exists(path) and re.search(r"(?m)^\s*auto\b", path.read_text()) else None
 
 
 def disable_automatic_start(path: Path) -> None:

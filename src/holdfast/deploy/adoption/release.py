@@ -29,6 +29,7 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import AGENT_SLOTS
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
 
 _REVERTED: Final = frozenset(
@@ -187,7 +188,7 @@ def _remove_files(layout: InstanceLayout) -> None:
     clear_record(layout)
     remove_durably(layout.adoption_marker)
     backup_dir = files.get_backup_dir(layout)
-    if backup_dir.exists():  # another adoption must not take these files for the current ones
+    if path_exists(backup_dir):  # another adoption must not take these files for the current ones
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(backup_dir.with_suffix(".old"))
         backup_dir.rename(backup_dir.with_suffix(".old"))

@@ -54,6 +54,7 @@ from holdfast.postgres.programs import run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
 from holdfast.postgres.schema import BOOTSTRAP_SQL
 from holdfast.postgres.volumes import LOST_AND_FOUND, is_empty, list_entries, remove_entry
+from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import make_directory, remove_durably, write_durably
 from holdfast.system.threads import run_in_thread
 
@@ -144,7 +145,7 @@ def _list_changes(before: StoredConfiguration, after: StoredConfiguration) -> li
 def require_agent_user(config: Path, settings: NodeSettings) -> None:
     """Raise `ConfigurationError` if root would act on files that the agent's user can change, or could not read."""
     for path in (config, settings.node.state_dir):
-        if path.exists() and (owner := find_owner(path)) is not None and owner.uid != 0:
+        if path_exists(path) and (owner := find_owner(path)) is not None and owner.uid != 0:
             raise ConfigurationError(
                 f"{path} belongs to {path.owner()}: run this command with `sudo -u {path.owner()}`"
             )
@@ -157,14 +158,14 @@ def check_destination(request: RestoreRequest) -> None:
     layout = InstanceLayout(postgres.data_dir.resolve(), postgres.socket_dir, None)
     _read_passwords(request.settings)
     try:
-        unused = [claim.parent for claim in _list_claims(layout) if claim.exists()]
+        unused = [claim.parent for claim in _list_claims(layout) if path_exists(claim)]
         for directory in (layout.data_dir, _get_tablespace_dir(request)):
             if directory not in unused and not is_empty(directory):
                 raise ConfigurationError(
                     f"{directory} is not empty, and a restore overwrites nothing. Stop the agent and move its content "
                     "away, or choose another directory"
                 )
-        if layout.data_dir not in unused and state_file.exists():
+        if layout.data_dir not in unused and path_exists(state_file):
             raise ConfigurationError(
                 f"{state_file} belongs to an existing cluster, but a restore creates a new one. Stop the agent and "
                 "move node.state_dir away"
@@ -290,9 +291,7 @@ async def _detach_from_source(server: IsolatedServer, settings: NodeSettings) ->
         notes.append(f"any unlogged tables are empty, but their names are unknown: {error}")
     if prepared:
         notes.append(f"{len(prepared)} prepared transactions are open and hold locks: see pg_prepared_xacts")
-    if tablespaces := [
-        str(link.resolve()) for link in list_entries(server.data_dir / "pg_tblspc") if link.is_symlink()
-    ]:
+    if tablespaces := [str(link.resolve()) for link in list_entries(server.data_dir / "pg_tblspc") if is_symlink(link)]:
         notes.append(
             f"each standby needs its own host, on which it can create the tablespaces {', '.join(tablespaces)}"
         )
@@ -412,14 +411,14 @@ def _claim_directories(instance: Instance, directories: Sequence[Path]) -> list[
 def _list_claims(layout: InstanceLayout) -> list[Path]:
     """Return the files with which an unfinished restore has claimed its directories. They may be gone."""
     marker = layout.restore_marker
-    paths = map(Path, marker.read_text().splitlines() if marker.exists() else ())
+    paths = map(Path, marker.read_text().splitlines() if path_exists(marker) else ())
     return [path for path in paths if path.name.startswith(CLAIM_PREFIX)]
 
 
 def _discard(layout: InstanceLayout, state_dir: Path) -> None:
     """Remove what an unfinished restore has written."""
     claims = _list_claims(layout)
-    for claim in filter(Path.exists, claims):
+    for claim in filter(path_exists, claims):
         if claim.parent == layout.data_dir:
             for name in (STATE_FILE, REQUEST_FILE, COPY_FILE):
                 remove_durably(state_dir / name)

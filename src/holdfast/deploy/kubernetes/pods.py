@@ -22,6 +22,7 @@ from holdfast.deploy.kubernetes.types import ETCD_MEMBERS, Release
 from holdfast.deploy.provision.rendering import render_etcd_environment
 from holdfast.deploy.provision.types import Host, Inventory
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory
 
 CONFIG_DIRECTORY: Final = Path("/etc/holdfast")
@@ -41,7 +42,7 @@ def read_release() -> Release:
 def is_pending(key: str) -> bool:
     """Return whether ``database`` or ``etcd`` has yet to be created. Without a record, it is not."""
     path = CONFIG_DIRECTORY / key
-    return path.exists() and path.read_text() == "pending"
+    return path_exists(path) and path.read_text() == "pending"
 
 
 async def may_create_database(settings: NodeSettings, cluster: ClusterClient, progress: Progress) -> bool:
@@ -49,7 +50,7 @@ async def may_create_database(settings: NodeSettings, cluster: ClusterClient, pr
     if settings.node.name != settings.cluster.nodes[0]:
         return False
     layout = InstanceLayout(settings.postgres.data_dir, settings.postgres.socket_dir, None)
-    if (settings.node.state_dir / STATE_FILE).exists() and not layout.restore_marker.exists():
+    if path_exists(settings.node.state_dir / STATE_FILE) and not path_exists(layout.restore_marker):
         return False
     while is_pending("database"):
         try:

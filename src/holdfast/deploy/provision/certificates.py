@@ -9,6 +9,7 @@ from cryptography import x509
 
 from holdfast.core.config.settings import TlsSettings
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.system.file_status import path_exists
 from holdfast.system.security.pki import IssuedCertificate
 from holdfast.system.security.tls import PROXY_NAME, verify_files
 
@@ -32,7 +33,7 @@ class SuppliedCertificates:
             raise ConfigurationError(f"could not read {directory / 'ca.crt'} ({error}): {_HINT}") from error
 
     def has(self, common_name: str) -> bool:
-        return (self._directory / f"{common_name}.crt").exists()
+        return path_exists(self._directory / f"{common_name}.crt")
 
     def issue(self, common_name: str, addresses: Sequence[str]) -> IssuedCertificate:
         """Read the certificate of ``common_name``, which must be valid for the first of ``addresses``."""

@@ -33,6 +33,7 @@ from holdfast.deploy.provision.types import (
     plan_standby_region,
 )
 from holdfast.postgres.config import read_secret as read_password
+from holdfast.system.file_status import is_directory, path_exists
 from holdfast.system.files import make_directory, read_secret, sync_directory, write_durably
 from holdfast.system.security.pki import CertificateAuthority, IssuedCertificate
 from holdfast.system.security.tls import PROXY_NAME
@@ -74,7 +75,7 @@ def plan_new_cluster(
     ``backup`` holds settings of ``[backup]``. The files that it names are copied, and the key is generated.
     ``home`` is the directory of a cluster whose CA, passwords and tokens the new one shares as its standby region.
     """
-    if directory.exists() and not (directory.is_dir() and not any(directory.iterdir())):
+    if path_exists(directory) and not (is_directory(directory) and not any(directory.iterdir())):
         raise ConfigurationError(
             f"{directory} already exists and is not overwritten: choose another directory, or add a host with --add"
         )
@@ -117,13 +118,13 @@ def plan_added_hosts(directory: Path, hosts: Sequence[Host], certificates: Path 
     issuer = _load_issuer(directory, certificates)
     values = {secret: read_secret(directory / "secrets" / secret) for secret in (*SECRETS, *inventory.backup_files)}
     for host in hosts:
-        if (taken := directory / "hosts" / host.name).exists():
+        if path_exists(taken := directory / "hosts" / host.name):
             raise ConfigurationError(f"{taken} already exists, but is not in {INVENTORY_FILE}: remove it")
     issued = _issue_for_hosts(inventory, hosts, issuer)
     files = {}
     for client in (OPERATOR, READER):  # they must find the cluster after all initial hosts have been replaced
         path = directory / client / "holdfast.toml"
-        if path.exists() and path.read_text() == render_client_settings(previous, client):
+        if path_exists(path) and path.read_text() == render_client_settings(previous, client):
             files[f"{client}/{path.name}"] = render_client_settings(inventory, client)
     files |= _render_hosts(inventory, hosts, values, issuer.certificate_pem, issued)
     return OutputPlan(directory, inventory, files, False)
@@ -139,7 +140,7 @@ def _read_inventory(directory: Path, option: str) -> Inventory:
 
 
 def _load_issuer(directory: Path, certificates: Path | None) -> Issuer:
-    if certificates is None and not (directory / CA_DIRECTORY).exists():
+    if certificates is None and not path_exists(directory / CA_DIRECTORY):
         raise ConfigurationError(f"{directory} has no CA: supply the new hosts' certificates with --certificates")
     return SuppliedCertificates(certificates) if certificates else CertificateAuthority.load(directory / CA_DIRECTORY)
 

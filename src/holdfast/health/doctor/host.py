@@ -17,6 +17,7 @@ from holdfast.core.config.settings import NodeSettings, PostgresSettings, TlsSet
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.health.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, find_default_installation, find_installation
+from holdfast.system.file_status import path_exists
 from holdfast.system.pending_connections import read_file_limit
 from holdfast.system.security.tls import verify_files
 
@@ -80,7 +81,7 @@ def _inspect_disk(path: Path) -> tuple[object, DiskFacts]:
     """Return an identifier of the file system on which ``path`` is or would be created, and its facts."""
     try:
         real = path.resolve()
-        existing = next(candidate for candidate in (real, *real.parents) if candidate.exists())
+        existing = next(candidate for candidate in (real, *real.parents) if path_exists(candidate))
         usage = os.statvfs(existing)
         device = existing.stat().st_dev
         is_encrypted = is_on_dm_crypt(_find_block_device(existing, device))
@@ -103,9 +104,9 @@ def _find_block_device(path: Path, device: int) -> Path:
 
 def is_on_dm_crypt(device: Path) -> bool | None:
     """Return whether all data of a block device in sysfs passes through dm-crypt; None if it does not exist."""
-    if not device.exists():
+    if not path_exists(device):
         return None
-    if (uuid := device / "dm" / "uuid").exists() and uuid.read_text().startswith(_ENCRYPTING_TARGETS):
+    if path_exists(uuid := device / "dm" / "uuid") and uuid.read_text().startswith(_ENCRYPTING_TARGETS):
         return True
     underlying = list(device.glob("slaves/*"))
     return bool(underlying) and all(map(is_on_dm_crypt, underlying))

@@ -21,6 +21,7 @@ from holdfast.health.export.rendering import (
     render_cluster_files,
     render_shared_files,
 )
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import get_default_mode, write_atomically
 
 MANIFEST_FILE: Final = ".holdfast-export.json"
@@ -114,13 +115,13 @@ def _hash(content: bytes) -> str:
 
 def _update_file(path: Path, text: str, generated_hash: str | None) -> FileState:
     state = FileState.WRITTEN
-    current_hash = _hash(path.read_bytes()) if path.exists() else None
+    current_hash = _hash(path.read_bytes()) if path_exists(path) else None
     new_path = path.with_name(f"{path.name}.new")
     new_hash = _hash(text.encode())
     if current_hash == new_hash:
         return FileState.UNCHANGED
     if current_hash not in (None, generated_hash):
-        if new_hash == generated_hash and not new_path.exists():
+        if new_hash == generated_hash and not path_exists(new_path):
             return FileState.KEPT
         state = FileState.CONFLICT
     path.parent.mkdir(parents=True, exist_ok=True)

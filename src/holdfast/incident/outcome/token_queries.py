@@ -20,6 +20,7 @@ from holdfast.postgres.wal.control_file import build_waldump_arguments
 from holdfast.postgres.wal.timelines import format_segment_name
 from holdfast.postgres.wal.waldump import RECORD_HEADER_PATTERN, parse_application_token, parse_commit_marker
 from holdfast.postgres.wal.waldump_runner import run_waldump
+from holdfast.system.file_status import path_exists
 
 _COMMIT = re.compile(rf"{RECORD_HEADER_PATTERN}COMMIT (?P<rest>.*)")
 _SUBXIDS = re.compile(r"subxacts: ([\d ]+)")
@@ -137,7 +138,7 @@ def _link_segments(instance: Instance, wal_range: WalRange, segment_bytes: int) 
         if name == last and wal_range.next_timeline is not None:
             sources.append(layout.wal_dir / f"{name}.partial")
             sources.append(layout.wal_dir / format_segment_name(wal_range.next_timeline, position, segment_bytes))
-        source = next((path for path in sources if path.exists()), None)
+        source = next((path for path in sources if path_exists(path)), None)
         if source is not None:
             (directory / name).symlink_to(source)
         position = Lsn(position + segment_bytes)
@@ -149,7 +150,7 @@ def _find_contiguous_start(directory: Path, wal_range: WalRange, segment_bytes: 
     start = wal_range.end
     position = Lsn(max(wal_range.end - 1, 0) // segment_bytes * segment_bytes)
     while position + segment_bytes > wal_range.start:
-        if not (directory / format_segment_name(wal_range.timeline, position, segment_bytes)).exists():
+        if not path_exists(directory / format_segment_name(wal_range.timeline, position, segment_bytes)):
             return start
         start = max(position, wal_range.start)
         if position == 0:

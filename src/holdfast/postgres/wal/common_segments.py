@@ -18,6 +18,7 @@ from holdfast.postgres.layout import InstanceLayout, get_free_bytes
 from holdfast.postgres.operator_files import copy_entry, move_entry
 from holdfast.postgres.wal.control_file import ControlFile
 from holdfast.postgres.wal.timelines import list_segment_names, parse_segment_number
+from holdfast.system.file_status import path_exists
 
 _log = structlog.get_logger(__name__)
 
@@ -57,7 +58,7 @@ def restore(layout: InstanceLayout, saved: Collection[str]) -> None:
     start = _START_SEGMENT.match((layout.data_dir / "backup_label").read_text())
     for name in saved:
         is_wanted = start is None or name[8:] >= start[1][8:]
-        if is_wanted and not (layout.wal_dir / name).exists():
+        if is_wanted and not path_exists(layout.wal_dir / name):
             move_entry(layout.agent_dir / _DIRECTORY / name, layout.wal_dir / name)
 
 

@@ -22,6 +22,7 @@ from holdfast.postgres.wal.timelines import (
 )
 from holdfast.postgres.wal.waldump_runner import run_waldump
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import sync_directory, sync_file
 
 _PAGE_BYTES = 8192
@@ -160,7 +161,7 @@ class WalEndFinder:
     def _find_segments_end(self, timeline: int, start: Lsn, segment_bytes: int) -> Lsn:
         """Return the end of the contiguous segments that begin at `start`."""
         lsn = start - start % segment_bytes
-        while (self._wal_dir / format_segment_name(timeline, lsn, segment_bytes)).exists():
+        while path_exists(self._wal_dir / format_segment_name(timeline, lsn, segment_bytes)):
             lsn += segment_bytes
         return Lsn(lsn)
 
@@ -192,7 +193,7 @@ class WalEndFinder:
         for number in range(start // segment_bytes, end // segment_bytes + 1):
             for timeline in (1, *list_timelines(self._wal_dir)):
                 path = self._wal_dir / format_segment_name(timeline, number * segment_bytes, segment_bytes)
-                if path.exists():
+                if path_exists(path):
                     sync_file(path)
         sync_directory(self._wal_dir)
 

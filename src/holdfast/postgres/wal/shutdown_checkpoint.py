@@ -13,6 +13,7 @@ from pathlib import Path
 
 from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.wal.timelines import format_segment_name
+from holdfast.system.file_status import is_regular_file
 
 _PAGE_BYTES = 8192
 _SHUT_DOWN = 1
@@ -73,7 +74,7 @@ def is_in_recovery(data_dir: Path) -> bool:
 
 def _read_segment_size(wal_dir: Path) -> int | None:
     for path in wal_dir.iterdir():
-        if len(path.name) == _SEGMENT_NAME_LENGTH and path.is_file():
+        if len(path.name) == _SEGMENT_NAME_LENGTH and is_regular_file(path):
             size = path.stat().st_size
             return size if size >= _MIN_SEGMENT_BYTES and size & (size - 1) == 0 else None
     return None

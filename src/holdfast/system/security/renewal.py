@@ -10,6 +10,7 @@ from cryptography.x509.oid import NameOID
 
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.account import OsUser
+from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import open_atomically, sync_directory
 from holdfast.system.security.pki import CERTIFICATE_VALIDITY_DAYS, CertificateAuthority, IssuedCertificate
 
@@ -38,7 +39,7 @@ class CertificateFile:
                 addresses += extension.get_values_for_type(x509.DNSName)
                 addresses += extension.get_values_for_type(x509.IPAddress)
         file = cls(path, str(name.value), tuple(dict.fromkeys(map(str, addresses))))
-        if file.key_path == path or not file.key_path.is_file():
+        if file.key_path == path or not is_regular_file(file.key_path):
             raise ConfigurationError(f"the key of {path} was not found: keep it by itself in {file.key_path}")
         return file
 
@@ -65,7 +66,7 @@ class CertificateFile:
 
 
 def _read_permissions(path: Path, default_mode: int) -> tuple[OsUser | None, int]:
-    if not path.exists():
+    if not path_exists(path):
         return None, default_mode
     status = path.stat()
     return OsUser(str(status.st_uid), status.st_uid, status.st_gid), status.st_mode & 0o777

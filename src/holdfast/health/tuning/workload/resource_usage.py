@@ -16,6 +16,7 @@ import psutil
 from holdfast.health.tuning.workload.types import ActiveSession, StatementId
 from holdfast.postgres.instance import Instance
 from holdfast.system.disk import DiskTimeoutError
+from holdfast.system.file_status import is_directory
 
 _PARALLEL_WORKERS_QUERY: Final = "SELECT leader_pid, pid FROM pg_stat_activity WHERE backend_type = 'parallel worker'"
 _TEMP_FILE_PID: Final = re.compile(r"pgsql_tmp(\d+)\.")
@@ -89,6 +90,6 @@ def measure_temp_files(data_dir: Path) -> Mapping[int, int]:
 
 def _measure_size(path: Path) -> int:
     try:
-        return sum(map(_measure_size, path.iterdir())) if path.is_dir() else path.stat().st_size
+        return sum(map(_measure_size, path.iterdir())) if is_directory(path) else path.stat().st_size
     except FileNotFoundError:
         return 0

@@ -17,6 +17,7 @@ from holdfast.core.model.capture import CapturedFile, CaptureFileKind, OmissionR
 from holdfast.core.model.errors import HoldfastError
 from holdfast.incident.forensics.capture.rules import CaptureItem
 from holdfast.incident.forensics.redaction import redact_configuration
+from holdfast.system.file_status import is_directory
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
 
 _FICLONE = 0x40049409
@@ -70,7 +71,7 @@ def lower_io_priority() -> None:
 
 def make_private_directory(directory: Path) -> None:
     """Create a directory and its missing parents with mode 0700."""
-    if not directory.is_dir():
+    if not is_directory(directory):
         make_private_directory(directory.parent)
         directory.mkdir(mode=0o700, exist_ok=True)
 

@@ -35,6 +35,7 @@ from holdfast.postgres.crashes import is_crashed_primary
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.control_file import ControlFile, read_control
 from holdfast.postgres.wal.timelines import find_divergence_point, read_history
+from holdfast.system.file_status import path_exists
 from holdfast.system.files import write_durably
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
 
@@ -77,7 +78,7 @@ class CaptureCollector:
         """
         instance = self._instance
         layout = instance.layout
-        if instance.running or layout.incomplete_marker.exists() or not layout.data_dir.exists():
+        if instance.running or path_exists(layout.incomplete_marker) or not path_exists(layout.data_dir):
             return None
         control = await self._read_control()
         if request.trigger is CaptureTrigger.START and not await is_crashed_primary(instance):

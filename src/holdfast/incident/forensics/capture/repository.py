@@ -18,6 +18,7 @@ from holdfast.core.model.capture import CAPTURE_FORMAT, CapturedFile, CaptureMan
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
 from holdfast.incident.forensics.capture.file_copy import CHUNK_BYTES, make_private_directory
 from holdfast.incident.forensics.capture.rules import select_expired
+from holdfast.system.file_status import is_regular_file
 from holdfast.system.files import make_directory, sync_directory, write_durably
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Decryptor
 
@@ -175,7 +176,7 @@ def verify_capture(directory: Path) -> tuple[CaptureManifest, list[VerificationP
             problems.append(VerificationProblem(file.path, message))
     for path in sorted((directory / FILES_DIR).rglob("*")):
         name = str(path.relative_to(directory / FILES_DIR))
-        if path.is_file() and name not in known and capture.is_finished:
+        if is_regular_file(path) and name not in known and capture.is_finished:
             problems.append(VerificationProblem(name, "not in the manifest"))
     return capture, problems
 

@@ -35,6 +35,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.incident.forensics.capture import file_copy, repository, rules
 from holdfast.incident.forensics.capture.inventory import CaptureSource, CaptureWalRange, collect_sources
 from holdfast.postgres.layout import InstanceLayout, get_free_bytes
+from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import make_directory, supports_reflink, write_durably
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
 
@@ -126,7 +127,7 @@ class CaptureWorker:
         directory = job.captures_dir / name
         number = 1
         # A manifest here is unreadable, or it would have been resumed. Do not overwrite that capture.
-        while (directory / repository.MANIFEST_FILE).exists():
+        while path_exists(directory / repository.MANIFEST_FILE):
             _log.warning("capture.unreadable_manifest_kept", node=job.node, directory=str(directory))
             number += 1
             directory = job.captures_dir / f"{name}-{number}"
@@ -269,7 +270,7 @@ class CaptureWorker:
         """Remove incomplete files left by a previous attempt."""
         stored = {file.stored_name for file in self._captured}
         for path in files_dir.rglob("*"):
-            if path.is_file() and str(path.relative_to(files_dir)) not in stored:
+            if is_regular_file(path) and str(path.relative_to(files_dir)) not in stored:
                 path.unlink(missing_ok=True)
 
     def _prune(self) -> None:

@@ -38,6 +38,7 @@ from holdfast.postgres.wal.timelines import (
     read_history,
 )
 from holdfast.postgres.wal.waldump import DivergentWalParser
+from holdfast.system.file_status import is_directory, is_regular_file
 from holdfast.system.files import open_atomically, sync_directory
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
 from holdfast.system.threads import run_in_thread
@@ -182,7 +183,7 @@ def _copy_evidence(instance: Instance, target: Path, segments: list[Path], encry
     sync_directory(target / "pg_wal")
     with (layout.data_dir / "global" / "pg_control").open("rb") as file:
         _store(file, target / "pg_control", encryptor)
-    for path in filter(Path.is_file, layout.data_dir.glob("*.conf")):
+    for path in filter(is_regular_file, layout.data_dir.glob("*.conf")):
         text = redact_configuration(path.read_bytes().decode(errors="surrogateescape"))
         _store(io.BytesIO(text.encode(errors="surrogateescape")), target / path.name, encryptor)
     logs = sorted(layout.log_dir.glob("*.log"), key=lambda p: p.stat().st_mtime)
@@ -204,7 +205,7 @@ def _store(source: BinaryIO, path: Path, encryptor: Encryptor | None) -> None:
 
 
 def _prune_reports(directory: Path) -> None:
-    reports = sorted((p for p in directory.iterdir() if p.is_dir()), key=lambda p: p.stat().st_mtime)
+    reports = sorted((p for p in directory.iterdir() if is_directory(p)), key=lambda p: p.stat().st_mtime)
     for old in reports[:-MAX_KEPT_REPORTS]:
         _log.warning("lost.evidence_removed", directory=str(old), kept=MAX_KEPT_REPORTS)
         shutil.rmtree(old, ignore_errors=True)

@@ -12,6 +12,7 @@ from typing import BinaryIO
 
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.incident.forensics.reconcile.matcher import LedgerEntry
+from holdfast.system.file_status import is_regular_file
 
 FORMATS = ("csv", "jsonl")
 _SUFFIXES = {".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "jsonl"}
@@ -60,7 +61,7 @@ class FileLedger:
             return
         try:
             file = Path(self._path).open("rb")  # noqa: SIM115 - closed below
-            size_bytes = Path(self._path).stat().st_size if Path(self._path).is_file() else None
+            size_bytes = Path(self._path).stat().st_size if is_regular_file(Path(self._path)) else None
         except OSError as error:
             raise ConfigurationError(f"--ledger {self._path}: could not read file: {error.strerror}") from error
         with file:

@@ -12,6 +12,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.incident.forensics.reconcile.ledger_file import ReadProgressCallback
 from holdfast.incident.forensics.reconcile.matcher import LedgerEntry
+from holdfast.system.file_status import path_exists
 
 FETCH_SIZE = 2000
 _SESSION_SETUP_SQL = (
@@ -25,7 +26,7 @@ _CREDENTIALS_HINT = "Use PGPASSFILE (or ~/.pgpass), PGPASSWORD or a service file
 def is_dsn(ledger: str) -> bool:
     if ledger.startswith(("postgresql://", "postgres://")):
         return True
-    return "=" in ledger and not Path(ledger).exists()
+    return "=" in ledger and not path_exists(Path(ledger))
 
 
 class QueryLedger:

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from holdfast.system.file_status import is_symlink
 from holdfast.system.files import try_reflink
 
 _CHUNK_BYTES = 8 * 1024 * 1024
@@ -57,7 +58,7 @@ def _copy_directory(
             if entry.name in excluded and source_dir == str(source):
                 continue
             copy = f"{target_dir}/{entry.name}"
-            if entry.is_symlink():
+            if is_symlink(entry):
                 os.symlink(os.readlink(entry.path), copy)
             elif entry.is_dir(follow_symlinks=False):
                 os.mkdir(copy, 0o700)

@@ -20,6 +20,7 @@ from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.stepwise_replay import StepwiseReplay, read_replay_state
 from holdfast.postgres.wal.timelines import format_history_name, format_segment_name, is_placeholder, list_timelines
+from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import make_directory, supports_reflink, write_atomically
 from holdfast.system.threads import run_in_thread
 
@@ -198,7 +199,7 @@ class IsolatedCopy:
         """Return the segment's name on the newest timeline, up to the node's own, that has it."""
         for timeline in range(self._timeline, 0, -1):
             name = format_segment_name(timeline, lsn, self._segment_bytes)
-            if (source / name).exists():
+            if path_exists(source / name):
                 return name
         raise PostgresError(f"WAL at {lsn} is missing from {source}")
 
@@ -209,7 +210,7 @@ def _measure_copy_size(directory: Path, is_linked: PathPredicate) -> int:
     pending = [directory]
     while pending:
         for entry in os.scandir(pending.pop()):
-            is_tablespace = entry.is_symlink() and Path(entry.path).parent.name == "pg_tblspc"
+            is_tablespace = is_symlink(entry) and Path(entry.path).parent.name == "pg_tblspc"
             if entry.name == "pg_wal":
                 continue
             if entry.is_dir(follow_symlinks=is_tablespace):

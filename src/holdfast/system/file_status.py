@@ -1,0 +1,42 @@
+"""Tests for files that distinguish "absent" from "unknown".
+
+Since Python 3.14, `Path.exists` and its relatives return False after any error. A failing disk or a missing permission
+would then look like an empty data directory, or like a WAL segment that needs no archiving. These functions raise
+`OSError` instead, in every version.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+
+_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+
+
+def path_exists(path: os.PathLike[str]) -> bool:
+    return _read_mode(path) != 0
+
+
+def is_regular_file(path: os.PathLike[str]) -> bool:
+    return stat.S_ISREG(_read_mode(path))
+
+
+def is_directory(path: os.PathLike[str]) -> bool:
+    return stat.S_ISDIR(_read_mode(path))
+
+
+def is_symlink(path: os.PathLike[str]) -> bool:
+    return stat.S_ISLNK(_read_mode(path, follow_symlinks=False))
+
+
+def _read_mode(path: os.PathLike[str], *, follow_symlinks: bool = True) -> int:
+    """Return the file's type and permissions, or 0 if there is no such file."""
+    try:
+        return os.stat(path, follow_symlinks=follow_symlinks).st_mode
+    except ValueError:  # no file can have this name
+        return 0
+    except OSError as error:
+        if error.errno in _ABSENT:
+            return 0
+        raise
