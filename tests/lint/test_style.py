@@ -74,7 +74,8 @@ def test_product_does_not_use_the_file_tests_of_pathlib() -> None:
 
 
 def test_no_handler_swallows_all_exceptions() -> None:
-    finding = [finding for path in python_files() for finding in blind_handlers(path)]
+    paths = [path for path in python_files() if "except" in path.read_text()]  # parsing is the slow part
+    finding = [finding for path in paths for finding in blind_handlers(path)]
     assert not finding, "\n".join(finding)
 
 

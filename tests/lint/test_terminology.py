@@ -99,7 +99,7 @@ def check(paths: Iterable[Path]) -> list[str]:
             continue
         text = path.read_text()
         found = [*find_retired_words(relative(path)), *find_retired_words(text)]
-        if path.suffix == ".py":
+        if path.suffix == ".py" and _QUESTION.search(text):  # parsing is slow
             found += find_question_docstrings(text)
         findings += [f"{relative(path)}:{line}: {message}" for line, message in found]
     return findings

@@ -8,7 +8,6 @@ import gc
 import os
 import subprocess
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -56,7 +55,6 @@ def _walk() -> Iterator[Path]:
                 yield Path(top, name)
 
 
-@cache
 def syntax_of(path: Path) -> ast.Module:
     """Parse a file.
 

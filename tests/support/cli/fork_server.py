@@ -17,6 +17,11 @@ import socket
 import sys
 import time
 
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.event import Event
+from holdfast.core.model.json_record import get_adapter
+from holdfast.core.model.node_report import NodeReport
+
 REQUEST_BYTES_MAX = 1 << 17
 NOT_PRELOADED = "holdfast_lab.sim"
 """Package that is not preloaded, because only one command needs it."""
@@ -27,6 +32,12 @@ def import_all() -> None:
         for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
             if not (module.name.startswith(NOT_PRELOADED) or module.name.endswith("__main__")):
                 importlib.import_module(module.name)
+
+
+def build_validators() -> None:
+    """Build the validators that nearly every command needs, which takes longer than most commands."""
+    for record in (ClusterState, Event, NodeReport):
+        get_adapter(record)
 
 
 def run_command(request: dict[str, object], output: int, errors: int) -> None:
@@ -70,7 +81,9 @@ def serve(requests: socket.socket) -> None:
 
 
 if __name__ == "__main__":
+    gc.disable()
     import_all()
-    gc.collect()
+    build_validators()
     gc.freeze()
+    gc.enable()
     serve(socket.socket(fileno=int(sys.argv[1])))
