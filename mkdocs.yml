@@ -153,6 +153,7 @@ nav:
       - internals/generated-sessions.md
       - internals/drills.md
       - internals/benchmarks.md
+      - internals/missed-targets.md
       - internals/formats.md
       - internals/releases.md
       - Decision records: internals/decisions/index.md

@@ -1,7 +1,6 @@
-"""The MkDocs hook of the failure-mode guide, and the command that stores the results which the guide shows.
+"""The MkDocs hook of the failure-mode guide, and the storage of the results which the guide shows.
 
-``python tools/guide.py PATH...`` reads the ``--output`` files of shop drills, or directories of them, and stores the
-latest complete result of each drill. The hook replaces these lines in any page:
+The hook replaces these lines in any page:
 
     <!-- include: shop/checkout.py -->                   a file below examples/shop or, failing that, the repository
     <!-- include: shop/checkout.py::name,name -->        top-level definitions of a Python module
@@ -119,19 +118,14 @@ def format_overview() -> str:
     return "\n".join(lines)
 
 
-def store_results(paths: list[Path]) -> None:
+def store_results(files: list[Path], machine: str) -> None:
     """Store each complete result, passed or not, unless a later one is already stored."""
     RESULTS.mkdir(exist_ok=True)
-    for file in (file for path in paths for file in (sorted(path.glob("*.json")) if path.is_dir() else [path])):
+    for file in files:
         for result in map(_RESULT.validate_python, json.loads(file.read_text()).get("drills", ())):
             stored = read_result(result.name)
             if len(result.trials) == len(TRIALS) and (stored is None or stored.started_at < result.started_at):
+                result.machine = machine
                 text = _RESULT.dump_json(result, exclude_defaults=True).decode()
                 (RESULTS / f"{result.name}.json").write_text(text + "\n")
                 sys.stdout.write(f"{result.name}: {result.status}\n")
-
-
-if __name__ == "__main__":
-    if not sys.argv[1:]:
-        sys.exit(__doc__)
-    store_results([Path(argument) for argument in sys.argv[1:]])

@@ -12,7 +12,7 @@ from typing import Final
 import psycopg
 
 from shop.models import PRODUCTS
-from shop_drills.deployment import PROVIDERS, wait_for
+from shop_drills.deployment import APPS, PROVIDERS, wait_for
 from shop_drills.load import Replies, Reply
 from shop_drills.nginx import TEMPLATE
 from shop_drills.trial import ShopDrill, Trial
@@ -83,7 +83,10 @@ async def _pool_recovery(trial: Trial) -> None:
     database_stall_ms = _find_longest_stall_ms(commits_s, start_s, end_s)
     stall_ms = _find_longest_stall_ms((reply.ended_s for reply in checkouts.ok), start_s, end_s)
     trial.note("requests", len(checkouts) + len(pages))
-    trial.require("HTTP 5xx or no response", len(checkouts.failed) + len(pages.failed))
+    trial.require_answers("HTTP 5xx or no response", Replies(checkouts + pages).failed)
+    probes = [trial.checkout(via=app, timeout_s=30) for app in APPS]
+    probes += [trial.get("/listing/1", via=app, timeout_s=30) for app in APPS]
+    trial.require("pools that did not recover", sum(not reply.ok for reply in await asyncio.gather(*probes)))
     trial.note("database stall", database_stall_ms, "ms")
     trial.target("checkout stall beyond the database's", max(stall_ms - database_stall_ms, 0), "ms", at_most=1000)
     trial.note("slowest checkout", checkouts.latency_ms(100), "ms")
@@ -185,7 +188,7 @@ DRILLS = (
         scenario="A5",
         title="Connection pools recover from the loss of the primary and of a proxy",
         fault="SIGKILL of the primary, then of the proxy that the pools use",
-        proves="No request fails, and checkout stalls for at most a second longer than the database.",
+        proves="Every pool recovers, and no request fails unless its pool is full.",
         switches=("multiple_proxies", "retries"),
         components=("app1", "app2", "valkey"),
         run=_pool_recovery,

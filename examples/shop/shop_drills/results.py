@@ -2,51 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, get_args
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple, get_args
+
+from holdfast_lab.drill.results.measurement import Kind, Measurement
 
 TRIALS = {"on-1": (True, 1), "on-10": (True, 10), "off-1": (False, 1), "off-10": (False, 10)}
 """The state of the protection and the factor of the request rate, by the name of the trial."""
 COLUMNS = {"off-1": "Off, 1×", "on-1": "On, 1×", "off-10": "Off, 10×", "on-10": "On, 10×"}
-
-Kind = Literal["requirement", "target", "invariant", "note"]
-
-
-@dataclass(frozen=True, slots=True)
-class Measurement:
-    """A measured value and its criterion. ``value`` is None if there was nothing to measure."""
-
-    name: str
-    kind: Kind
-    value: float | None
-    unit: str = ""
-    at_most: float | None = None
-    at_least: float | None = None
-
-    @property
-    def met(self) -> bool:
-        if self.value is None:
-            return self.kind == "note"
-        too_high = self.at_most is not None and self.value > self.at_most
-        return not too_high and (self.at_least is None or self.value >= self.at_least)
-
-    @property
-    def text(self) -> str:
-        return "no value" if self.value is None else self._format(self.value)
-
-    @property
-    def criterion(self) -> str:
-        if self.at_most == 0 or self.at_most == self.at_least is not None:
-            return self._format(self.at_most or 0)
-        limits = (("≥", self.at_least), ("≤", self.at_most))
-        return ", ".join(f"{sign} {self._format(limit)}" for sign, limit in limits if limit is not None)
-
-    def _format(self, value: float) -> str:
-        digits = f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
-        return f"{digits} {self.unit}".strip()
-
-    def __str__(self) -> str:
-        return f"{self.name}: {self.text}" + (f" ({self.kind}: {self.criterion})" if self.criterion else "")
 
 
 @dataclass(slots=True)
@@ -66,6 +30,10 @@ class TrialResult:
     @property
     def protected(self) -> bool:
         return TRIALS[self.name][0]
+
+    @property
+    def factor(self) -> int:
+        return TRIALS[self.name][1]
 
     def missed(self, *kinds: Kind) -> list[Measurement]:
         return [m for m in self.measurements if m.kind in kinds and not m.met]
@@ -91,17 +59,34 @@ class DrillResult:
     postgresql: str
     cpus: int
     trials: list[TrialResult] = field(default_factory=list)
+    machine: str = ""
+    """A description of the machine and its other load, which is added when the result is stored."""
 
     @property
     def problems(self) -> list[str]:
         """The reasons for which the drill fails."""
         problems = [f"{trial.name}: {trial.error}" for trial in self.trials if trial.error]
         problems += self._list_missed("requirement", "invariant")
-        controls = {trial.name: trial for trial in self.trials if not trial.protected and not trial.error}
         # Some faults do harm only under the higher load.
-        if "off-10" in controls and not any(t.missed("requirement", "invariant", "target") for t in controls.values()):
-            problems.append("every criterion was also met with the protection off, so the drill shows nothing")
+        is_comparable = {"on-10", "off-10"} <= {trial.name for trial in self.trials if not trial.error}
+        if is_comparable and not any(off and on.is_better_than(off.value) for on, off in self._pair_with_controls()):
+            problems.append("no result was measurably better with the protection on, so the drill shows nothing")
         return problems
+
+    def _pair_with_controls(self) -> Iterator[tuple[Measurement, Measurement | None]]:
+        """Yield each measurement with protection on, and that of the valid control at the same rate."""
+        valid = [trial for trial in self.trials if not trial.error]
+        controls = {(t.factor, m.name): m for t in valid if not t.protected for m in t.measurements}
+        for trial in valid:
+            if trial.protected:
+                for measurement in trial.measurements:
+                    yield measurement.with_prefix(trial.name), controls.get((trial.factor, measurement.name))
+
+    @property
+    def targets(self) -> list[Measurement]:
+        """The targets of the trials with protection on, with the values of their controls."""
+        pairs = self._pair_with_controls()
+        return [replace(on, control=off.value if off else None) for on, off in pairs if on.kind == "target"]
 
     @property
     def missed_targets(self) -> list[str]:
@@ -118,6 +103,8 @@ class DrillResult:
     def conditions(self) -> str:
         """A sentence about the machine and the load generator."""
         text = f"Measured on {self.started_at[:10]} with PostgreSQL {self.postgresql} on {self.cpus} CPU cores."
+        if self.machine:
+            text += f" Machine: {self.machine}."
         delays_ms = [t.generator_delay_p99_ms for t in self.trials if t.generator_delay_p99_ms is not None]
         if delays_ms:
             text += f" The load generator sent 99 % of the requests within {max(delays_ms):.0f} ms of their schedule."

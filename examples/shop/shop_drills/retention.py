@@ -131,7 +131,7 @@ async def _run(trial: Trial) -> None:
     trial.require("rows in neither the table nor the archive", len(partitions.written - kept - archived))
     trial.require("expired tables and incomplete files left", len(expired) + len(list(archive.glob("*.partial"))))
     trial.require("writers that waited for a table lock", blocked)
-    trial.require("failed writes", len(replies) - len(replies.ok))
+    trial.require_answers("failed writes", replies.where(lambda reply: not reply.ok))
     trial.target("p99 latency of writes", replies.latency_ms(), "ms", at_most=500)
     trial.note("rows archived", len(archived))
     trial.note("kills of the job", kills + 1)

@@ -19,6 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from holdfast import __version__
 from holdfast.core.model.errors import HoldfastError
 from holdfast.incident.html.page import compile_template, read_resource, read_stylesheet, write_report_file
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import StandaloneOptions
 from shop_drills.deployment import Deployment, deploy
 from shop_drills.results import COLUMNS, TRIALS, DrillResult, TrialResult
@@ -46,7 +47,7 @@ class SeriesResult:
     acknowledged: int = 0
     lost: int = 0
     problems: list[str] = field(default_factory=list)
-    missed_targets: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
     drills: list[DrillResult] = field(default_factory=list)
 
     def add(self, drill: DrillResult) -> None:
@@ -54,7 +55,7 @@ class SeriesResult:
         self.acknowledged += sum(trial.acknowledged for trial in drill.trials if trial.protected)
         self.lost += sum(trial.lost for trial in drill.trials if trial.protected)
         self.problems += [f"{drill.name}: {problem}" for problem in drill.problems]
-        self.missed_targets += [f"{drill.name}: {target}" for target in drill.missed_targets]
+        self.targets += [target.with_prefix(drill.name) for target in drill.targets]
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +145,7 @@ async def _observe(
         result = TrialResult(name, error=f"did not end within {_TRIAL_TIMEOUT_S} s" if timeout.expired() else text)
     result.duration_s = round(time.monotonic() - started_s, 1)
     for measurement in result.measurements:
-        options.report(f"  {'      ' if measurement.met else 'missed'} {measurement}")
+        options.report(f"  {measurement}")
     if result.responses:
         options.report(f"  responses: {', '.join(f'{n} x {text}' for text, n in sorted(result.responses.items()))}")
     if result.error:
@@ -160,8 +161,6 @@ async def _observe(
 def _finish(name: str, result: SeriesResult, options: StandaloneOptions) -> SeriesResult:
     path = options.report_dir.absolute() / "report.html"
     write_report(path, name, result)
-    for target in result.missed_targets:
-        options.report(f"target missed: {target}")
     options.report(f"report: {path}")
     return result
 

@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.results.measurement import Kind, Measurement
 from shop.models import INITIAL_STOCK, PRODUCTS
 from shop_drills.deployment import APPS, PROVIDERS, Deployment
 from shop_drills.load import Replies, Reply, generate, percentile, send
-from shop_drills.results import TRIALS, Kind, Measurement, TrialResult
+from shop_drills.results import TRIALS, TrialResult
 
 T = TypeVar("T")
 
@@ -72,6 +73,16 @@ class Trial:
     ) -> None:
         """Record a rate or a latency. A miss is reported, but does not fail the drill."""
         self._record(name, "target", value, unit, at_most, at_least)
+
+    def require_answers(self, name: str, failed: Replies) -> None:
+        """Record requests that should have succeeded.
+
+        The shop refuses a request that has waited too long for a connection. That depends on the machine's speed, so
+        it misses a target. Any other failure fails the drill.
+        """
+        refused = failed.where(lambda reply: reply.outcome == "503 overloaded" and "Retry-After" in reply.headers)
+        self.require(f"{name}, except refusals for overload", len(failed) - len(refused))
+        self.target(name, len(failed), at_most=0)
 
     def note(self, name: str, value: float, unit: str = "") -> None:
         """Record a value that has no criterion."""

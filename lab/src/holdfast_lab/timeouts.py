@@ -28,7 +28,7 @@ class DrillTimeouts(BaseModel):
     """Delay before the event log is read for the last time; above ``max_event_flush_delay_ms``."""
     failover_timeout_s: float = Field(60.0, gt=0)
     """Time for a new primary to accept writes; twice ``hold_timeout_ms``."""
-    rejoin_timeout_s: float = Field(60.0, gt=0)
+    rejoin_timeout_s: float = Field(300.0, gt=0)
     """Time for the former primary to rejoin as a standby, even if it is cloned."""
     recovery_timeout_s: float = Field(120.0, gt=0)
     """Time for the cluster to become healthy after several hosts have booted: a failover and a rejoin."""

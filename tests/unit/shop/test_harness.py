@@ -13,10 +13,11 @@ import pytest
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.cli.drill_options import import_shop_catalogue
+from holdfast_lab.drill.results.measurement import Kind, Measurement
 from shop.settings import SWITCHES
 from shop_drills.catalogue import load_drills
 from shop_drills.load import Reply, generate
-from shop_drills.results import TRIALS, DrillResult, Kind, Measurement, TrialResult
+from shop_drills.results import TRIALS, DrillResult, TrialResult
 from shop_drills.runner import SeriesResult, write_report
 from tools import guide
 
@@ -38,6 +39,8 @@ def make_result(values: tuple[float | None, ...], kind: Kind = "requirement", da
         ((0, 1, 3, 3), "invariant", "failed"),
         ((0, None, 3, 3), "requirement", "failed"),
         ((0, 1, 3, 3), "target", "passed, but missed a target"),
+        ((3, 4, 3, 5), "target", "failed"),
+        ((0, 0, None, None), "target", "passed"),
         ((0, 0, 0, 0), "requirement", "failed"),
         ((0, 0, 3, 3), "note", "failed"),
     ],
@@ -46,6 +49,13 @@ def test_status_requires_protected_trials_to_pass_and_a_control_to_miss(
     values: tuple[float | None, ...], kind: Kind, status: str
 ) -> None:
     assert make_result(values, kind).status == status
+
+
+def test_target_is_shown_with_the_control_at_the_same_rate() -> None:
+    assert list(map(str, make_result((0, 1, 3, 30), "target").targets)) == [
+        "on-1: errors: 0 (control 3; target 0: met)",
+        "on-10: errors: 1 (control 30; target 0: missed)",
+    ]
 
 
 def test_invalid_control_trial_fails_the_drill() -> None:
@@ -95,7 +105,8 @@ def test_guide_shows_the_latest_complete_result(tmp_path: Path, monkeypatch: pyt
     assert "not measured" in guide.expand("<!-- result: shop-a -->")
     results = [make_result((0, 0, 2, 5), day=2), make_result((0, 0, 1, 1), day=1), make_result((9,), day=3)]
     (tmp_path / "run.json").write_text(json.dumps({"drills": list(map(asdict, results))}))
-    guide.store_results([tmp_path])
+    guide.store_results([tmp_path / "run.json"], "shared")
+    assert "Machine: shared." in guide.expand("<!-- result: shop-a -->")
     assert "| errors | 0 | **2** ✗ | 0 | **5** ✗ | 0 |" in guide.expand("<!-- result: shop-a -->")
 
 

@@ -211,6 +211,7 @@ def run_drill(
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes.
 
+    A missed target for a duration or a latency is printed, but does not fail a run.
     `shop` runs all drills of the example shop, and a comma-separated list runs some of them.
     """
     from holdfast_lab.drill.backup.catalogue import BACKUP_DRILLS

@@ -114,6 +114,8 @@ def run_standalone(
         steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows, minutes
     )
     result = run_async(drill.execute(options))
+    for target in result.targets:
+        steps(str(target))
     for problem in result.problems:
         steps(f"PROBLEM: {problem}")
     steps(f"{'FAILED' if result.problems else 'passed'}: {result.acknowledged} writes acknowledged, {result.lost} lost")

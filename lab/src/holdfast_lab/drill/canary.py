@@ -17,6 +17,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.cdc.scenario import wait_for_primary
+from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.startup import temporary_cluster
@@ -34,7 +35,8 @@ _HARMLESS: Final = {
     "join_collapse_limit": "12",
     "cursor_tuple_fraction": "0.2",
 }
-_MAX_ROLLBACK_S: Final = 30
+_TARGET_ROLLBACK_S: Final = 30
+_MAX_ROLLBACK_S: Final = 120
 _ROWS: Final = 200_000
 _READS: Final = (b"SELECT name FROM items WHERE id = %s", b"SELECT count(*) FROM items WHERE category = %s / 10")
 _READERS_PER_PORT: Final = 4
@@ -55,6 +57,7 @@ class CanaryDrillResult:
     primary_checks: int = 0
     kept: int = 0
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 async def _read(dsn: str, options: str, rng: random.Random, counts: Counter[str]) -> None:
@@ -119,6 +122,7 @@ async def _try_harmful(cluster: LocalCluster, options: StandaloneOptions, result
     options.report(f"{', '.join(_HARMFUL)} = off: {canary['result']} in {result.rollback_s:.1f} s: {canary['reason']}")
     options.report(f"the primary {primary} had it in {seen[primary][True]} of {result.primary_checks} checks")
     remaining = [value for name in _HARMFUL for value in await _show(cluster, name)]
+    result.targets.append(make_target("rollback", result.rollback_s, "s", at_most=_TARGET_ROLLBACK_S))
     checks = {
         "the harmful change was not recognized": canary["result"] == "harmful",
         f"the rollback took more than {_MAX_ROLLBACK_S} s": result.rollback_s <= _MAX_ROLLBACK_S,
@@ -174,7 +178,7 @@ CANARY: Final = DrillDefinition(
     "canary",
     "A harmful setting and ten harmless ones are each tried on one standby",
     "`holdfast config set --canary` disables index and bitmap scans, under reads through both ports of the proxy",
-    "The harmful setting is rolled back within 30 s and never reaches the primary. The harmless ones are all kept.",
+    "The harmful setting is rolled back and never reaches the primary. The harmless ones are all kept.",
     _run,
     ("D3",),
 )

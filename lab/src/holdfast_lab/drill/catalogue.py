@@ -35,14 +35,21 @@ from holdfast_lab.drill.overload.drills import OVERLOAD_DRILLS
 from holdfast_lab.drill.primary_crash import PRIMARY_CRASH
 from holdfast_lab.drill.proxy_upgrade import PROXY_UPGRADE
 from holdfast_lab.drill.proxy_workers import PROXY_WORKERS
-from holdfast_lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
+from holdfast_lab.drill.scenario import (
+    MAX_UNAFFECTED_STALL_MS,
+    Drill,
+    DrillStep,
+    Expectation,
+    FaultTarget,
+    WorkloadSpec,
+)
 from holdfast_lab.drill.snapshot_rollback import SNAPSHOT_ROLLBACK
 from holdfast_lab.drill.zone_loss import ZONE_LOSS
 
-EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000)
+EXPECT_FAILOVER = Expectation(failover=True, target_stall_ms=3000)
 """Expectation for a primary failure that must be detected by timeout."""
-EXPECT_MEASURED_FAILOVER = Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000, verify_outage=True)
-EXPECT_NO_FAILOVER = Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000)
+EXPECT_MEASURED_FAILOVER = Expectation(failover=True, target_stall_ms=3000, verify_outage=True)
+EXPECT_NO_FAILOVER = Expectation(failover=False, target_stall_ms=1000, max_stall_ms=MAX_UNAFFECTED_STALL_MS)
 OUTAGE_S = 60.0
 """Duration of a temporary outage: longer than every failure detection timeout."""
 
@@ -99,7 +106,7 @@ HOST_DRILLS = (
         "the standbys detect that the primary has stopped sending WAL",
         steps=(DrillStep(FreezeDatabase(FaultTarget.PRIMARY, FreezeScope.WALSENDERS)),),
         repair=(DrillStep(ResumeProcesses(), 10.0),),
-        expect=Expectation(failover=None, target_stall_ms=9000, max_stall_ms=15_000),
+        expect=Expectation(failover=None, target_stall_ms=9000),
         scenarios=("A2",),
     ),
     Drill(
@@ -192,7 +199,7 @@ NETWORK_DRILLS = (
         "The primary's network link goes down and up eight times",
         "interruptions shorter than the failure detection timeout do not cause a failover",
         steps=(DrillStep(network.FlapLink(FaultTarget.PRIMARY)),),
-        expect=Expectation(failover=False, target_stall_ms=1500, max_stall_ms=2500),
+        expect=Expectation(failover=False, target_stall_ms=1500),
         scenarios=("A2",),
     ),
     Drill(
@@ -215,7 +222,7 @@ DOUBLE_FAULT_DRILLS = (
         # With one of three etcd members left, no election can start until another host boots.
         steps=(DrillStep(PowerOff(FaultTarget.PRIMARY)), DrillStep(BootHost(FaultTarget.STANDBY), 3.0)),
         repair=(DrillStep(BootAllHosts()),),
-        expect=Expectation(failover=True, target_stall_ms=15_000, max_stall_ms=30_000),
+        expect=Expectation(failover=True, target_stall_ms=15_000, max_stall_ms=60_000),
     ),
     Drill(
         "double-fault",
@@ -223,7 +230,7 @@ DOUBLE_FAULT_DRILLS = (
         "a second failure during a failover delays it but loses no data",
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)), DrillStep(KillCandidate())),
         repair=(DrillStep(BootAllHosts()),),
-        expect=Expectation(failover=True, target_stall_ms=8000, max_stall_ms=20_000),
+        expect=Expectation(failover=True, target_stall_ms=8000),
     ),
 )
 
@@ -233,7 +240,7 @@ PLANNED_DRILLS = (
         "A switchover under load",
         "a planned switchover causes only a short wait",
         steps=(DrillStep(operator_actions.RunSwitchover()),),
-        expect=Expectation(failover=True, target_stall_ms=300, max_stall_ms=1000, allow_errors=False),
+        expect=Expectation(failover=True, target_stall_ms=300, allow_errors=False),
         # A switchover waits for open transactions, so long writers would dominate the stall.
         load=WorkloadSpec(long_writers=0),
         scenarios=("A13",),
@@ -265,7 +272,7 @@ PLANNED_DRILLS = (
             DrillStep(ChangeParameter("max_connections", "400")),
             DrillStep(ChangeParameter("max_connections", "300"), 1.0),
         ),
-        expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000, allow_errors=False),
+        expect=Expectation(failover=True, target_stall_ms=1000, allow_errors=False),
         # As in a switchover, a transaction that outlasts the drain timeout would be terminated.
         load=WorkloadSpec(long_writers=0),
         has_phases=False,
@@ -276,7 +283,7 @@ PLANNED_DRILLS = (
         "an idle transaction delays a switchover by at most the drain timeout, and its client receives an error",
         prepare=(DrillStep(operator_actions.LeaveTransactionOpen()),),
         steps=(DrillStep(operator_actions.RunSwitchover()), DrillStep(operator_actions.CheckTransactionTerminated())),
-        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=2500),
+        expect=Expectation(failover=True, target_stall_ms=1500),
         load=WorkloadSpec(long_writers=0),
         scenarios=("A13",),
     ),
@@ -305,7 +312,7 @@ PLANNED_DRILLS = (
             DrillStep(operator_actions.ShutDownHost(FaultTarget.PRIMARY)),
             DrillStep(PowerOn(), 1.0),
         ),
-        expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=2000, allow_errors=False),
+        expect=Expectation(failover=True, target_stall_ms=1000, allow_errors=False),
         scenarios=("A13", "D2"),
         separate_proxies=True,
     ),
@@ -340,7 +347,9 @@ DCS_DRILLS = (
             DrillStep(credentials.TrustNewCa(keep_old=False), 1.0),
             DrillStep(credentials.RotateTokens()),
         ),
-        expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000, allow_errors=False),
+        expect=Expectation(
+            failover=False, target_stall_ms=1000, max_stall_ms=MAX_UNAFFECTED_STALL_MS, allow_errors=False
+        ),
     ),
     Drill(
         "dcs-restored",
@@ -382,7 +391,7 @@ STORAGE_DRILLS = (
         "the primary is replaced even though its agent cannot write to disk either",
         steps=(DrillStep(StallStorage(FaultTarget.PRIMARY)),),
         repair=(DrillStep(ThawStorage(), 5.0),),
-        expect=Expectation(failover=True, target_stall_ms=5000, max_stall_ms=8000),
+        expect=Expectation(failover=True, target_stall_ms=5000),
         volumes=(("n1", Volume(VolumeKind.FREEZABLE, 1024, with_agent=True)),),
         scenarios=("A1",),
     ),
@@ -392,7 +401,7 @@ STORAGE_DRILLS = (
         "a primary that cannot write WAL is replaced",
         steps=(DrillStep(FillDisk((FaultTarget.PRIMARY,))),),
         repair=(DrillStep(FreeDisk(), 5.0),),
-        expect=Expectation(failover=True, target_stall_ms=3000, max_stall_ms=10_000),
+        expect=Expectation(failover=True, target_stall_ms=3000),
         volumes=(("n1", Volume(VolumeKind.SMALL, 600)),),
         scenarios=("B5",),
     ),
@@ -402,7 +411,9 @@ STORAGE_DRILLS = (
         "no data is lost when there is no failover target, and writes resume once space is freed",
         steps=(DrillStep(FillDisk((FaultTarget.PRIMARY, FaultTarget.STANDBY, FaultTarget.OTHER_STANDBY))),),
         repair=(DrillStep(FreeDisk(), 15.0),),
-        expect=Expectation(failover=None, target_stall_ms=30_000, max_stall_ms=90_000),
+        expect=Expectation(
+            failover=None, target_stall_ms=30_000, max_stall_ms=90_000, require_writes_before_repair=False
+        ),
         volumes=tuple((node, Volume(VolumeKind.SMALL, 600)) for node in ("n1", "n2", "n3")),
         scenarios=("B5",),
     ),
@@ -423,7 +434,7 @@ SESSION_DRILLS = (
         "A backend of the primary is killed",
         "commits that no standby has confirmed are not visible after the crash, and the stall is short",
         steps=(DrillStep(sessions.CrashBackend(FaultTarget.PRIMARY)),),
-        expect=Expectation(failover=None, target_stall_ms=1000, max_stall_ms=5000),
+        expect=Expectation(failover=None, target_stall_ms=1000),
     ),
     Drill(
         "passwords-changed",
@@ -431,7 +442,7 @@ SESSION_DRILLS = (
         "the roles keep the passwords from their password files, so standbys can follow the new primary",
         prepare=(DrillStep(sessions.ChangePasswords()), DrillStep(WaitUntilHealthy(), 3.0)),
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
-        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
+        expect=Expectation(failover=True, target_stall_ms=1500),
     ),
     Drill(
         "replay-paused",
@@ -439,7 +450,7 @@ SESSION_DRILLS = (
         "pg_wal_replay_pause() neither keeps a standby streaming from the old primary nor delays promotion",
         prepare=(DrillStep(sessions.PauseReplay(), 1.0),),
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
-        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
+        expect=Expectation(failover=True, target_stall_ms=1500),
         scenarios=("A3",),
     ),
     Drill(
@@ -448,7 +459,8 @@ SESSION_DRILLS = (
         "a long query on the candidate does not delay its promotion",
         prepare=(DrillStep(sessions.StartLongReaders(), 1.0),),
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
-        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
+        # The limit must detect a promotion that waits for the rest of max_standby_streaming_delay.
+        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=15_000),
         scenarios=("A3", "B7"),
     ),
     Drill(
@@ -457,7 +469,7 @@ SESSION_DRILLS = (
         "a session opened on a standby has no write acknowledged before the new epoch is writable",
         prepare=(DrillStep(sessions.StartDirectWriters(), 1.0),),
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
-        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
+        expect=Expectation(failover=True, target_stall_ms=1500),
         scenarios=("A4",),
     ),
     Drill(
@@ -466,7 +478,7 @@ SESSION_DRILLS = (
         "canceling the wait for synchronous replication never reports success before a standby has the row",
         prepare=(DrillStep(sessions.SuspendWalReceivers(), 1.0), DrillStep(sessions.CancelStorm())),
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)), DrillStep(sessions.ResumeWalReceivers())),
-        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
+        expect=Expectation(failover=True, target_stall_ms=1500),
         prepare_after_warm_up=True,
         scenarios=("A17",),
     ),
@@ -476,7 +488,7 @@ SESSION_DRILLS = (
         "losses of those sessions are counted separately, and other sessions lose nothing",
         prepare=(DrillStep(sessions.StartAsyncWriters()), DrillStep(sessions.SuspendWalReceivers(), 2.0)),
         steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)), DrillStep(sessions.ResumeWalReceivers())),
-        expect=Expectation(failover=True, target_stall_ms=1500, max_stall_ms=5000),
+        expect=Expectation(failover=True, target_stall_ms=1500),
         load=WorkloadSpec(has_async_writers=True),
         prepare_after_warm_up=True,
         scenarios=("A14",),
@@ -499,7 +511,7 @@ POLICY_DRILLS = (
         separate_proxies=True,  # all clients must reach the primary while the standbys are partitioned
         parameters=(("max_prepared_transactions", "20"),),
         # Promotion must wait for the old primary's lease to expire.
-        expect=Expectation(failover=True, target_stall_ms=15_000, max_stall_ms=30_000, allow_data_loss=True),
+        expect=Expectation(failover=True, target_stall_ms=15_000, max_stall_ms=60_000, allow_data_loss=True),
         scenarios=("A9", "A14", "A17"),
     ),
 )

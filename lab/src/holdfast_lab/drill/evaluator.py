@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
@@ -32,6 +33,7 @@ from holdfast_lab.drill.overload.compare import OverloadComparison
 from holdfast_lab.drill.overload.summary import to_result_fields
 from holdfast_lab.drill.report import write_report
 from holdfast_lab.drill.results.incident_reports import compare_outage, write_incident_reports
+from holdfast_lab.drill.results.measurement import STALL, Measurement, make_target
 from holdfast_lab.drill.results.result import (
     DrillClusterInfo,
     DrillConnectionStats,
@@ -94,6 +96,7 @@ class Evaluator:
         self._now_ms = now_ms
         self._started_at_ms = now_ms()
         self._problems: list[str] = []
+        self._targets: list[Measurement] = []
         self._evidence: list[str] = []
         self._injection_ms = 0.0
         self._healthy_at_ms: float | None = None
@@ -134,6 +137,9 @@ class Evaluator:
 
     def record_problem(self, message: str) -> None:
         self._problems.append(message)
+
+    def record_target(self, target: Measurement) -> None:
+        self._targets.append(target)
 
     async def evaluate(self, events: Sequence[Event]) -> DrillResult:
         """Run all checks and write the report."""
@@ -273,6 +279,8 @@ class Evaluator:
             self._problems.append(f"the cluster failed over {failovers} times, but no failover was expected")
         if expect.failover and not failovers:
             self._problems.append("the expected failover did not occur")
+        if math.isfinite(expect.target_stall_ms):
+            self.record_target(make_target(STALL, round(check_result.rto_ms), "ms", at_most=expect.target_stall_ms))
         if check_result.rto_ms > expect.max_stall_ms:
             limit = format_duration(expect.max_stall_ms)
             self._problems.append(f"writes stalled for {format_duration(check_result.rto_ms)}; the limit is {limit}")
@@ -359,6 +367,7 @@ class Evaluator:
             reported_outage_ms=self._reported_outage_ms,
             slowest_client_ms=self._find_slowest_client_ms(),
             problems=tuple(self._problems),
+            targets=tuple(self._targets),
             variants=self._options.variants,
             reads=DrillReadStats(answered=len(history.read_end_ms), errors=len(history.read_error_ms)),
             availability=round(effective_check.availability, 5),

@@ -23,6 +23,7 @@ from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.cdc.scenario import wait_for_primary
 from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import DrillDefinition
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.startup import temporary_cluster
@@ -44,6 +45,7 @@ class GameDayDrillResult:
     lost: int = 0
     history: tuple[GameDay, ...] = ()
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 async def run_game_day_drill(report: Callable[[str], None]) -> GameDayDrillResult:

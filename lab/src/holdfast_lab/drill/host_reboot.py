@@ -13,10 +13,19 @@ from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.faults.machines import BootAllHosts, PowerOffAllHosts, WaitForRecovery, wait_for_recovery
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT
 from holdfast_lab.drill.hosts.probes import query_value
-from holdfast_lab.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, WorkloadSpec
+from holdfast_lab.drill.results.measurement import make_target
+from holdfast_lab.drill.scenario import (
+    MAX_STALL_MS,
+    Drill,
+    DrillAction,
+    DrillContext,
+    DrillStep,
+    Expectation,
+    WorkloadSpec,
+)
 
-_MAX_STALL_MS = 5000
-"""Limit while only one host reboots: that of an unplanned failover."""
+_TARGET_STALL_MS = 5000
+"""Target while only one host reboots."""
 _SHUTDOWN_TIMEOUT_S = 90.0
 """The time that systemd gives a service by default (DefaultTimeoutStopSec)."""
 _READ_BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
@@ -59,8 +68,11 @@ class RebootHostsInTurn(DrillAction):
         stall_ms, _ = longest_gap_ms(context.workload.history.acknowledged_at_ms(), started_ms, context.now_ms())
         message = f"writes stalled for {stall_ms:.0f} ms in the reboot of {node}"
         context.record_evidence(message)
-        if stall_ms > _MAX_STALL_MS:
-            context.record_problem(f"{message}; the limit is {_MAX_STALL_MS} ms")
+        context.record_target(
+            make_target(f"stall in the reboot of {node}", round(stall_ms), "ms", at_most=_TARGET_STALL_MS)
+        )
+        if stall_ms > MAX_STALL_MS:
+            context.record_problem(f"{message}; the limit is {MAX_STALL_MS} ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +105,7 @@ class CheckServices(DrillAction):
 HOST_REBOOT = Drill(
     "host-reboot",
     "Each host reboots in turn, then all reboot at once, and then all lose power",
-    "the cluster returns without an operator, and the reboot of one host stalls writes for at most 5 s",
+    "the cluster returns without an operator, and the reboot of one host stalls writes only briefly (target: 5 s)",
     steps=(
         DrillStep(RebootHostsInTurn()),
         DrillStep(ShutDownAllHosts()),

@@ -24,12 +24,14 @@ from holdfast_lab.drill.adoption.hosts import HOLDFAST, wait_for
 from holdfast_lab.drill.cdc.scenario import wait_for_primary, wait_for_successor
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.startup import temporary_cluster
 
 TARGET_STALL_MS: Final = 1000
 NEW_BIN_DIR_VARIABLE: Final = "HOLDFAST_NEW_PG_BINDIR"
+_RAISED_MAX_STALL_MS: Final = 12_000
 _CLIENTS: Final = 4
 _RATE_PER_S: Final = 100
 _SCALE: Final = 2
@@ -55,6 +57,7 @@ class MajorUpgradeResult:
     stall_ms: dict[str, int] = field(default_factory=dict)
     """The longest transaction of any client while each command ran."""
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 def find_versions() -> tuple[Installation, Installation]:
@@ -231,7 +234,16 @@ class _Scenario:
     async def _switch(self, name: str, fenced: LocalCluster) -> None:
         await asyncio.sleep(_STEADY_S)
         began_s = time.time()
-        await self._run_command(name)
+        refusals = 0
+        try:
+            await self._run_command(name)
+        except FaultInjectionError as error:
+            if "the replication lag is" not in str(error):
+                raise
+            # The command was right to refuse, and has changed nothing. Follow its hint.
+            refusals = 1
+            await self._run_command(name, "--max-stall", str(_RAISED_MAX_STALL_MS))
+        self._result.targets.append(make_target(f"refusals of the {name} for lag", refusals, "", at_most=0))
         await asyncio.sleep(_STEADY_S)
         self._windows[name] = began_s, time.time()
         await self._expect_fence(fenced)
@@ -273,10 +285,8 @@ class _Scenario:
         for name, (began_s, ended_s) in self._windows.items():
             durations = [d for end, d in (*commits, *self._commits) if end > began_s and end - d < ended_s]
             result.stall_ms[name] = stall_ms = round(1000 * max(durations, default=ended_s - began_s))
-            outcome = "met" if stall_ms <= TARGET_STALL_MS else "MISSED"
-            self._report(
-                f"{name}: the longest of {len(durations):,} transactions took {stall_ms} ms "
-                f"(target {TARGET_STALL_MS} ms: {outcome})"
+            result.targets.append(
+                make_target(f"longest transaction in the {name}", stall_ms, "ms", at_most=TARGET_STALL_MS)
             )
             if not any(end > ended_s - _STEADY_S for end, _ in commits):
                 result.problems.append(f"pgbench committed nothing after the {name}")

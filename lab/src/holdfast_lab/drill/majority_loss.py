@@ -20,6 +20,7 @@ from holdfast.incident.forensics.lost.loss_proof import remove_duplicates
 from holdfast.postgres.session import connect
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster, host_cluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 from holdfast_lab.timeouts import DrillTimeouts
 
@@ -43,6 +44,7 @@ class MajorityLossResult:
     fencing_s: float = 0.0
     """Time from the end of the partition until the old hosts' servers had stopped."""
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 async def list_dcs_members(cluster: HostCluster) -> list[str]:

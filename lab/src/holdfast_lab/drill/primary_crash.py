@@ -6,7 +6,6 @@ It is the only drill that needs no network namespaces, so ``holdfast demo`` runs
 from __future__ import annotations
 
 from dataclasses import replace
-from math import inf
 
 from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.faults.machines import CrashPostgres
@@ -14,7 +13,13 @@ from holdfast_lab.drill.observer import DrillObserver
 from holdfast_lab.drill.options import DrillOptions
 from holdfast_lab.drill.results.result import DrillResult
 from holdfast_lab.drill.runner import run_drill
-from holdfast_lab.drill.scenario import Drill, DrillStep, Expectation, FaultTarget, WorkloadSpec
+from holdfast_lab.drill.scenario import (
+    Drill,
+    DrillStep,
+    Expectation,
+    FaultTarget,
+    WorkloadSpec,
+)
 
 NAME = "primary-crash"
 TITLE = "The primary's PostgreSQL is killed under load"
@@ -26,11 +31,11 @@ PRIMARY_CRASH = Drill(
     title=TITLE,
     proves="a primary whose PostgreSQL dies is replaced in about a second, and no acknowledged write is lost",
     steps=(DrillStep(CrashPostgres(FaultTarget.PRIMARY)),),
-    expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000, verify_outage=True),
+    expect=Expectation(failover=True, target_stall_ms=1000, verify_outage=True),
     scenarios=("A1", "A3", "A12", "A16"),
 )
 
-_DEMO = replace(PRIMARY_CRASH, load=DEMO_LOAD, observe_s=0.0, expect=Expectation(True, 1000, max_stall_ms=inf))
+_DEMO = replace(PRIMARY_CRASH, load=DEMO_LOAD, observe_s=0.0, expect=Expectation(True, 1000))
 
 
 async def run_primary_crash(

@@ -12,7 +12,14 @@ from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import WRITE_PORT
 from holdfast_lab.drill.hosts.host import ServiceManager
-from holdfast_lab.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, WorkloadSpec
+from holdfast_lab.drill.scenario import (
+    Drill,
+    DrillAction,
+    DrillContext,
+    DrillStep,
+    Expectation,
+    WorkloadSpec,
+)
 
 _TRANSACTION_DURATIONS_S = (0.0, 0.0, 0.05, 0.05, 0.5, 2.0)
 _RECONNECT_DELAY_S = 0.05
@@ -104,7 +111,7 @@ PROXY_UPGRADE = Drill(
     "Each proxy is restarted in turn",
     "no open transaction is aborted, and no connection is refused",
     steps=(DrillStep(RestartProxiesInTurn()),),
-    expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=5000),
+    expect=Expectation(failover=False, target_stall_ms=1000),
     load=WorkloadSpec(idle=0),  # no session outlives its proxy
     scenarios=("A5",),
     has_phases=False,

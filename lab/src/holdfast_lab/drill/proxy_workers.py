@@ -23,7 +23,14 @@ from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.faults.machines import CrashPostgres
 from holdfast_lab.drill.hosts.cluster import PROXY_API_PORT, WRITE_PORT, HostCluster
-from holdfast_lab.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation, FaultTarget
+from holdfast_lab.drill.scenario import (
+    Drill,
+    DrillAction,
+    DrillContext,
+    DrillStep,
+    Expectation,
+    FaultTarget,
+)
 
 _Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 _WORKERS = 4
@@ -256,7 +263,7 @@ PROXY_WORKERS = Drill(
         DrillStep(KillWorker()),
         DrillStep(CrashPostgres(FaultTarget.PRIMARY)),
     ),
-    expect=Expectation(failover=True, target_stall_ms=1000, max_stall_ms=5000),
+    expect=Expectation(failover=True, target_stall_ms=1000),
     scenarios=("A5",),
     separate_proxies=True,
     proxy_workers=_WORKERS,

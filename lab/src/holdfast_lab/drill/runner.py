@@ -19,16 +19,20 @@ from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.evaluator import Evaluator
 from holdfast_lab.drill.hosts.cluster import HostCluster
+from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.load.workload import Workload, make_monotonic_clock
 from holdfast_lab.drill.observer import DrillObserver, DrillPlan, DrillStage, NullObserver
 from holdfast_lab.drill.options import DrillOptions
 from holdfast_lab.drill.overload.compare import COMPARISON_KEY
+from holdfast_lab.drill.results.measurement import RECOVERY, make_target
 from holdfast_lab.drill.results.result import DrillResult
 from holdfast_lab.drill.scenario import Drill, DrillContext
 from holdfast_lab.drill.scenario import DrillStep as DrillStep
 from holdfast_lab.drill.stress_conditions import Stressor
 
 log = structlog.get_logger(__name__)
+
+_TARGET_RECOVERY_S = 60
 
 
 async def run_drill(
@@ -155,6 +159,7 @@ class DrillRunner:
             self._evaluator.record_evidence,
             self._evaluator.record_problem,
             report_progress=lambda message: self._observer.on_stage(DrillStage.FAULT, message),
+            record_target=self._evaluator.record_target,
         )
 
     async def _warm_up(self, context: DrillContext) -> None:
@@ -242,15 +247,33 @@ class DrillRunner:
         await self._workload.stop()
 
     async def _run_repair_steps(self, context: DrillContext) -> None:
-        for step in self._drill.repair:
+        first, *rest = self._drill.repair
+        await asyncio.sleep(first.delay_s)
+        if self._drill.expect.require_writes_before_repair:
+            await self._check_writes_continue()
+        for step in (DrillStep(first.action), *rest):
             await self._perform(context, step)
+
+    async def _check_writes_continue(self) -> None:
+        """Wait for a write. Otherwise, a stall that only the repair ends would pass as a missed target."""
+        history = self._workload.history
+        before = history.acknowledged
+
+        async def has_written() -> bool:
+            return history.acknowledged > before
+
+        if not await wait_until(has_written, self._timeouts.failover_timeout_s, interval_s=0.05):
+            self._evaluator.record_problem("writes did not resume before the fault was repaired")
 
     async def _wait_until_healthy_again(self) -> None:
         timeout_s = (
             self._timeouts.rejoin_timeout_s if self._drill.expect.require_healthy else self._timeouts.settle_ms / 1000
         )
+        started_ms = self._now_ms()
         if await self._cluster.wait_until_healthy(timeout_s):
             self._evaluator.record_healthy(self._now_ms())
+            waited_s = round((self._now_ms() - started_ms) / 1000, 1)
+            self._evaluator.record_target(make_target(RECOVERY, waited_s, "s", at_most=_TARGET_RECOVERY_S))
         elif self._drill.expect.require_healthy:
             self._evaluator.record_problem(
                 f"the cluster did not become healthy again within {self._timeouts.rejoin_timeout_s:g} s"

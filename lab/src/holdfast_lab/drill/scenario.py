@@ -15,6 +15,7 @@ from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.volumes import Volume
 from holdfast_lab.drill.load.workload import RATE_PER_S, Workload
+from holdfast_lab.drill.results.measurement import Measurement
 
 
 class FaultTarget(StrEnum):
@@ -52,23 +53,30 @@ FIRST_ASYNC_WRITER = 800
 FIRST_DIRECT_WRITER = 900
 """First numbers of the writers that steps add: with a lower synchronous_commit, and bypassing the proxy."""
 
+MAX_STALL_MS = 30_000
+"""Stall beyond which the cluster has not recovered: by default, the proxy holds a client for no longer."""
+MAX_UNAFFECTED_STALL_MS = 5000
+"""The same limit for a fault that must not interrupt writes at all."""
+
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
     """Pass criteria of a drill.
 
-    `failover` is None if either outcome is acceptable. `target_stall_ms` is the goal for the median of many runs;
-    `max_stall_ms` is the limit for each run.
+    `failover` is None if either outcome is acceptable. A stall above `target_stall_ms` is only reported; one above
+    `max_stall_ms` fails the run.
     """
 
     failover: bool | None
     target_stall_ms: float
-    max_stall_ms: float
+    max_stall_ms: float = MAX_STALL_MS
     allow_errors: bool = True
     """Clients may see errors, unknown outcomes and dropped connections."""
     require_healthy: bool = True
     """The cluster must become healthy again without an operator."""
     require_writes_resume: bool = True
+    require_writes_before_repair: bool = True
+    """Writes must be acknowledged while the fault persists."""
     allow_data_loss: bool = False
     """Acknowledged writes may be lost, provided that the cluster reports them."""
     verify_outage: bool = False
@@ -92,6 +100,8 @@ class DrillContext:
     saved: dict[str, object] = field(default_factory=dict)
     """Values that a step saves for later steps."""
     report_progress: Callable[[str], None] = lambda message: None
+    record_target: Callable[[Measurement], None] = lambda target: None
+    """Callback that records a measurement, which does not affect the verdict."""
 
     @property
     def host_cluster(self) -> HostCluster:

@@ -7,6 +7,8 @@ from dataclasses import Field, dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Protocol
 
+from holdfast_lab.drill.results.measurement import Measurement
+
 
 @dataclass(frozen=True, slots=True)
 class StandaloneOptions:
@@ -36,6 +38,11 @@ class StandaloneResult(Protocol):
 
     @property
     def problems(self) -> list[str]: ...
+
+    @property
+    def targets(self) -> list[Measurement]:
+        """Durations, latencies and rates, which do not affect the verdict."""
+        ...
 
 
 class StandaloneDrill(Protocol):

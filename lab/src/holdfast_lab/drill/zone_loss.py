@@ -10,7 +10,13 @@ from holdfast.cluster.ops.status import read_status
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.faults.machines import BootAllHosts, WaitForQuorumSize, WaitUntilHealthy, postgres_address
 from holdfast_lab.drill.hosts.probes import expect_connection_result
-from holdfast_lab.drill.scenario import Drill, DrillAction, DrillContext, DrillStep, Expectation
+from holdfast_lab.drill.scenario import (
+    Drill,
+    DrillAction,
+    DrillContext,
+    DrillStep,
+    Expectation,
+)
 
 
 def _list_primary_zone(context: DrillContext) -> tuple[str, str]:
@@ -73,7 +79,7 @@ ZONE_LOSS = Drill(
     ),
     steps=(DrillStep(PowerOffZone()),),
     repair=(DrillStep(BootAllHosts()),),
-    expect=Expectation(failover=True, target_stall_ms=3000, max_stall_ms=5000),
+    expect=Expectation(failover=True, target_stall_ms=3000),
     scenarios=("A21",),
     nodes=5,
 )

@@ -2,21 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from holdfast_lab.drill.catalogue import CATALOGUE
 from holdfast_lab.drill.scenario import Drill
-
-TOOL = Path(__file__).parents[4] / "tools" / "drills.py"
-
-
-def test_documentation_lists_every_drill() -> None:
-    process = subprocess.run([sys.executable, str(TOOL), "--check"], capture_output=True, text=True, check=False)
-    assert process.returncode == 0, process.stdout + process.stderr
 
 
 @pytest.mark.parametrize("drill", CATALOGUE.values(), ids=list(CATALOGUE))

@@ -91,9 +91,7 @@ def test_unannounced_overload_requires_throughput_and_progress_but_not_latency()
 def test_comparison_evaluates_both_trials() -> None:
     good = make_trial(make_results(60))
     assert make_comparison(good).find_problems() == []
-    (slow,) = make_comparison(make_trial(make_results(100))).find_problems()
-    assert "was 3.3 times normal" in slow
-    assert "kept 75%" in make_comparison(make_trial(make_results(60, per_s=30))).find_problems()[0]
+    assert "kept 40%" in make_comparison(make_trial(make_results(60, per_s=16))).find_problems()[0]
     refused = [*make_results(60), StatementResult(BEGAN_MS + 1, 1, "53400")]
     assert make_comparison(make_trial(refused)).find_problems() == [
         "with protection on, 1 statements of critical clients were rejected"
@@ -102,12 +100,29 @@ def test_comparison_evaluates_both_trials() -> None:
     assert "inconclusive" in make_comparison(good, unprotected=good).find_problems()[0]
 
 
+def test_missed_targets_pass_only_if_the_control_is_measurably_worse() -> None:
+    slow = make_trial(make_results(120, per_s=30))
+    comparison = make_comparison(slow)
+    assert comparison.find_problems() == []
+    assert [target.summary for target in comparison.list_targets()] == [
+        "75 % (control 25 %; target ≥ 90 %: missed)",
+        "4 × normal (control 100 × normal; target ≤ 3 × normal: missed)",
+    ]
+    (problem,) = make_comparison(slow, make_trial(make_results(140, per_s=28))).find_problems()
+    assert "not do measurably better" in problem
+
+
+def test_difference_within_noise_does_not_show_a_protection() -> None:
+    (problem,) = make_comparison(make_trial(make_results(89)), make_trial(make_results(91))).find_problems()
+    assert "not do measurably better" in problem
+
+
 def test_stale_reads_do_not_count_as_throughput() -> None:
     stale = make_trial([*make_results(20, per_s=20), *make_results(20, per_s=20, error=STALE)])
     assert (stale.steady_stats.tps, stale.overall_stats.stale, stale.overall_stats.failed) == (20, 360, 0)
     right = make_trial(make_results(20))
     assert make_comparison(right, unprotected=stale).find_problems() == []
-    assert "360 reads were stale" in make_comparison(stale).find_problems()[1]
+    assert "360 reads were stale" in make_comparison(stale).find_problems()[0]
     result = DrillResult.model_validate(
         {**make_result().model_dump(), **to_result_fields(make_comparison(right, unprotected=stale))}
     )

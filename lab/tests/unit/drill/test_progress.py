@@ -11,7 +11,10 @@ from holdfast.core.model.event import Event
 from holdfast_lab.drill.load.workload import WorkloadCounters
 from holdfast_lab.drill.observer import DrillObserver, DrillPlan, DrillStage
 from holdfast_lab.drill.progress import LiveProgress, PlainProgress, make_console_observer
-from lab.tests.unit.drill.test_report import FAULT_MS, make_result
+from holdfast_lab.drill.report import render_report
+from holdfast_lab.drill.results.measurement import STALL, make_target
+from holdfast_lab.drill.results.result import DrillResult
+from lab.tests.unit.drill.test_report import FAULT_MS, make_result, make_samples
 
 PLAN = DrillPlan(
     drill="primary-crash",
@@ -119,3 +122,12 @@ def test_live_display_is_used_only_on_capable_terminal() -> None:
     dumb = Console(file=io.StringIO(), force_terminal=True, _environ={"TERM": "dumb"})
     assert isinstance(make_console_observer(dumb, plain=False), PlainProgress)
     assert isinstance(make_console_observer(Console(file=io.StringIO()), plain=False), PlainProgress)
+
+
+def test_missed_target_is_stored_printed_and_reported() -> None:
+    stored = make_result(targets=(make_target(STALL, 432, "ms", at_most=300),)).to_json()
+    result = DrillResult.model_validate_json(stored)
+    stream = io.StringIO()
+    PlainProgress(stream).on_end(result)
+    assert "432 ms (target ≤ 300 ms: missed)" in stream.getvalue()
+    assert "≤ 300 ms</td><td>missed" in render_report(result, make_samples(), [])

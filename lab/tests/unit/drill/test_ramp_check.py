@@ -56,13 +56,19 @@ def test_respected_ramp_passes_and_is_reported() -> None:
         ({"steps": build_ramp_steps([], [], 0)}, "without a ramp"),
         ({"failovers": 2}, "2 times"),
         ({"servers": PeakServerLoad(active=1, connections=97, max_connections=97)}, "97 of 97 connections"),
-        ({"recovery_ms": None}, "did not recover to 90% within 60 s"),
+        ({"recovery_ms": None}, "did not recover to 90% within 180 s"),
         ({"critical_refused": 1}, "critical clients were rejected"),
     ],
 )
 def test_ramp_violation_fails_drill(changes: dict[str, object], message: str) -> None:
     (problem,) = ramp_comparison(**changes).find_problems()
     assert message in problem
+
+
+def test_slow_recovery_only_misses_a_target() -> None:
+    comparison = ramp_comparison(recovery_ms=70_000)
+    assert comparison.find_problems() == []
+    assert [target.name for target in comparison.list_targets() if not target.met] == ["recovery of throughput"]
 
 
 def test_recovery_requires_sustained_throughput() -> None:

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from holdfast_lab.drill.cdc.checks import Change
-from holdfast_lab.drill.soak.resources import find_growth, summarize
+from holdfast_lab.drill.soak.resources import EVENTS, STATE, find_growth, summarize
 from holdfast_lab.drill.soak.schedule import ALL_KINDS, Fault, Operation, build_schedule
 from holdfast_lab.drill.soak.transfers import Transfers
 
@@ -53,3 +53,27 @@ def test_resource_may_grow_only_at_the_beginning() -> None:
         "n1 proxy descriptors": summarize([10, 20, 30, 40, 50, 60]),
     }
     assert find_growth(levels) == ["n1 proxy descriptors does not level off: 15, 35, 55"]
+
+
+_FILE = "n1 etcd database_bytes"
+_FILLING_LOG = {_FILE: [310_000, 530_000, 660_000], EVENTS: [25, 74, 123], STATE: [20_000, 20_000, 20_000]}
+
+
+def test_etcd_may_grow_with_an_event_log_that_is_below_its_limit() -> None:
+    assert find_growth(_FILLING_LOG) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({EVENTS: [74, 74, 74]}, _FILE),
+        ({_FILE: [310_000, 900_000, 1_500_000]}, _FILE),
+        ({EVENTS: [10_000, 10_050, 10_100]}, _FILE),
+        ({EVENTS: [4000, 8000, 12_000]}, "its limit is 10000"),
+        ({STATE: [20_000, 30_000, 40_000]}, STATE),
+        ({"n1 log_bytes_per_s": [200, 400, 600]}, "log_bytes_per_s"),
+    ],
+)
+def test_growth_that_the_bounded_event_log_does_not_explain_fails(changes: dict[str, list[int]], message: str) -> None:
+    (problem,) = find_growth(_FILLING_LOG | changes)
+    assert message in problem

@@ -19,6 +19,7 @@ from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.adoption.hosts import HOLDFAST, NODES, Hosts, open_hosts, wait_for
 from holdfast_lab.drill.adoption.sources import HandBuiltCluster, PatroniCluster, SourceCluster
 from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import StandaloneOptions
 
 _WRITE_INTERVAL_S: Final = 0.01
@@ -63,6 +64,7 @@ class AdoptionResult:
     max_stall_ms: dict[str, int] = field(default_factory=dict)
     """The longest interval between two acknowledged writes, by phase."""
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 async def run_adoption_drill(drill: AdoptionDrill, report: Callable[[str], None]) -> AdoptionResult:

@@ -30,6 +30,7 @@ from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.fixture_database import create_fixture_database, read_fingerprint
 from holdfast_lab.drill.hosts.namespaces import create_network
 from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import StandaloneOptions
 from holdfast_lab.sandbox import prerequisites
 from holdfast_lab.sandbox.cluster import LocalCluster
@@ -72,6 +73,7 @@ class BackupDrillResult:
     lost: int = 0
     measurements: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 @dataclass(slots=True)

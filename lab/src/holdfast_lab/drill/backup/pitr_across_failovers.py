@@ -20,8 +20,9 @@ from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.backup.context import BackupDrill, BackupDrillContext
 from holdfast_lab.drill.backup.load import Commit, read_commits
 from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.results.measurement import make_target
 
-MAX_ALARM_DELAY_S: Final = 30
+TARGET_ALARM_DELAY_S: Final = 30
 _TARGET_KINDS: Final = ("time", "lsn", "xid", "name")
 _ARCHIVER_CHANCE_S: Final = 2.5
 """Time that the primary is given to archive a segment that it must not archive."""
@@ -209,7 +210,7 @@ class _Scenario:
             await wait_for(has_alarm, "the alarm")
             context.result.measurements["alarm_delay_s"] = delay_s = round(time.monotonic() - began_s, 1)
             context.report(f"{primary} raised an alarm after {delay_s} s")
-            context.expect(f"the alarm took at most {MAX_ALARM_DELAY_S} s", delay_s <= MAX_ALARM_DELAY_S, True)
+            context.result.targets.append(make_target("archiving alarm", delay_s, "s", at_most=TARGET_ALARM_DELAY_S))
             await self._crash()
             primary = await self._crash()
             clone = context.random.choice([node for node in cluster.nodes if node != primary])

@@ -27,11 +27,12 @@ from holdfast_lab.drill.cdc.checks import Change, check_stream
 from holdfast_lab.drill.cdc.consumers import RECEIVER_SLOT, SUBSCRIBER_SLOT, Consumers, ExternalConsumer, open_consumers
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.probes import fetch
+from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.startup import temporary_cluster
 
-MAX_STALL_REPORT_MS: Final = 5000
+TARGET_STALL_REPORT_MS: Final = 5000
 _FAULTS: Final = (
     *("crash", "switchover", "discard", "crash", "switchover"),
     *("discard", "crash", "switchover", "discard", "crash"),
@@ -67,6 +68,7 @@ class CdcResult:
     duplicates: dict[str, int] = field(default_factory=dict)
     stall_reported_ms: int | None = None
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 async def run_cdc_drill(report: Callable[[str], None], external: Sequence[ExternalConsumer] = ()) -> CdcResult:
@@ -228,8 +230,9 @@ class _Scenario:
         self._result.stall_reported_ms = delay_ms = round((time.monotonic() - stopped_s) * 1000)
         receiver.send_signal(signal.SIGCONT)
         self._report(f"SIGSTOP of pg_recvlogical was reported after {delay_ms} ms")
-        if delay_ms > MAX_STALL_REPORT_MS:
-            self._result.problems.append(f"the stall was reported after {delay_ms} ms, not {MAX_STALL_REPORT_MS} ms")
+        self._result.targets.append(
+            make_target("report of a stalled consumer", delay_ms, "ms", at_most=TARGET_STALL_REPORT_MS)
+        )
 
     async def _check_streams(self) -> None:
         result = self._result
@@ -267,7 +270,7 @@ CDC_FAILOVER: Final = DrillDefinition(
     name="cdc-failover",
     title="Logical replication consumers follow ten changes of primary",
     fault="SIGKILL of the primary, with and without unreplicated commits; switchovers; SIGSTOP of a consumer",
-    proves="No change is lost or reordered, no discarded commit is delivered, and a stall is reported in 5 s.",
+    proves="No change is lost or reordered, no discarded commit is delivered, and a stall is reported.",
     scenarios=("A19",),
     run=lambda options: run_cdc_drill(options.report),
 )

@@ -31,6 +31,7 @@ from holdfast_lab.drill.migration.load import (
     compare_rows,
     create_tables,
 )
+from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import DrillDefinition
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.layout import APP_DATABASE
@@ -107,6 +108,7 @@ class MigrationDrillResult:
     failover_errors: dict[str, int] = field(default_factory=dict)
     plain_errors: dict[str, int] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 async def run_migration_drill(
@@ -282,13 +284,18 @@ class _Scenario:
         result.problems += [
             f"{count} client errors that the crash does not explain: {e}" for e, count in errors.items()
         ]
+        result.targets.append(
+            make_target(
+                "longest statement", result.max_stall_ms, "ms", at_most=TARGET_STALL_MS, control=result.plain_stall_ms
+            )
+        )
         slow = [r for r in outside if r.ended_s - r.started_s > TARGET_STALL_MS / 1000]
         for line in (
             f"without a migration: longest statement {result.baseline_stall_ms:,} ms",
             f"plain ALTER TABLE:   longest statement {result.plain_stall_ms:,} ms, errors {result.plain_errors}",
             f"holdfast migrate:    longest statement {result.max_stall_ms:,} ms, errors {result.errors}",
             f"  longest wait of a client in pg_locks: {result.max_lock_wait_ms:,} ms",
-            f"  target of {TARGET_STALL_MS} ms {'MISSED' if slow else 'met'}: exceeded by {len(slow):,} of "
+            f"  target of {TARGET_STALL_MS} ms exceeded by {len(slow):,} of "
             f"{len(outside):,} statements in {result.duration_s} s",
             *self._describe_stalls(slow, started_s),
             f"failover ({recovered_s - crashed_s:.1f} s): longest statement {result.failover_stall_ms:,} ms, "

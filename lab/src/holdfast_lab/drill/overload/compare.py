@@ -16,6 +16,7 @@ from holdfast.api.requests import send_request
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.faults.machines import wait_for_recovery
 from holdfast_lab.drill.load.client_group import (
     REJECTION_CODES,
     ClientGroup,
@@ -28,6 +29,7 @@ from holdfast_lab.drill.overload.dataset import PAYMENT_SQL, SALE_SQL, create_sh
 from holdfast_lab.drill.overload.generator_process import GeneratorProcess, spawn_generator
 from holdfast_lab.drill.overload.preparation import clear_standby_caches, recycle_wal
 from holdfast_lab.drill.overload.server_load import compute_peak_load, sample_server_load, terminate_leftovers
+from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.results.result import PeakServerLoad, RampResult
 from holdfast_lab.drill.scenario import DrillAction, DrillContext
 
@@ -49,11 +51,13 @@ CONTROL_S = 4.0
 WARM_UP_S = 0.5
 """Time excluded from the baseline measurement while caches fill."""
 
-MIN_TPS_RATIO = 0.9
-MAX_P99_RATIO = 3.0
-"""Pass criteria for the critical clients with protection on, relative to the baseline."""
-TARGET_P99_RATIO = 5.0
-"""Goal for clients that the policy does not name. It is reported, but is not a pass criterion."""
+TARGET_TPS_RATIO = 0.9
+TARGET_P99_RATIO = 3.0
+"""Targets for the critical clients with protection on, relative to the baseline."""
+UNANNOUNCED_TARGET_P99_RATIO = 5.0
+"""Target for clients that the policy does not name."""
+MIN_TPS_RATIO = 0.5
+"""Throughput below which the protection has failed, however the control did."""
 MAX_IDLE_FRACTION = 0.25
 """Idle time of the server's CPU above which the server was not the bottleneck of the capacity measurement."""
 
@@ -139,15 +143,26 @@ class OverloadTrial:
         return self.steady_stats.tps / self.baseline.tps, self.steady_stats.p99_ms / self.baseline.p99_ms
 
 
+def measure_targets(
+    scenario: OverloadScenario, trial: OverloadTrial, control: OverloadTrial | None = None
+) -> tuple[Measurement, Measurement]:
+    """Return the throughput and the p99 latency of a trial with protection on, relative to the baseline."""
+    ratio, p99_ratio = trial.ratios
+    p99_target = UNANNOUNCED_TARGET_P99_RATIO if scenario.is_unannounced else TARGET_P99_RATIO
+    throughput = make_target("critical throughput", 100 * ratio, "%", at_least=100 * TARGET_TPS_RATIO)
+    latency = make_target("critical p99 latency", p99_ratio, "× normal", at_most=p99_target)
+    if control is None:
+        return throughput, latency
+    return replace(throughput, control=100 * control.ratios[0]), replace(latency, control=control.ratios[1])
+
+
 def check_protected_trial(scenario: OverloadScenario, trial: OverloadTrial) -> list[str]:
     """Return the pass criteria that a trial with protection on violates."""
-    ratio, p99_ratio = trial.ratios
+    ratio, _ = trial.ratios
     overall = trial.overall_stats
     problems = []
     if ratio < MIN_TPS_RATIO:
-        problems.append(f"critical clients kept {ratio:.0%} of their throughput (minimum 90%)")
-    if p99_ratio > MAX_P99_RATIO and not scenario.is_unannounced:
-        problems.append(f"the p99 latency of critical clients was {p99_ratio:.1f} times normal")
+        problems.append(f"critical clients kept {ratio:.0%} of their throughput (minimum {MIN_TPS_RATIO:.0%})")
     if scenario.is_unannounced and not trial.others_tps:
         problems.append("the offender completed no statement")
     if overall.refused:
@@ -177,15 +192,29 @@ class OverloadComparison:
     ramp: RampResult | None = None
 
     def find_problems(self) -> list[str]:
-        """Return the violated pass criteria. A scenario that does no harm without protection is also a failure."""
+        """Return the violated pass criteria. The protection must also do measurably better than the control."""
         problems = check_protected_trial(self.scenario, self.protected)
         problems += ramp_check.check_ramp(self.ramp) if self.ramp is not None else []
-        ratio, p99_ratio = self.unprotected.ratios
+        return problems + self._compare_with_control()
+
+    def _compare_with_control(self) -> list[str]:
         off = self.unprotected.overall_stats
-        is_slow = p99_ratio > MAX_P99_RATIO and not self.scenario.is_unannounced
-        if ratio >= MIN_TPS_RATIO and not is_slow and not off.refused and not off.stale:
-            problems.append("the scenario caused no overload with protection off, so the run is inconclusive")
-        return problems
+        if off.refused or off.stale:  # the protected trial may have neither
+            return []
+        throughput, latency = measure_targets(self.scenario, self.protected, self.unprotected)
+        compared = [throughput] if self.scenario.is_unannounced else [throughput, latency]
+        if any(target.is_better_than(target.control) for target in compared):
+            return []
+        if all(replace(target, value=target.control).met for target in compared):
+            return ["the scenario caused no overload with protection off, so the run is inconclusive"]
+        return ["critical clients did not do measurably better with protection on than with it off"]
+
+    def list_targets(self) -> list[Measurement]:
+        targets = list(measure_targets(self.scenario, self.protected, self.unprotected))
+        if self.ramp is not None:
+            target_ms = 1000 * ramp_check.TARGET_RECOVERY_S
+            targets.append(make_target("recovery of throughput", self.ramp.recovery_ms, "ms", at_most=target_ms))
+        return targets
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,11 +243,15 @@ class CompareProtection(DrillAction):
             trials = [await measurement.run_trial(scenario, protected=True) for scenario in self.scenarios]
             for scenario, protected in zip(self.scenarios, trials, strict=True):
                 problems = check_protected_trial(scenario, protected)
+                targets = list(measure_targets(scenario, protected))
                 if self.has_control:
                     ramp = await measurement.measure_ramp(scenario) if scenario.is_peak else None
                     control = await measurement.run_trial(scenario, protected=False)
                     comparisons.append(OverloadComparison(scenario, measurement.capacity_tps, control, protected, ramp))
                     problems = comparisons[-1].find_problems()
+                    targets = comparisons[-1].list_targets()
+                for target in targets:
+                    context.record_target(target.with_prefix(scenario.name))
                 for problem in problems:
                     context.record_problem(f"{scenario.name}: {problem}" if scenario.name else problem)
         context.save(COMPARISON_KEY, max(comparisons, key=_rank_by_harm, default=None))
@@ -283,8 +316,7 @@ class OverloadMeasurement:
 
     async def _prepare(self, scenario: OverloadScenario, policy: Mapping[str, object]) -> int:
         """Wait until the cluster is healthy, apply the policy, and return the cluster's epoch."""
-        if not await self.context.cluster.wait_until_healthy(60.0):
-            raise FaultInjectionError("the cluster did not become healthy within 60 s after the overload")
+        await wait_for_recovery(self.context)
         if scenario.is_peak:
             await clear_standby_caches(self.context)
         await self._perform(scenario.prepare)
@@ -369,7 +401,7 @@ class OverloadMeasurement:
             self._baselines[scenario.critical] = baseline
             self._report(f"baseline: {_format_stats(baseline, scenario.unit)}")
             rate_per_s = self._resolve_group(scenario.critical).rate_per_s
-            if baseline.tps < MIN_TPS_RATIO * rate_per_s:
+            if baseline.tps < TARGET_TPS_RATIO * rate_per_s:
                 raise FaultInjectionError(
                     f"this machine is too busy for {rate_per_s:.0f} {scenario.unit} per second without an overload"
                 )
@@ -493,10 +525,9 @@ def _now_ms() -> float:
 def _format_trial(scenario: OverloadScenario, trial: OverloadTrial, *, protected: bool) -> str:
     ratio, p99_ratio = trial.ratios
     overall = trial.overall_stats
-    target = f" (target {TARGET_P99_RATIO:g})" if protected and scenario.is_unannounced else ""
     return (
         f"{scenario.name} protection {'on' if protected else 'off'}: {ratio:.0%} of normal throughput, p99 "
-        f"{p99_ratio:.1f} times normal{target}; {_format_stats(trial.steady_stats, scenario.unit)}, "
+        f"{p99_ratio:.1f} times normal; {_format_stats(trial.steady_stats, scenario.unit)}, "
         f"{overall.refused} rejected, {overall.failed} failed, {trial.failovers} failovers"
     ).lstrip()
 

@@ -22,6 +22,7 @@ from holdfast_lab.drill.load.client_group import ClientStats
 from holdfast_lab.drill.load.read_your_writes import PairCounters, ReadYourWritesChecker
 from holdfast_lab.drill.overload import compare
 from holdfast_lab.drill.scenario import (
+    MAX_UNAFFECTED_STALL_MS,
     Drill,
     DrillAction,
     DrillContext,
@@ -134,6 +135,8 @@ class CompareReads(DrillAction):
         unprotected = await self._run_trial(context, baseline, protected=False)
         comparison = compare.OverloadComparison(LAG_SCENARIO, None, unprotected, protected)
         context.save(compare.COMPARISON_KEY, comparison)
+        for target in comparison.list_targets():
+            context.record_target(target)
         for problem in comparison.find_problems():
             context.record_problem(problem)
 
@@ -273,7 +276,7 @@ REPLICA_LAG = Drill(
     "A standby lags while clients read their own writes",
     "no client reads stale data, and the standby is excluded from reads until it has kept up for a while",
     steps=(DrillStep(CompareReads()),),
-    expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=1000),
+    expect=Expectation(failover=False, target_stall_ms=1000, max_stall_ms=MAX_UNAFFECTED_STALL_MS),
     load=WorkloadSpec(writers=4, readers=2, primary_readers=1, long_writers=0, idle=10, rate_per_s=40),
     observe_s=0.0,
     scenarios=("B4",),

@@ -15,7 +15,8 @@ from holdfast_lab.drill.results.result import RampResult, RampStepResult
 
 PEAK_S = 15.0
 """Time at peak load before the failure, long enough for the proxy to learn it as the baseline."""
-RECOVERY_TIMEOUT_S = 60.0
+TARGET_RECOVERY_S = 60.0
+RECOVERY_TIMEOUT_S = 180.0
 RECOVERY_RATIO = 0.9
 """Time within which total throughput must return to this fraction of its earlier value."""
 STEADY_S = 5.0

@@ -30,11 +30,19 @@ from holdfast_lab.drill.load.client import connect
 from holdfast_lab.drill.load.client_group import percentile
 from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.drill.region import checks
+from holdfast_lab.drill.results.measurement import Measurement, make_target
 from holdfast_lab.drill.standalone import StandaloneOptions
 from holdfast_lab.timeouts import DrillTimeouts
 
 ROUND_TRIP_MS: Final = 80
-TARGETS_MS: Final = {"lag_p99_ms": 250, "stall_there_ms": 2000, "stall_back_ms": 2000, "promotion_ms": 5000}
+TARGETS_MS: Final = {
+    "lag_p99_ms": 250,
+    "stall_there_ms": 2000,
+    "stall_back_ms": 2000,
+    "promotion_ms": 5000,
+    "longest_write_gap_ms": 5000,
+    "longest_read_gap_ms": 5000,
+}
 _WRITERS: Final = 8
 _LAG_MEASUREMENT_S: Final = 10
 _LAG_SAMPLE_INTERVAL_S: Final = 0.01
@@ -59,9 +67,9 @@ class RegionResult:
     acknowledged: int = 0
     lost: int = 0
     measurements: dict[str, float] = field(default_factory=dict)
-    targets_met: dict[str, bool] = field(default_factory=dict)
     lost_transactions: dict[str, Any] | None = None
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 class RegionContext:
@@ -98,11 +106,9 @@ class RegionContext:
     def record(self, name: str, value: float) -> None:
         """Store and print a measurement, and compare it with its target if it has one."""
         self.result.measurements[name] = round(value, 1)
-        remark = ""
         if (target_ms := TARGETS_MS.get(name)) is not None:
-            self.result.targets_met[name] = value <= target_ms
-            remark = f" (target {target_ms}: {'met' if value <= target_ms else 'MISSED'})"
-        self.report(f"{name} = {value:.1f}{remark}")
+            self.result.targets.append(make_target(name, round(value, 1), "ms", at_most=target_ms))
+        self.report(f"{name} = {value:.1f}")
 
     async def run_on_host(self, cluster: HostCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run Python on a proxy's host, which is subject to the delay and to partitions, as an operator's host is."""

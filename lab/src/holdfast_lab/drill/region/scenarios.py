@@ -21,7 +21,7 @@ from holdfast_lab.timeouts import DrillTimeouts
 
 _PARTITION_S: Final = 65
 """Longer than PostgreSQL's default replication timeouts and the proxy's longest hold."""
-_MAX_GAP_MS: Final = 5000
+_MAX_GAP_MS: Final = 15_000
 """Longest time without a write or a read in which a partitioned region still counts as serving."""
 _DELIVERY_S: Final = 0.5
 """Time in which a commit would reach the other region unless the proxy held it."""

@@ -10,7 +10,7 @@ import os
 import signal
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +24,7 @@ from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.probes import fetch
 from holdfast_lab.drill.replay import checks
 from holdfast_lab.drill.replay.clients import EXPECTED_BY_KIND, Clients, find_jdbc_command
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import DrillDefinition
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.startup import temporary_cluster
@@ -51,6 +52,7 @@ class ReplayResult:
     eligible_without_error: int
     kinds: dict[str, checks.KindStats]
     problems: list[str]
+    targets: list[Measurement] = field(default_factory=list)
 
 
 async def run_replay_drill(report: Callable[[str], None], crashes: int = DEFAULT_CRASHES) -> ReplayResult:

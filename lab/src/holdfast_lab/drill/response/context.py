@@ -18,6 +18,7 @@ from holdfast.postgres.session import connect
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.sandbox.cluster import LocalCluster
 
 _WRITERS = 4
@@ -35,6 +36,7 @@ class ResponseResult:
     """The writers' errors in the protected trial, by SQLSTATE."""
     measurements: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 class ResponseContext:

@@ -9,6 +9,7 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeFloat
 
 from holdfast.core.model.event import Event
 from holdfast.incident.phases import PHASES
+from holdfast_lab.drill.results.measurement import Measurement
 
 
 class _ResultModel(BaseModel):
@@ -152,7 +153,7 @@ class RampResult(_ResultModel):
     peak_tps: NonNegativeFloat
     """Throughput of all clients before the failure."""
     recovery_ms: NonNegativeFloat | None
-    """Time until throughput had been at 90 % of `peak_tps` for five seconds; None if that took over a minute."""
+    """Time until throughput had been at 90 % of `peak_tps` for five seconds; None if it did not recover."""
     critical_refused: int
     failovers: int
     servers: PeakServerLoad
@@ -198,6 +199,8 @@ class DrillResult(_ResultModel):
 
     problems: tuple[str, ...] = ()
     """Reasons why the run failed; empty if it passed."""
+    targets: tuple[Measurement, ...] = ()
+    """Durations, latencies and rates with their targets, which do not affect `passed`."""
     variants: tuple[str, ...] = ()
     """Stress conditions that were applied."""
     reads: DrillReadStats = DrillReadStats(answered=0, errors=0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from holdfast.core.model.formatting import format_count, format_duration, pluralize
+from holdfast_lab.drill.results.measurement import RECOVERY, STALL
 from holdfast_lab.drill.results.result import CriticalClientStats, DrillResult, LostTransactionStats, RampResult
 
 
@@ -113,8 +114,11 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
     )
     recovery = "no" if result.rejoin_ms is None else f"yes, after {format_duration(result.rejoin_ms)}"
     consistent = [node for node, same in result.standbys_consistent.items() if same]
+    # The recovery has a row of its own, so its target is shown only if it was missed.
+    targets = {target.name: target.summary for target in result.targets if target.name != RECOVERY or not target.met}
+    stall = targets.pop(STALL, format_duration(result.rto_ms))
     rows = [
-        ("longest write stall", format_duration(result.rto_ms)),
+        (STALL, stall),
         ("  slowest client", format_duration(result.slowest_client_ms or result.rto_ms)),
         ("failover phases", phases if any(ms for _, ms in result.phases_ms.in_order()) else "none"),
         ("writes acknowledged", format_count(writes.acknowledged)),
@@ -128,6 +132,7 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
         ("settings", result.settings[:23]),
     ]
     if result.protected is not None and result.unprotected is not None:
+        targets[STALL] = stall
         rows[:2] = [
             (f"critical clients, protection {mode}", _format_critical_stats(trial.critical))
             for mode, trial in (("off", result.unprotected), ("on", result.protected))
@@ -149,6 +154,7 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
         rows.insert(5, ("  salvaged rows", f"{format_count(lost_stats.salvaged_rows)}, {wrong}"))
     if result.ramp is not None:
         rows[2:2] = _format_ramp(result.ramp)
+    rows += targets.items()
     if result.report is not None:
         rows.append(("report", result.report))
     if result.reported_outage_ms is not None:
@@ -159,7 +165,7 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
 
 def _format_ramp(ramp: RampResult) -> list[tuple[str, str]]:
     steps = ", ".join(f"{'?' if step.peak_active is None else step.peak_active} of {step.limit}" for step in ramp.steps)
-    recovery = "not within a minute" if ramp.recovery_ms is None else f"after {format_duration(ramp.recovery_ms)}"
+    recovery = "none" if ramp.recovery_ms is None else f"after {format_duration(ramp.recovery_ms)}"
     return [
         ("ramp: peak concurrency of limit", steps or "no ramp"),
         ("  recovery to 90% throughput", f"{recovery}; {ramp.critical_refused} critical statements rejected"),

@@ -16,6 +16,7 @@ from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import HostCluster
 from holdfast_lab.drill.hosts.host import Host
 from holdfast_lab.drill.hosts.volumes import VOLUME_DIR
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.timeouts import DrillTimeouts
 
 NODES: Final = ("n1", "n2", "n3")
@@ -45,6 +46,7 @@ class SoakResult:
     resources: dict[str, list[int]] = field(default_factory=dict)
     """For a run without restarts, the level of each resource in each third of the run."""
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 @dataclass(slots=True)

@@ -112,6 +112,8 @@ class _Soak:
                 task.cancel()
         self._result.resources = {name: resources.summarize(samples) for name, samples in sampler.samples.items()}
         self._result.problems += resources.find_growth(self._result.resources)
+        if self._is_steady:
+            self._context.report(resources.describe_event_log(self._result.resources))
 
     async def _run_event(self, event: ScheduledEvent) -> None:
         await asyncio.sleep(event.at_s)
@@ -202,7 +204,7 @@ SOAK_DRILLS: Final = (
         name="soak-steady",
         title="The load of soak runs without any restart",
         fault="none; backups, migrations, parameter changes and certificate renewals",
-        proves="memory, file descriptors, the size of etcd and the log volume level off",
+        proves="memory, file descriptors, the size of etcd and the log volume are bounded",
         run=partial(_run, is_steady=True),
         needs_hosts=True,
     ),

@@ -25,6 +25,7 @@ from holdfast_lab.drill.hosts.cluster import POSTGRES_PORT, HostCluster, host_cl
 from holdfast_lab.drill.hosts.probes import wait_until
 from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.drill.overload.cpu_affinity import pin_process
+from holdfast_lab.drill.results.measurement import Measurement
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 from holdfast_lab.drill.starvation.busy_processes import get_starved_cpu, read_cpu_share_percent, starve_hosts
 from holdfast_lab.drill.starvation.checks import COMMAND_CHECKS, find_interventions
@@ -49,6 +50,7 @@ class StarvationResult:
     """The part of a CPU that each process got while it wanted one."""
     measurements: dict[str, float] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
+    targets: list[Measurement] = field(default_factory=list)
 
 
 class _StarvationRun:
