@@ -14,17 +14,19 @@ from pathlib import Path
 from typing import Final
 
 from redis.asyncio import Redis
+from redis.asyncio.client import Monitor
 from redis.exceptions import RedisError
 
 from shop.models import PRODUCTS
 from shop.product_cache import TTL_S
 from shop.product_pages import PAGE_MAX_AGE_S
 from shop_drills.deployment import APPS
-from shop_drills.load import Reply
+from shop_drills.load import Reply, generate_bounded
 from shop_drills.trial import ShopDrill, Trial
 
 _CYCLE_S: Final = 0.75 * TTL_S
 """The mean time between two loads of a popular product."""
+_EXPIRY_TIMEOUT_S: Final = 180
 _MEMORY_CAP_MIB: Final = 256
 
 
@@ -48,7 +50,11 @@ def _browse(trial: Trial, choose: Callable[[int], int]) -> Callable[[int], Await
 
 async def _put_product(trial: Trial, product: int, price_cents: int, via: str) -> None:
     listing = {"name": f"Product {product}", "price_cents": price_cents}
-    reply = await trial.request("PUT", f"/internal/products/{product}", json=listing, via=via)
+    for _ in range(10):
+        reply = await trial.request("PUT", f"/internal/products/{product}", json=listing, via=via, timeout_s=30)
+        if reply.status != 503:  # this is background work, which an overloaded shop refuses first
+            break
+        await asyncio.sleep(int(reply.headers.get("Retry-After", 1)))
     trial.confirm(reply.ok, f"{via} saves a product (status {reply.status})")
 
 
@@ -90,7 +96,7 @@ async def _lose_cache(trial: Trial) -> None:
 
 async def _expire_hot_key(trial: Trial) -> None:
     async def burst() -> list[Reply]:
-        return await asyncio.gather(*(trial.get("/products/1") for _ in range(trial.scale(200))))
+        return await asyncio.gather(*(trial.get("/products/1", timeout_s=60) for _ in range(trial.scale(200))))
 
     await burst()
     await _put_product(trial, 1, 1, "app1")
@@ -111,21 +117,27 @@ async def _expire_many_keys(trial: Trial) -> None:
     await _put_product(trial, 1, 2, "app1")
     _, before = await _read_counter(trial, "product_loads")
     samples = [(time.monotonic(), before)]
-    load = trial.load(_browse(trial, lambda number: number % keys + 1), keys / pass_s, TTL_S + 1.5 * pass_s)
-    while not load.done():
+    started_s = time.monotonic()
+    done = asyncio.Event()
+    load = trial.start(generate_bounded(_browse(trial, lambda number: number % keys + 1), keys / pass_s, done))
+    # A key's lifetime begins when it is loaded, which is later on a slow machine.
+    while samples[-1][1] - before < 2 * keys or time.monotonic() - started_s < TTL_S + 1.5 * pass_s:
+        trial.confirm(time.monotonic() - started_s < _EXPIRY_TIMEOUT_S, "the keys have expired")
         await asyncio.sleep(step_s)
         samples.append(await _read_counter(trial, "product_loads"))
+    done.set()
+    replies = await load
+    trial.note("requests", len(replies) / (time.monotonic() - started_s), "/s")
     times = [at for (_, old), (at, new) in itertools.pairwise(samples) for _ in range(int(new - old))]
     first = times[:keys]
     second = times[keys : 2 * keys]
-    trial.confirm(len(second) >= keys / 2, "most of the keys have expired")
     # The rate at which the same keys would be loaded if their lifetimes were evenly staggered.
     normal = keys / (statistics.fmean(second) - statistics.fmean(first))
     later = [sample for sample in samples if sample[0] >= first[-1]]
     peak = max(map(_rate, later, later[round(2 / step_s) :]), default=math.nan)
     trial.target("peak database reads", peak / normal, "× normal", at_most=2)
     trial.note("normal database reads", normal, "/s")
-    trial.note("requests answered", load.result().ok_percent, "%")
+    trial.note("requests answered", replies.ok_percent, "%")
 
 
 async def _stampede(trial: Trial) -> None:
@@ -169,35 +181,45 @@ async def _request_unknown_keys(trial: Trial) -> None:
     trial.note("latency p99", replies.latency_ms(), "ms")
 
 
-async def _watch_hot_key(trial: Trial, ready: asyncio.Event, reads: list[str]) -> None:
-    async with Redis.from_url(trial.shop.url("valkey"), socket_timeout=None) as valkey, valkey.monitor() as monitor:
-        ready.set()
-        async for event in monitor.listen():
-            if re.fullmatch(r"GET product:(value:)?1", event["command"]):
-                reads.append(event["command"])
+async def _count_hot_reads(valkey: Redis, monitor: Monitor) -> int:
+    """Return the reads of the hot key so far. Valkey has buffered them, so that parsing does not delay the load."""
+    await valkey.echo("end")
+    reads = 0
+    async for event in monitor.listen():
+        if event["command"] == "ECHO end":
+            break
+        reads += bool(re.fullmatch(r"GET product:(value:)?1", event["command"]))
+    return reads
 
 
 async def _read_hot_key(trial: Trial) -> None:
-    duration_s = 6
     price_cents = 1
-    ready = asyncio.Event()
-    reads: list[str] = []
     for app in APPS:
         await trial.get("/products/1", via=app)
-    trial.start(_watch_hot_key(trial, ready, reads))
-    await asyncio.wait_for(ready.wait(), 10)
     browse = _browse(trial, lambda number: 1 if number % 5 else trial.random.randint(2, 21))
-    load = trial.load(browse, 75 * trial.factor, duration_s)
-    await asyncio.sleep(2)
-    await _put_product(trial, 1, price_cents, "app1")
-    changed_s = time.monotonic()
-    replies = await load
+    done = asyncio.Event()
+    async with Redis.from_url(trial.shop.url("valkey"), socket_timeout=None) as valkey, valkey.monitor() as monitor:
+        started_s = time.monotonic()
+        load = trial.start(generate_bounded(browse, 75 * trial.factor, done))
+        await asyncio.sleep(2)
+        await _put_product(trial, 1, price_cents, "app1")
+        changed_s = time.monotonic()
+        await asyncio.sleep(4)
+        done.set()
+        replies = await load
+        duration_s = time.monotonic() - started_s
+        reads = await _count_hot_reads(valkey, monitor)
+    last = [await trial.get("/products/1", via=app) for app in APPS]
+    trial.require(
+        "processes without the new price", sum(not r.ok or r.json()["price_cents"] != price_cents for r in last)
+    )
+    trial.note("requests", len(replies) / duration_s, "/s")
     hot = [reply for reply in replies.ok if reply.json()["id"] == 1]
     outdated = [reply.started_s - changed_s for reply in hot if reply.json()["price_cents"] != price_cents]
     trial.confirm(reads and hot, "Valkey reports the reads of the hot key")
     # Each process reads once a second at any request rate, so both trials have the limit of the higher: 1% of 600/s.
-    trial.target("Valkey reads of the hot key", len(reads) / duration_s, "/s", at_most=6)
-    trial.note("hot requests that reach Valkey", 100 * len(reads) / len(hot), "%")
+    trial.target("Valkey reads of the hot key", reads / duration_s, "/s", at_most=6)
+    trial.note("hot requests that reach Valkey", 100 * reads / len(hot), "%")
     trial.target("staleness", max([0, *outdated]), "s", at_most=2)
     trial.target("requests answered", replies.ok_percent, "%", at_least=99)
 

@@ -1,4 +1,4 @@
-"""An open-loop load generator: requests start on schedule, however long earlier ones take."""
+"""Load generators. `generate` is open-loop: requests start on schedule, however long earlier ones take."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import aiohttp
+
+MAX_PENDING = 32
+_MAX_CATCH_UP_S = 0.1
 
 
 @dataclass(slots=True)
@@ -117,4 +120,30 @@ async def generate(
             if until is not None and until.is_set():
                 break
             tasks.append(group.create_task(call(number, due_s)))
+    return Replies(task.result() for task in tasks)
+
+
+async def generate_bounded(request: Callable[[int], Awaitable[Reply]], rate: float, until: asyncio.Event) -> Replies:
+    """Call ``request`` with 0, 1, ... at ``rate`` per second, but wait while `MAX_PENDING` calls have not ended.
+
+    This is for drills that count the work that requests cause; it would understate latencies. With `generate`, a
+    saturated shop gets a new connection for every request, until most time out before they cause any such work.
+    """
+    slots = asyncio.Semaphore(MAX_PENDING)
+
+    async def call(number: int) -> Reply:
+        try:
+            return await request(number)
+        finally:
+            slots.release()
+
+    due_s = time.monotonic()
+    tasks: list[asyncio.Task[Reply]] = []
+    async with asyncio.TaskGroup() as group:
+        while not until.is_set():
+            await slots.acquire()
+            tasks.append(group.create_task(call(len(tasks))))
+            due_s = max(due_s + 1 / rate, time.monotonic() - _MAX_CATCH_UP_S)
+            if (wait_s := due_s - time.monotonic()) > 0:
+                await asyncio.sleep(max(wait_s, 0.001))
     return Replies(task.result() for task in tasks)

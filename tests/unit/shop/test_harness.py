@@ -16,7 +16,7 @@ from holdfast_lab.cli.drill_options import import_shop_catalogue
 from holdfast_lab.drill.results.measurement import Kind, Measurement
 from shop.settings import SWITCHES
 from shop_drills.catalogue import load_drills
-from shop_drills.load import Reply, generate
+from shop_drills.load import MAX_PENDING, Reply, generate, generate_bounded
 from shop_drills.results import TRIALS, DrillResult, TrialResult
 from shop_drills.runner import SeriesResult, write_report
 from tools import guide
@@ -76,6 +76,25 @@ async def test_generator_starts_requests_before_earlier_ones_end_and_counts_from
     assert [reply.status for reply in replies] == list(range(200, 220))
     assert len(delays_ms) == 20
     assert replies[0].latency_ms > 10
+
+
+async def test_bounded_generator_waits_for_a_saturated_shop() -> None:
+    done = asyncio.Event()
+    pending: set[int] = set()
+    counts = []
+
+    async def request(number: int) -> Reply:
+        pending.add(number)
+        counts.append(len(pending))
+        if number == 3 * MAX_PENDING:
+            done.set()
+        await asyncio.sleep(0)
+        pending.remove(number)
+        return Reply(0, 0, 200)
+
+    replies = await generate_bounded(request, float("inf"), done)
+    assert max(counts) == MAX_PENDING
+    assert len(replies) == len(counts)
 
 
 def test_every_drill_turns_off_existing_switches_and_has_a_scenario_of_its_own() -> None:

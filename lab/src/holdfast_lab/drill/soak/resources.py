@@ -13,9 +13,9 @@ import psutil
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.interface import MAX_EVENTS
+from holdfast_lab.drill.adoption.hosts import wait_for
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.cluster import DCS_DIR, HostCluster
-from holdfast_lab.drill.hosts.probes import wait_for
 from holdfast_lab.drill.hosts.volumes import VOLUME_DIR
 
 _INTERVAL_S: Final = 30
