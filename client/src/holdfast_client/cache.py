@@ -343,9 +343,13 @@ class Cache:
         current_request.set(RequestContext(position=PRIMARY if previous == _INVALIDATED else None))
         slot = _LoadSlot(self._loads)
         _current_slot.set(slot)
+        queued_at = time.monotonic()
         try:
             async with asyncio.timeout(self._load_timeout) as timeout:
                 await slot.resume()
+                # In a long queue, every refresh would start just before its timeout, and none would finish.
+                if time.time() < previous.expires_at and time.monotonic() - queued_at > self._load_timeout / 2:
+                    raise Overloaded("a refresh waited too long for other loaders")
                 self.stats.loads += 1
                 value = await loader()
         except TimeoutError:

@@ -139,6 +139,23 @@ async def test_old_value_is_served_during_refresh(valkey: Valkey, advance: Calla
     assert source.calls == 1
 
 
+async def test_refresh_does_not_start_shortly_before_its_timeout(
+    valkey: Valkey, advance: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = valkey.cache(max_loads=1)
+    source = Source("new")
+    await cache.get("k", Source())
+    advance(600)
+    async with cache._loads:
+        assert await cache.get("k", source) == "old"
+        await until(lambda: cache._loads._waiters)
+        monkeypatch.setattr("holdfast_client.cache.time.monotonic", lambda: time.monotonic() + 50)
+    await until(lambda: not cache._refreshing)
+    assert source.calls == 0
+    await cache.get("k", source)
+    await until(lambda: source.calls)
+
+
 async def test_keys_loaded_together_are_refreshed_at_different_times(valkey: Valkey) -> None:
     cache = valkey.cache()
     await asyncio.gather(*(cache.get(str(key), Source()) for key in range(50)))
