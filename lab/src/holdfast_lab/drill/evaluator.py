@@ -280,7 +280,8 @@ class Evaluator:
         if expect.failover and not failovers:
             self._problems.append("the expected failover did not occur")
         if math.isfinite(expect.target_stall_ms):
-            self.record_target(make_target(STALL, round(check_result.rto_ms), "ms", at_most=expect.target_stall_ms))
+            stall_s = round(check_result.rto_ms / 1000, 3)
+            self.record_target(make_target(STALL, stall_s, "s", at_most=expect.target_stall_ms / 1000))
         if check_result.rto_ms > expect.max_stall_ms:
             limit = format_duration(expect.max_stall_ms)
             self._problems.append(f"writes stalled for {format_duration(check_result.rto_ms)}; the limit is {limit}")
