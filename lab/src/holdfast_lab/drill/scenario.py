@@ -101,7 +101,7 @@ class DrillContext:
     """Values that a step saves for later steps."""
     report_progress: Callable[[str], None] = lambda message: None
     record_target: Callable[[Measurement], None] = lambda target: None
-    """Callback that records a measurement, which does not affect the verdict."""
+    """Callback that records a measurement, which does not fail the drill."""
 
     @property
     def host_cluster(self) -> HostCluster:

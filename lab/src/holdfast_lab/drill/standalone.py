@@ -41,7 +41,7 @@ class StandaloneResult(Protocol):
 
     @property
     def targets(self) -> list[Measurement]:
-        """Durations, latencies and rates, which do not affect the verdict."""
+        """Durations, latencies and rates, which do not fail the drill."""
         ...
 
 

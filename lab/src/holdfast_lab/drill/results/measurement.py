@@ -1,6 +1,6 @@
 """Measured values, their criteria, and the comparison with a control, for all drills.
 
-A result has ``problems``, which are failed checks and decide the verdict, and ``targets``, which are only reported.
+A result has ``problems``, which fail the drill, and ``targets``, which are only reported.
 """
 
 from __future__ import annotations
