@@ -33,6 +33,7 @@ from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.decisions import Wait
+from holdfast.proxy.session.phase import FAST_BATCH_PHASES
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.state_check import StateCheck
 from tests.support.proxy.fake_backend import Backend, Sink
@@ -41,9 +42,8 @@ from tests.support.proxy.fake_backend import Backend, Sink
 class SkippedStateCheck(StateCheck):
     """State check for fake servers, which have no catalog."""
 
-    def begin(self, response: bytes, terminate: Callable[[m.ErrorReport], None]) -> bool:
+    def begin(self, response: bytes, terminate: Callable[[m.ErrorReport], None]) -> None:
         self._session.activity.clear()
-        return False
 
 
 class ObservedSession(Session):
@@ -58,9 +58,9 @@ class ObservedSession(Session):
     def is_fast_path_allowed(self) -> bool:
         return self.may_use_fast_path and super().is_fast_path_allowed
 
-    def _start_wait(self, wait: Wait) -> asyncio.Task[None]:
+    def _start_wait(self, wait: Wait) -> None:
         self.waits_for_server = getattr(wait.until, "func", wait.until) == self._acquire_server
-        return super()._start_wait(wait)
+        super()._start_wait(wait)
 
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.task_waiter = waiter
@@ -363,6 +363,7 @@ class SessionHarness:
     def observe(self) -> tuple[object, ...]:
         """Run deferred callbacks, and return everything that the client and the servers have received."""
         self._soon.run()
+        assert bool(self.session.fast_batch.data) is (self.session.phase in FAST_BATCH_PHASES)
         if self.session._waiter is None and self.session._wait_task is None:
             self.session.abandon_task_waiter()  # the wait was canceled after a connection had been assigned
             self._leave_wait_queue()
@@ -427,8 +428,7 @@ class SessionHarness:
             "orphans": len(self.endpoint.orphans),
             "counters": self._counted(),
             "flags": (
-                session.is_closed,
-                session._rejected_batch is not None,
+                session.phase,
                 session._confirmation.withheld,
                 session._unreported_loss,
                 session.rejection,

@@ -8,6 +8,7 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.stateful_objects import Hazards, StateChangeRisk
+from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.session import _CANCEL_ERROR
 from holdfast.proxy.session.throttling import ThrottleCancellation
 from tests.support.proxy.replay_harness import ReplayHarness
@@ -81,7 +82,7 @@ async def test_cancel_reaches_a_statement_that_waits_for_a_state_check() -> None
 
     async with ReplayHarness() as harness:
         backend = harness.backends[0]
-        harness.session._state_check.inspection = Inspection(check(), backend.connection.write)
+        harness.session._move_to(Phase.CHECKING, Inspection(check(), backend.connection.write))
         harness.start(INSERT)
         harness.cancel()
         await harness.settle()

@@ -151,6 +151,9 @@ class SessionState(SessionStateBase):
         self.substituted = frozenset(names) or EMPTY_SET
         self.stale = self.substituted | self._outdated or EMPTY_SET
 
+    def pin(self, reason: PinReason) -> None:
+        self.pins |= {reason}
+
     def adopt_shape(self, name: bytes, shape: bytes) -> None:
         """Record that the client knows the present shape of an outdated statement."""
         if shape != self.shapes[name]:

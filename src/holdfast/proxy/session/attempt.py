@@ -22,7 +22,7 @@ class EarlierLoss(NamedTuple):
 class Attempt:
     """The current batch and the start of its transaction. With the replay policy, `TransactionRecord` has the rest."""
 
-    __slots__ = ("blocks_input", "earlier_loss", "preamble", "sent", "withheld")
+    __slots__ = ("earlier_loss", "preamble", "sent", "withheld")
 
     def __init__(self) -> None:
         self.sent: bytes | None = None
@@ -31,8 +31,6 @@ class Attempt:
         """The statements that reopen the transaction, while it has no server connection."""
         self.withheld = b""
         """Output that the client has not received, so that another server can still answer instead."""
-        self.blocks_input = False
-        """True if the client's next batch must wait for the response to this one."""
         self.earlier_loss: EarlierLoss | None = None
 
     @property
@@ -55,7 +53,6 @@ class Attempt:
         """Discard what applies only to the server connection that the session has left."""
         self.sent = None
         self.withheld = b""
-        self.blocks_input = False
 
     def end(self) -> None:
         """Forget the batch, which has been answered."""

@@ -11,6 +11,11 @@ from holdfast.proxy.protocol.responses cimport ResponseTracker
 from holdfast.proxy.protocol.state_base cimport SessionStateBase
 
 
+cdef tuple _PHASES
+cdef int _PHASE_COUNT
+cdef bytes _IS_LEGAL
+
+
 cdef class SessionBase(QueuedSession):
     cdef readonly ServerConnectionBase server
     cdef public object endpoint
@@ -28,13 +33,16 @@ cdef class SessionBase(QueuedSession):
     cdef public Permit permit
     cdef public Py_ssize_t permit_version
     cdef public bint is_client_backlogged
-    cdef public bint _is_fast_path_ready
+    cdef int _phase
     cdef public bint _is_forwarding
+    cdef readonly object _phase_data
     cdef readonly object routed
     cdef readonly object attempt
     cdef readonly object _parked
     cdef tuple _primary_trackers
     cdef PoolHandle _standby_handle
+
+    cdef _set_phase(self, int phase, object data)
 
     cdef _attach_fast(self, PoolHandle pool_handle, ServerConnectionBase server)
 

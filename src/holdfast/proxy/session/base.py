@@ -1,4 +1,4 @@
-"""The state of a session that both of its paths share, and the ownership of its server connection.
+"""The state of a session that both of its paths share, its phase, and the ownership of its server connection.
 
 This is the only module that assigns `SessionBase.server`. A connection is dedicated to the session, belongs to a
 transaction pool, or is one of a standby's shared connections (`RoutedWork`). While a session uses a standby, its
@@ -30,9 +30,14 @@ from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.attempt import Attempt
 from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.session.phase import MOVES, SERVER_BOUND_PHASES, IllegalMoveError, Phase
 
 SINGLE_USE_VERSION = -1
 """A permit version that matches no policy, so that the next statement renews its permit."""
+_PHASES = tuple(Phase)
+_PHASE_COUNT = len(Phase)
+_IS_LEGAL = bytes([target in MOVES[source] for source in Phase for target in Phase])
+"""`MOVES` as a matrix, which compiled code reads without a call."""
 
 
 class DetachReason(Enum):
@@ -54,7 +59,7 @@ class SessionBase(QueuedSession):
     """Compiled base of `FastPath` and `Session`. All three have slots, to keep idle connections small."""
 
     __slots__ = (
-        *("_is_fast_path_ready", "_is_forwarding", "_parked", "_primary_trackers", "_standby_handle", "_stats"),
+        *("_is_forwarding", "_parked", "_phase", "_phase_data", "_primary_trackers", "_standby_handle", "_stats"),
         *("activity", "attempt", "catalog", "client", "client_parser", "endpoint", "is_client_backlogged", "login"),
         *("permit", "permit_version", "pool_handle", "replies", "requests", "routed", "server", "state", "timer"),
     )
@@ -83,11 +88,31 @@ class SessionBase(QueuedSession):
         """The client's input that has not been sent yet."""
         self.attempt = Attempt()
         self.is_client_backlogged = False
-        self._is_fast_path_ready = False  # cached result of `FastPath._check_fast_path_ready`
+        self._phase = int(Phase.TRACKING)  # a C integer when compiled
+        self._phase_data: object = None
         self._is_forwarding = False  # the rest of a partly received message goes to the server
         self._parked: ServerConnection | None = None
         self._primary_trackers = self.pool_handle, self.catalog, self.activity
         self._standby_handle: PoolHandle | None = None  # valid until a statement is prepared elsewhere
+
+    @property
+    def phase(self) -> Phase:
+        return _PHASES[self._phase]
+
+    def _set_phase(self, phase: int, data: object) -> None:
+        """Enter ``phase`` with the data that `Phase` describes. Raises `IllegalMoveError`, and then changes nothing."""
+        if not _IS_LEGAL[self._phase * _PHASE_COUNT + phase]:
+            raise IllegalMoveError(self.phase, Phase(phase))
+        self._phase = phase
+        self._phase_data = data
+
+    def _move_to(self, phase: Phase, data: object = None) -> None:
+        """Call `_set_phase`, which is a C function when compiled, for the general path."""
+        self._set_phase(phase, data)
+
+    def _end_server_bound_phase(self) -> None:
+        if self.phase in SERVER_BOUND_PHASES:
+            self._move_to(Phase.TRACKING)
 
     @property
     def response_queue(self) -> ResponseQueue:
@@ -142,7 +167,7 @@ class SessionBase(QueuedSession):
             routed.reported_parameters = self.replies.reported_parameters
         self.server = server
         self.attempt.preamble = ()
-        self._is_fast_path_ready = False
+        self._end_server_bound_phase()
         server.attach(self)
         if self.pool_handle is not None:
             self.pool_handle.on_attached(self.state, server)
@@ -171,7 +196,7 @@ class SessionBase(QueuedSession):
         is_between_messages = self.replies.is_between_messages
         is_reusable = reason is DetachReason.RELEASED and not has_partial_message and self._is_reusable()
         self.server = None
-        self._is_fast_path_ready = False
+        self._end_server_bound_phase()
         self._is_forwarding = False
         self.requests.clear_portals()
         self.attempt.forget_connection()

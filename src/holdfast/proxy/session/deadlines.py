@@ -67,7 +67,10 @@ class SessionTimeoutEnforcer:
             since_ms = self._first_seen_ms[key] = previous.get(key, now_ms)
             name = classify_session(classes, login.user, login.database, _get_application_name(session))
             violation = check_deadline(wait, now_ms - since_ms, classes[name], self._timeouts())
-            if violation is not None and not _may_change_application_name(session):
+            if violation is None:
+                continue
+            session.fall_back()  # the pending statements decide whether and how the session ends
+            if not _may_change_application_name(session):
                 self._terminate_session(session, name, wait, violation)
 
     def _terminate_session(
@@ -100,14 +103,12 @@ def _get_application_name(session: Session) -> str:
 
 def _may_change_application_name(session: Session) -> bool:
     """Return whether a pending statement may set application_name, which the server reports only afterwards."""
-    session.fall_back()
     texts = (text for response in session.response_queue.pending() for text in (response.sql, *response.values) if text)
     return any(b"application_name" in text.lower() for text in texts)
 
 
 def _terminate_on_timeout(session: Session, limit: str, *, is_idle: bool) -> bool:
     """End the session for exceeding the limit that ``limit`` describes; return False if it is committing."""
-    session.fall_back()
     if is_committing(session):
         return False
     if is_idle:

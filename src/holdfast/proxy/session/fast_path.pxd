@@ -27,6 +27,12 @@ cdef int _HELD
 cdef int _QUEUED
 cdef int _NO_WRITES
 cdef int _CERTAIN_WRITES
+cdef int _TRACKING
+cdef int _FAST_READY
+cdef int _FAST_RUNNING
+cdef int _FAST_POOL_WAIT
+cdef int _FAST_ADMISSION_WAIT
+cdef int _RUNNING_ALONE
 cdef double _SLOW_COMMIT_S
 
 
@@ -49,12 +55,12 @@ cdef class FastPath(SessionBase):
     cdef public object _result_recorder
     cdef public FastBatch fast_batch
     cdef public TransactionRecord record
-    cdef public PoolWaiter _waiter
     cdef public PoolWaiter _reusable_waiter
-    cdef public object _admission_future
 
     @cython.locals(now_s=double)
     cdef on_data(self, Socket sock, bytes data)
+
+    cdef bytes _withdraw_batch(self)
 
     cdef _restart_timer(self, double now_s)
 
@@ -70,10 +76,10 @@ cdef class FastPath(SessionBase):
 
     cdef bint _is_known_available(self, double now_s) except -1
 
-    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint)
+    @cython.locals(batch=FastBatch, pool_handle=PoolHandle, server=ServerConnectionBase, is_idle=bint, is_acquired=bint, waiter=PoolWaiter)
     cdef bint _try_forward(self, bytes data, double now_s) except -1
 
-    @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double)
+    @cython.locals(pool_handle=PoolHandle, server=ServerConnectionBase, now_s=double, waiter=PoolWaiter)
     cpdef bint resume_after_admission(self) except -1
 
     cpdef _record_for_replay(self, bytes data)
@@ -95,7 +101,7 @@ cdef class FastPath(SessionBase):
 
     cpdef bytes build_token_content(self, bytes token)
 
-    @cython.locals(pool_handle=PoolHandle, replies=ResponseTracker, batch=FastBatch, is_ready=bint, data=bytes)
+    @cython.locals(pool_handle=PoolHandle, replies=ResponseTracker, is_ready=bint, data=bytes)
     cdef on_server_assigned(self, ServerConnectionBase server, PoolWaiter waiter, double now_s)
 
     @cython.locals(pool_handle=PoolHandle, state=SessionStateBase, is_new=bint, response_queue=ResponseQueue, previous_status=int)

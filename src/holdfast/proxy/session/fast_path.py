@@ -2,7 +2,7 @@
 
 While nothing else is in progress, a common batch (`FastBatch`) is sent to the server at once and its response is passed
 through. Any other event calls `FastPath.fall_back`, which replays the batch into the trackers of the general path
-(`Session`). Code that reads or changes those trackers must therefore call `fall_back` first. See
+(`Session`). The table of phases lets a session with a fast batch do nothing else before that. See
 docs/internals/proxy.md.
 """
 
@@ -36,6 +36,7 @@ from holdfast.proxy.reads.stale_cache import ResultRecorder
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.session.base import SessionBase
 from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.session.phase import FAST_BATCH_PHASES, Phase
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.admission_base import AdmissionBase, SessionUsage, StatementCounter
 
@@ -46,6 +47,12 @@ _HELD = HELD
 _QUEUED = QUEUED
 _NO_WRITES = int(Writes.NONE)
 _CERTAIN_WRITES = int(Writes.CERTAIN)
+_TRACKING = int(Phase.TRACKING)
+_FAST_READY = int(Phase.FAST_READY)
+_FAST_RUNNING = int(Phase.FAST_RUNNING)
+_FAST_POOL_WAIT = int(Phase.FAST_POOL_WAIT)
+_FAST_ADMISSION_WAIT = int(Phase.FAST_ADMISSION_WAIT)
+_RUNNING_ALONE = int(Phase.RUNNING_ALONE)
 _IDLE_READY = m.ready_for_query(m.IDLE)
 
 
@@ -72,8 +79,8 @@ class FastPath(SessionBase):
     """The fast path of `Session`, which is compiled."""
 
     __slots__ = (
-        *("_admission", "_admission_future", "_commit_tracker", "_is_unused", "_quarantine", "_result_recorder"),
-        *("_reusable_waiter", "_route_cache", "_stale_cache", "_throttle", "_token_suffix", "_waiter", "fast_batch"),
+        *("_admission", "_commit_tracker", "_is_unused", "_quarantine", "_result_recorder"),
+        *("_reusable_waiter", "_route_cache", "_stale_cache", "_throttle", "_token_suffix", "fast_batch"),
         *("read_router", "record", "rejection", "sent_s", "socket", "statement_started_ms", "usage", "_statement_hash"),
     )
 
@@ -100,9 +107,12 @@ class FastPath(SessionBase):
         self._token_suffix = b""  # what follows the token in its WAL message
         self._is_unused = False  # no client input since `mark_unused`
         self._result_recorder: ResultRecorder | None = None
-        self._waiter: PoolWaiter | None = None  # set while the fast batch waits for a pooled connection
         self._reusable_waiter: PoolWaiter | None = None
-        self._admission_future: AdmissionFuture | None = None  # set while the fast batch waits for admission
+
+    @property
+    def _waiter(self) -> PoolWaiter | None:
+        data = self._phase_data
+        return data if isinstance(data, PoolWaiter) else None
 
     # Entry points of the general path. Compiled code cannot import `Session`, which overrides them.
 
@@ -113,10 +123,6 @@ class FastPath(SessionBase):
 
     def _try_route(self, data: bytes) -> bool:
         """Send ``data`` to a standby, or wait for one; return False if it is not a single read that a standby takes."""
-        raise NotImplementedError
-
-    def is_unblocked(self) -> bool:
-        """Return whether no wait, rejection, state check, withheld response or unreported loss is outstanding."""
         raise NotImplementedError
 
     def release_pooled_server(self) -> None:
@@ -171,7 +177,7 @@ class FastPath(SessionBase):
     def on_data(self, sock: Socket, data: bytes) -> None:
         if sock is self.socket:
             now_s = syscalls.monotonic()
-            if self._is_fast_path_ready and not self.timer.request:  # the common case, without a call
+            if self._phase == _FAST_READY and not self.timer.request:  # the common case, without a call
                 self.timer.restart(now_s)
             else:
                 self._restart_timer(now_s)
@@ -186,9 +192,8 @@ class FastPath(SessionBase):
 
     def _restart_timer(self, now_s: float) -> None:
         """Exclude the time up to now from the latency, unless the client has been waiting for a response."""
-        if self.fast_batch.data:
-            return
-        if (self._is_fast_path_ready and not self.timer.request) or not self._is_client_waiting():
+        is_idle = self._phase == _FAST_READY and not self.timer.request
+        if is_idle or not (self.phase in FAST_BATCH_PHASES or self._is_client_waiting()):
             self.timer.restart(now_s)
 
     def on_server_data(self, data: bytes) -> None:
@@ -196,15 +201,12 @@ class FastPath(SessionBase):
 
     def _dispatch_client_data(self, data: bytes, now_s: float) -> None:
         self._stats.received_bytes += len(data)
-        if (
-            not self.fast_batch.data
-            and (self._is_fast_path_ready or self._check_fast_path_ready())
-            and self._try_forward(data, now_s)
-        ):
+        if self._phase == _TRACKING and self._check_fast_path_ready():
+            self._set_phase(_FAST_READY, None)
+        if self._phase == _FAST_READY and self._try_forward(data, now_s):
             return
-        if self._stale_cache.is_enabled and not self.fast_batch.data and self._try_serve_stale(data):
+        if self._stale_cache.is_enabled and self.phase not in FAST_BATCH_PHASES and self._try_serve_stale(data):
             return
-        self.fall_back()
         self._process_client_data(data)
 
     def _dispatch_server_data(self, data: bytes) -> None:
@@ -212,7 +214,7 @@ class FastPath(SessionBase):
         batch = self.fast_batch
         now_s = syscalls.monotonic()
         if (
-            batch.data
+            self._phase == _FAST_RUNNING
             and (self._route_cache.lease_deadline.is_valid_at(now_s) if self.routed is None else _is_complete(data))
             and not self._may_need_verification(now_s)
         ):
@@ -247,7 +249,6 @@ class FastPath(SessionBase):
                     if self.read_router is not None:
                         self.read_router.on_response()
                 return
-        self.fall_back()
         self._process_server_data(data)
 
     def _record_batch(self, server: ServerConnection, response: bytes, now_s: float) -> bool:
@@ -281,10 +282,9 @@ class FastPath(SessionBase):
         replies = self.replies
         response_queue = self.replies.queue
         self.state.last_parse = None
-        self._is_fast_path_ready = (
+        return (
             self.is_fast_path_allowed
             and (server is not None or pool_handle is not None)
-            and self.is_unblocked()
             and response_queue.is_settled
             and response_queue.status != m.IN_FAILED_TRANSACTION
             and replies.is_between_messages
@@ -296,7 +296,6 @@ class FastPath(SessionBase):
                 and (server.on_hold or not server.is_connected() or self.endpoint.has_better_target(server))
             )
         )
-        return self._is_fast_path_ready
 
     def _try_forward(self, data: bytes, now_s: float) -> bool:
         """Send or queue ``data`` if it is a common batch; return False if the general path must handle it."""
@@ -333,19 +332,16 @@ class FastPath(SessionBase):
                 reusable_waiter = self._reusable_waiter
                 self._reusable_waiter = None
                 if self._is_known_available(now_s):
-                    self._waiter = pool_handle.pool.enqueue_if_exhausted(self, reusable_waiter, now_s)
-                    if (
-                        self._waiter is None
-                        and self._needs_admission_first(pool_handle)
-                        and self._queue_for_admission()
-                    ):
+                    waiter = pool_handle.pool.enqueue_if_exhausted(self, reusable_waiter, now_s)
+                    if waiter is None and self._needs_admission_first(pool_handle) and self._queue_for_admission():
                         return True
                 else:
-                    self._waiter = hold_in_pool_queue(self.endpoint, pool_handle.pool, self, self.permit.traffic_class)
-                if self._waiter is not None:
+                    waiter = hold_in_pool_queue(self.endpoint, pool_handle.pool, self, self.permit.traffic_class)
+                if waiter is not None:
+                    self._set_phase(_FAST_POOL_WAIT, waiter)
                     self._is_unused = False
-                    self.timer.enter(_HELD if self._waiter.is_held else _QUEUED, now_s)
-                    if self._waiter.is_held:
+                    self.timer.enter(_HELD if waiter.is_held else _QUEUED, now_s)
+                    if waiter.is_held:
                         pool_handle.pool.offer_free_slots()
                     return True
         if server is not None and self._send(server, is_idle, now_s):
@@ -374,15 +370,14 @@ class FastPath(SessionBase):
         if isinstance(decision, m.ErrorReport):
             self._on_admission_rejected(decision)
         else:
-            self._admission_future = decision
+            self._set_phase(_FAST_ADMISSION_WAIT, decision)
             decision.add_done_callback(self._on_admission_result)
         return True
 
     def _on_admission_result(self, future: AdmissionFuture) -> None:
-        if self._admission_future is not future:  # a task has taken over the wait
+        if self._phase_data is not future:  # a task has taken over the wait
             return
         refusal = future.result()
-        self._admission_future = None
         if refusal is not None:
             self._on_admission_rejected(refusal)
         elif not self.resume_after_admission():
@@ -394,10 +389,14 @@ class FastPath(SessionBase):
         self._resume_on_general_path()
 
     def _resume_on_general_path(self) -> None:
+        self._process_client_data(self._withdraw_batch())
+
+    def _withdraw_batch(self) -> bytes:
+        """Leave the fast path, and return its batch, which has not been sent."""
         data = self.fast_batch.data
         self.fast_batch.reset()
-        self._is_fast_path_ready = False
-        self._process_client_data(data)
+        self._set_phase(_TRACKING, None)
+        return data
 
     def resume_after_admission(self) -> bool:
         """Send the admitted batch or queue it for a connection; return False if neither is possible."""
@@ -415,8 +414,10 @@ class FastPath(SessionBase):
             return self._send(server, True, now_s)
         reusable_waiter = self._reusable_waiter
         self._reusable_waiter = None
-        self._waiter = pool_handle.pool.enqueue_first_if_exhausted(self, reusable_waiter, now_s)
-        return self._waiter is not None
+        waiter = pool_handle.pool.enqueue_first_if_exhausted(self, reusable_waiter, now_s)
+        if waiter is not None:
+            self._set_phase(_FAST_POOL_WAIT, waiter)
+        return waiter is not None
 
     def _is_known_available(self, now_s: float) -> bool:
         return self._route_cache.is_known_available(now_s) or self.endpoint.is_known_available()
@@ -446,6 +447,7 @@ class FastPath(SessionBase):
         may_admit = permit.is_admitted or (is_idle and self.permit_version == admission.version)
         if not (may_admit and (permit.is_admitted or admission.try_admit_fast(permit, now_s))):
             return False
+        self._set_phase(_FAST_RUNNING, None)
         if not is_idle:
             self.statement_started_ms = now_s * 1000
             permit.mark_active(self.statement_started_ms)
@@ -478,6 +480,7 @@ class FastPath(SessionBase):
         if translated is None:
             batch.reset()
             return False
+        self._set_phase(_FAST_RUNNING, None)
         self.state.last_parse = None
         self.sent_s = syscalls.monotonic()
         self.timer.on_sent(server, self.sent_s)
@@ -519,13 +522,11 @@ class FastPath(SessionBase):
 
     def on_server_assigned(self, server: ServerConnection, waiter: PoolWaiter, now_s: float) -> None:
         """Continue with the connection that the pool has assigned to this queued session."""
-        self._waiter = None
         self._stats.wait_ms += (now_s - waiter.since_s) * 1000
         if waiter.is_held:
             release_hold(self.endpoint, waiter, self.permit.traffic_class)
         pool_handle = self.pool_handle
         replies = self.replies
-        batch = self.fast_batch
         is_ready = (
             pool_handle is not None
             and self._route_cache.lease_deadline.is_valid_at(now_s)
@@ -547,9 +548,7 @@ class FastPath(SessionBase):
             # Deferred, because every queued session may need admission, which would recurse through the queue.
             asyncio.get_running_loop().call_soon(pool_handle.pool.put_callback, server)
             return
-        data = batch.data
-        batch.reset()
-        self._is_fast_path_ready = False
+        data = self._withdraw_batch()
         # Continue in a task: if this session is not admitted, passing the connection on would recurse.
         waiter.switch_to_task()
         waiter.assign_to_task(server)
@@ -558,7 +557,6 @@ class FastPath(SessionBase):
     def on_wait_timeout(self) -> None:
         """Reject the batch, whose wait for a pooled connection has timed out."""
         waiter = self._waiter
-        self._waiter = None
         if waiter is not None and waiter.is_held:
             release_hold(self.endpoint, waiter, self.permit.traffic_class)
         pool = self.pool_handle.pool if self.pool_handle is not None else None
@@ -592,6 +590,7 @@ class FastPath(SessionBase):
         self._record_writes(batch, now_s)
         self._throttle.end(self.usage, now_s * 1000)
         batch.reset()
+        self._set_phase(_FAST_READY if self.routed is None else _TRACKING, None)
         if pool_handle is not None and (
             pool_handle.names.has_unconfirmed_changes or pool_handle.names.may_have_stale_names
         ):
@@ -650,32 +649,29 @@ class FastPath(SessionBase):
         pool_handle.release(self.state, server, now_s)
 
     def fall_back(self) -> None:
-        """Hand the batch in progress, if any, over to the general path."""
-        self._is_fast_path_ready = False
+        """Leave the fast path, if the session is on it, and hand any batch in progress over to the general path."""
+        wait = self._phase_data
+        if self._phase == _FAST_READY:
+            self._set_phase(_TRACKING, None)
+        elif self._phase == _FAST_RUNNING:
+            self._set_phase(_TRACKING if self.routed is None else _RUNNING_ALONE, None)
+            self._track_running_batch()
+        elif self._phase == _FAST_ADMISSION_WAIT:
+            assert isinstance(wait, asyncio.Future)
+            self._wait_for_admission_in_task(self._withdraw_batch(), wait)
+        elif self._phase == _FAST_POOL_WAIT:
+            assert isinstance(wait, PoolWaiter)
+            wait.switch_to_task()
+            self._wait_for_server_in_task(self._withdraw_batch(), wait)
+
+    def _track_running_batch(self) -> None:
+        """Feed the fast batch and its response so far into the trackers."""
         batch = self.fast_batch
-        if not batch.data:
-            return
-        if self._admission_future is not None:
-            data = batch.data
-            future = self._admission_future
-            self._admission_future = None
-            batch.reset()
-            self._wait_for_admission_in_task(data, future)
-            return
-        if self._waiter is not None:
-            data = batch.data
-            waiter = self._waiter
-            self._waiter = None
-            batch.reset()
-            waiter.switch_to_task()
-            self._wait_for_server_in_task(data, waiter)
-            return
         self._result_recorder = None
         data = batch.data
         server = self.server
         response_queue = self.replies.queue
         self.attempt.sent = data if batch.is_response_unsent else None
-        self.attempt.blocks_input = self.routed is not None
         if not batch.is_done:
             self.activity.add(batch.text)
         messages, received, rest = batch.export_progress()

@@ -43,23 +43,21 @@ class StalledMessage:
 class Preflight:
     """A session's stalls, and the recording and verification of the shapes of its prepared statements."""
 
-    __slots__ = ("_next_describe", "_probe", "_session", "is_proxy_batch", "stall")
+    __slots__ = ("_next_describe", "_probe", "_session", "is_proxy_batch")
 
     def __init__(self, session: SessionView) -> None:
         self._session = session
-        self.stall: StalledMessage | None = None
         self.is_proxy_batch = False  # the open batch has no message of the client yet
         self._probe: PendingResponse | None = None  # the Describe that the stalled message waits for
         self._next_describe: tuple[bytes | None, bytes | None] | None = None
 
-    def begin_stall(self, injected: OutgoingMessages, message: bytes) -> bytes:
-        """Hold ``message`` until no response is pending; return the bytes to send to the server meanwhile."""
+    def begin_stall(self, injected: OutgoingMessages, message: bytes) -> tuple[StalledMessage, bytes]:
+        """Return the stall that holds ``message``, and the bytes to send to the server meanwhile."""
         self.is_proxy_batch |= not self._session.response_queue.in_batch
-        self.stall = StalledMessage(message, was_in_batch=not self.is_proxy_batch)
-        return register_injected(self._session.response_queue, injected) + m.message(m.FLUSH)
+        stall = StalledMessage(message, was_in_batch=not self.is_proxy_batch)
+        return stall, register_injected(self._session.response_queue, injected) + m.message(m.FLUSH)
 
     def end_stall(self, stall: StalledMessage) -> None:
-        self.stall = None
         message = stall.message
         if self._session.response_queue.is_skipping:
             self._probe = None
@@ -101,8 +99,11 @@ class Preflight:
             )
         return b""
 
-    def record_sql_shapes(self) -> None:
-        """Describe statements made by PREPARE. The session must be idle, so that an error aborts nothing."""
+    def record_sql_shapes(self) -> StalledMessage | None:
+        """Describe statements made by PREPARE, if necessary, and return the stall for that.
+
+        The session must be idle, so that an error aborts nothing.
+        """
         session = self._session
         state = session.state
         injected: OutgoingMessages = []
@@ -112,9 +113,10 @@ class Preflight:
                 _build_describe(name, name, None),
                 (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
             ]
-        if injected and session.server is not None:
-            self.stall = StalledMessage(b"", was_in_batch=False)
-            session.server.write(register_injected(session.response_queue, injected))
+        if not injected or session.server is None:
+            return None
+        session.server.write(register_injected(session.response_queue, injected))
+        return StalledMessage(b"", was_in_batch=False)
 
     def verify_shape(
         self, message: bytes, backend_state: BackendState, buffer: bytes, end: int

@@ -38,6 +38,7 @@ from holdfast.proxy.protocol.proxy_commands import (
 from holdfast.proxy.reads.standby_selection import EpochLsn, WriteMark
 from holdfast.proxy.reads.standbys import ReadReplica, RoutedWork
 from holdfast.proxy.session.decisions import Reject, Wait
+from holdfast.proxy.session.phase import FAST_BATCH_PHASES
 from holdfast.proxy.session.read_only_transaction import ReadOnlyTransaction
 from holdfast.proxy.session.throttling import SessionThrottling
 from holdfast.proxy.session.view import SessionView
@@ -155,7 +156,7 @@ class ReadRouter:
         session = self._session
         queue = session.response_queue
         return (
-            not session.fast_batch.data
+            session.phase not in FAST_BATCH_PHASES
             and session.routed is None
             and queue.status == m.IDLE
             and queue.is_settled

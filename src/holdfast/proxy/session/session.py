@@ -15,10 +15,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import replace
 from functools import partial
 from itertools import takewhile
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -26,7 +25,6 @@ from holdfast.core.config.policy import ReadRoute
 from holdfast.core.config.timeouts import FINAL_ERROR_DELAY_S
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.node_report import ProxyContactResult
-from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_type
 from holdfast.core.pgwire.startup import StartupMessage
@@ -39,10 +37,7 @@ from holdfast.proxy.admission.deadlines import SessionWait
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.holds import HoldFailedError, release_hold
-from holdfast.proxy.endpoint.replay_tracker import ReplayResult
 from holdfast.proxy.errors import (
-    build_loss_error,
-    build_loss_response,
     build_outcome_unknown_error,
     build_pinned_session_error,
     build_standby_state_error,
@@ -53,7 +48,6 @@ from holdfast.proxy.net.limits import HELD_BYTES_MAX
 from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.commit_tracking import (
-    build_committed_response,
     build_extended_query,
     build_read_only_messages,
 )
@@ -72,7 +66,7 @@ from holdfast.proxy.protocol.request import (
     Request,
 )
 from holdfast.proxy.protocol.request_timer import HELD, QUEUED
-from holdfast.proxy.protocol.resend_rules import Action, Fact
+from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.stale_result_options import READY_BYTES
@@ -82,16 +76,18 @@ from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.admission import SessionAdmission
 from holdfast.proxy.session.base import DetachReason
 from holdfast.proxy.session.client_connection import ClientConnection
-from holdfast.proxy.session.commit_tracking import CommitTracking, apply_synthesized
+from holdfast.proxy.session.commit_tracking import CommitTracking
 from holdfast.proxy.session.confirmation import Confirmation
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, Wait, WaitResult
 from holdfast.proxy.session.fast_path import FastPath
-from holdfast.proxy.session.fatal_errors import find_fatal_error, is_meant_for_session, qualify_termination
+from holdfast.proxy.session.fatal_errors import is_meant_for_session, qualify_termination
 from holdfast.proxy.session.injected_messages import build_hidden_failure, register_injected
 from holdfast.proxy.session.listen import RESTORED_NOTICE
+from holdfast.proxy.session.phase import FAST_BATCH_PHASES, FORWARDING_PHASES, READING_PHASES, Phase
 from holdfast.proxy.session.placement import Placement
-from holdfast.proxy.session.preflight import Preflight
+from holdfast.proxy.session.preflight import Preflight, StalledMessage
 from holdfast.proxy.session.read_routing import ReadRouter
+from holdfast.proxy.session.recovery import LossRecovery, LossReport, RecoveryResult, Replayed
 from holdfast.proxy.session.restart import Interruption, describe_loss, find_preamble, plan_fallback, plan_requeue
 from holdfast.proxy.session.sequences import choose_discard, discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
@@ -109,13 +105,19 @@ _CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request
 _ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
 
 
+class CheckAndWait(NamedTuple):
+    """The data of `Phase.CHECKING_AND_WAITING`."""
+
+    inspection: Inspection
+    task: asyncio.Task[None]
+
+
 class Session(FastPath):
     """An authenticated client's session, which outlives its server connections."""
 
     __slots__ = (
-        *("_admission_control", "_commit_tracking", "_interruption", "_placement", "_preflight", "_rejected_batch"),
-        *("_stale_results", "_state_check", "_unreported_loss", "_wait_started_s", "_wait_task"),
-        *("_confirmation", "_final_error", "cancel_key", "cancellation", "is_closed", "process_id", "replay"),
+        *("_admission_control", "_commit_tracking", "_confirmation", "_placement", "_preflight", "_recovery"),
+        *("_stale_results", "_state_check", "_unreported_loss", "_wait_started_s", "cancel_key", "process_id"),
     )
 
     read_router: ReadRouter | None
@@ -126,9 +128,6 @@ class Session(FastPath):
         super().__init__(client, endpoint, login)
         self.process_id = self.replies.process_id = process_id
         self.cancel_key = secret
-        self.is_closed = False
-        self.replay: TransactionReplay | None = None
-        self.cancellation: ThrottleCancellation | None = None
         self._admission_control = SessionAdmission(self)
         self._state_check = StateCheck(self)
         self._confirmation = Confirmation(self, self._state_check)
@@ -136,50 +135,62 @@ class Session(FastPath):
         self._placement = Placement(self) if endpoint.kind is EndpointKind.READ else None
         self._commit_tracking: CommitTracking | None = None
         self._stale_results: StaleResults | None = None
-        self._wait_task: asyncio.Task[None] | None = None
         self._wait_started_s = 0.0
-        self._interruption: Interruption | None = None  # set while the wait task establishes facts about it
-        self._rejected_batch: RejectedBatch | None = None  # set while client messages are discarded up to Sync
+        self._recovery: LossRecovery | None = None  # a replay spans phases, because it takes the place of the client
         self._unreported_loss: str | None = None  # why an idle transaction was lost, until the client has been told
-        self._final_error: m.ErrorReport | None = None  # the fatal answer to the client's next message
 
     # State, as the stages and the rest of the proxy see it
 
     @property
-    def _is_input_blocked(self) -> bool:
-        return (
-            self.is_closed
-            or self._wait_task is not None
-            or self._state_check.inspection is not None
-            or self._preflight.stall is not None
-            or self.attempt.blocks_input
-            or self.cancellation is not None
-            or (self.replay is not None and self.replay.failure is not None)
-        )
+    def is_closed(self) -> bool:
+        return self.phase is Phase.CLOSED
+
+    @property
+    def inspection(self) -> Inspection | None:
+        """The running state check."""
+        data = self._phase_data
+        if data is None or isinstance(data, Inspection):
+            return data
+        return data.inspection if isinstance(data, CheckAndWait) else None
+
+    @property
+    def _wait_task(self) -> asyncio.Task[None] | None:
+        data = self._phase_data
+        if data is None or isinstance(data, asyncio.Task):
+            return data
+        return data.task if isinstance(data, CheckAndWait) else None
+
+    @property
+    def _stall(self) -> StalledMessage | None:
+        data = self._phase_data
+        return data if isinstance(data, StalledMessage) else None
+
+    @property
+    def _replay(self) -> TransactionReplay | None:
+        return None if self._recovery is None else self._recovery.replay
+
+    @property
+    def _is_reading(self) -> bool:
+        return self.phase in READING_PHASES and (self._recovery is None or not self._recovery.has_failed)
 
     def is_unblocked(self) -> bool:
-        return not (
-            self._is_input_blocked
-            or self.rejection
-            or self._rejected_batch
-            or self._unreported_loss
-            or self._confirmation.withheld
-            or self.replay
-        )
+        """Return whether the session only forwards, and keeps no error or response from its client."""
+        has_undelivered = self.rejection or self._unreported_loss or self._confirmation.withheld
+        return self.phase in FORWARDING_PHASES and self._recovery is None and not has_undelivered
 
     @property
     def is_fast_path_allowed(self) -> bool:
         is_followed = self.read_router is not None and self.read_router.transaction.is_open
         has_requirement = self._placement is not None and self._placement.has_requirement
-        return not (self.is_held or is_followed or has_requirement)
+        return self.is_unblocked() and not (self.is_held or is_followed or has_requirement)
 
     def _is_client_waiting(self) -> bool:
         queue = self.replies.queue
         if queue.is_copying_in:
             return False
         if not self.timer.request:  # only a pipelined request can be in progress
-            return queue.head is not None and self.replay is None and not all(r.is_hidden for r in queue.pending())
-        return bool(queue.head or self._wait_task or self.replay or self._state_check.inspection)
+            return queue.head is not None and self._recovery is None and not all(r.is_hidden for r in queue.pending())
+        return bool(queue.head or self._wait_task or self._recovery or self.inspection)
 
     @property
     def _routed_read(self) -> RoutedWork | None:
@@ -222,17 +233,17 @@ class Session(FastPath):
         """Monotonic time since which a statement has waited to be sent, or None."""
         if self._waiter is not None:
             return self._waiter.since_s
-        if self._admission_future is not None:
+        if self.phase is Phase.FAST_ADMISSION_WAIT:
             return self.permit.since_ms / 1000
         return self._wait_started_s if self._wait_task is not None else None
 
     def has_open_transaction(self) -> bool:
         """Return whether the session may hold locks on the primary, or may yet commit."""
-        if self.replay is not None or self._interruption is not None:
+        if self._recovery is not None:
             return not self.is_closed
         if self.server is None or self.routed is not None:
             return bool(self.attempt.preamble) and not self.is_closed
-        return not self.response_queue.is_idle or self._state_check.inspection is not None
+        return not self.response_queue.is_idle or self.inspection is not None
 
     def get_server_wait(self) -> SessionWait | None:
         """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
@@ -242,7 +253,7 @@ class Session(FastPath):
             return SessionWait(read, 1, read.text)
         queue = self.response_queue
         start_times = self.permit.since_ms, self.statement_started_ms
-        if self.fast_batch.data or queue.head is not None or self._state_check.deferred_response:
+        if self.phase in FAST_BATCH_PHASES or queue.head is not None or self._state_check.deferred_response:
             batch = takewhile(lambda response: response.state is not ResponseState.SYNC, queue.pending())
             statements = max(1, sum(response.state is ResponseState.EXECUTE for response in batch))
             text, _ = self.get_running_statement() or (b"", 0.0)
@@ -286,19 +297,21 @@ class Session(FastPath):
 
     def on_client_lost(self) -> None:
         """End the session. Idempotent, because Terminate and the closing of the socket both lead here."""
-        if not (self.fast_batch.data or self._is_client_waiting()):
+        if not (self.phase in FAST_BATCH_PHASES or self._is_client_waiting()):
             self.timer.restart(time.monotonic())
         if self.is_closed:
             return
         self.fall_back()
-        self.is_closed = True
-        if self.replay is not None:
-            self.replay.interrupt()
+        wait_task = self._wait_task
+        self._move_to(Phase.CLOSED)
+        if self._recovery is not None:
+            self._recovery.abandon()
         if self.record is not None:
             self.record.clear()
         self._end_state_check()
         self.timer.close(time.monotonic())
-        self._cancel_wait()
+        if wait_task is not None:
+            self._cancel_task(wait_task)
         if self._confirmation.is_verifying:  # the statement has ended, so it does not become an orphan
             self.endpoint.admission.release_unused(self.permit)
         self._detach(DetachReason.SESSION_ENDED)
@@ -309,7 +322,8 @@ class Session(FastPath):
         self.fall_back()
         is_truncated = self.replies.inside_frame and not self.attempt.withheld
         if report is not None:
-            report = qualify_termination(self, report, self._interruption)
+            unresolved = None if self._recovery is None else self._recovery.unresolved
+            report = qualify_termination(self, report, unresolved)
             self.timer.fail(report.sqlstate)
         self.on_client_lost()
         self.client.close(None if is_truncated else report)  # the client would read it as the rest of a row
@@ -320,10 +334,12 @@ class Session(FastPath):
         A session whose next statement is waiting counts as idle, and so does a pinned one.
         """
         self.fall_back()
-        is_recovering = self._interruption or self.replay or self.attempt.earlier_loss or self._unreported_loss
-        is_unfinished = self.routed or self.rejection or self._rejected_batch or self._preflight.stall
+        if self.phase not in (Phase.TRACKING, Phase.WAITING):
+            return None
+        is_recovering = self._recovery or self.attempt.earlier_loss or self._unreported_loss
+        is_unfinished = self.routed or self.rejection
         is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
-        if self.is_closed or is_recovering or is_unfinished or is_partial or self.is_client_backlogged:
+        if is_recovering or is_unfinished or is_partial or self.is_client_backlogged:
             return None
         if not (self.response_queue.is_idle and self.release_idle_server()):
             return None
@@ -337,12 +353,12 @@ class Session(FastPath):
         self.timer.is_cancelled = True
         self.fall_back()
         self.attempt.sent = None
-        if self._interruption is not None:
-            self._interruption.cancel()
+        if self._recovery is not None and self._recovery.unresolved is not None:
+            self._recovery.unresolved.cancel()
             return None
-        if self.replay is not None and not self.replay.is_client_waiting:
+        if self._replay is not None and not self._replay.is_client_waiting:
             return None
-        if self.replay is not None and self.replay.interrupt():
+        if self._replay is not None and self._replay.interrupt():
             return self.server
         if self._is_behind_own_query():
             self.rejection = _CANCEL_ERROR
@@ -358,8 +374,8 @@ class Session(FastPath):
 
     def _is_behind_own_query(self) -> bool:
         """Return whether the client's only unanswered statement waits for a query between transactions."""
-        is_checking = self._state_check.inspection is not None and not self._state_check.deferred_response
-        is_describing = self._preflight.stall is not None and not self._preflight.stall.message
+        is_checking = self.inspection is not None and not self._state_check.deferred_response
+        is_describing = self._stall is not None and not self._stall.message
         return (is_checking or is_describing) and self.client_parser.next_kind in WORK_STARTING_MESSAGES
 
     def reroute(self) -> None:
@@ -403,7 +419,7 @@ class Session(FastPath):
         if is_enabled and self.record is None and endpoint.kind is EndpointKind.WRITE:
             self.record = TransactionRecord(endpoint.replays.memory)
             self.state.previous_prepared = {}
-            if self.fast_batch.data or not self.response_queue.is_idle:
+            if self.phase in FAST_BATCH_PHASES or not self.response_queue.is_idle:
                 self.record.discard(IneligibleReason.SESSION_STATE)
         elif not is_enabled and self.record is not None:
             self.record.clear()
@@ -474,12 +490,13 @@ class Session(FastPath):
     def _process_client_data(self, data: bytes) -> None:
         if self.is_closed:
             return
+        self.fall_back()
         self._is_unused = False
-        if data and self.replay is not None:
-            self.replay.held_input += data
-            self._limit_input(len(self.replay.held_input))
+        if data and (replay := self._replay) is not None:
+            replay.hold_input(data)
+            self._limit_input(len(replay.held_input))
             return
-        if self._is_input_blocked:
+        if not self._is_reading:
             self.client_parser.append(data)
             self._limit_input(self.client_parser.buffered_bytes)
             return
@@ -517,7 +534,7 @@ class Session(FastPath):
                     self.client_parser.push_back(buffer[end : frames[-1][2]])
                     self._carry_out(decision, request.message)
                     return
-                if kind != m.COPY_DATA and end < frames[-1][2] and self._is_input_blocked:
+                if kind != m.COPY_DATA and end < frames[-1][2] and not self._is_reading:
                     self.client_parser.push_back(buffer[end : frames[-1][2]])
                     return
         finally:
@@ -540,10 +557,10 @@ class Session(FastPath):
         if kind == m.TERMINATE:
             self._flush(outgoing)
             self.terminate(None)
-        elif self._final_error is not None:
+        elif isinstance(self._phase_data, m.ErrorReport):
             self._send_final_error()
-        elif self._rejected_batch is not None:
-            self._discard(self._rejected_batch, request)
+        elif isinstance(self._phase_data, RejectedBatch):
+            self._discard(self._phase_data, request)
         elif kind == m.SYNC and queue.is_between_statements:
             self._deliver(m.ready_for_query(queue.status))
         elif kind in WORK_STARTING_MESSAGES:
@@ -556,7 +573,7 @@ class Session(FastPath):
 
     def _run_stages(self, request: Request, outgoing: list[bytes]) -> Decision:
         queue = self.response_queue
-        if not (self.timer.request or self.replay or queue.head):
+        if not (self.timer.request or self._recovery or queue.head):
             self.timer.request = request.with_following
         if self.rejection is not None:
             return Reject(self.rejection)
@@ -582,7 +599,9 @@ class Session(FastPath):
                 self.client_parser.push_back(message)
                 self._start_wait(decision)
             case Stall():
-                self._flush([self._preflight.begin_stall(decision.messages, message)])
+                stall, injected = self._preflight.begin_stall(decision.messages, message)
+                self._move_to(Phase.STALLED, stall)
+                self._flush([injected])
             case Restart():
                 self.client_parser.push_back(message)
                 self._detach(DetachReason.RELEASED)
@@ -594,7 +613,7 @@ class Session(FastPath):
         """Stop a statement whose transaction has been lost, or that begins one while a command holds the clients."""
         if self._unreported_loss is not None:
             return self._report_lost_transaction(request, self._unreported_loss)
-        if not self.is_held or self.replay is not None:
+        if not self.is_held or self._replay is not None:
             return None
         queue = self.response_queue
         if queue.head is not None and not queue.in_batch:
@@ -609,7 +628,7 @@ class Session(FastPath):
 
     def on_hold_started(self) -> None:
         """Give up the admission permit, which is useless without a server and which other clients may need."""
-        self._enter_phase(HELD)
+        self._time_wait(HELD)
         self.endpoint.admission.defer(self.permit)
 
     def _report_lost_transaction(self, request: Request, reason: str) -> Decision:
@@ -748,8 +767,7 @@ class Session(FastPath):
                 self._process_server_data(notifications)
 
     def _reset_placement(self) -> None:
-        is_waiting = self._preflight.stall or self._wait_task
-        if self._placement is not None and self.response_queue.is_idle and not is_waiting:
+        if self._placement is not None and self.response_queue.is_idle and not (self._stall or self._wait_task):
             self._placement.reset()
 
     # Admit, prepare and send
@@ -816,7 +834,7 @@ class Session(FastPath):
             self.timer.on_sent(self.server, time.monotonic())
         self.attempt.record_request(request.message)
         if request.kind in BATCH_ENDING_MESSAGES and (self.attempt.earlier_loss or self._routed_read):
-            self.attempt.blocks_input = True
+            self._move_to(Phase.RUNNING_ALONE)
         self._record_for_replay(request.message)
         if self.response_queue.is_idle:
             self._result_recorder = None
@@ -825,34 +843,40 @@ class Session(FastPath):
 
     # Waits
 
-    def _enter_phase(self, phase: int) -> None:
+    def _time_wait(self, timer_phase: int) -> None:
         if self.response_queue.head is None:  # otherwise the timer belongs to a running request
-            self.timer.enter(phase, time.monotonic())
+            self.timer.enter(timer_phase, time.monotonic())
 
-    def _start_wait(self, wait: Wait) -> asyncio.Task[None]:
+    def _start_wait(self, wait: Wait) -> None:
         if wait.releases_server:
             self.release_pooled_server()
-        return self._start_task(self._await_result(wait), QUEUED)
+        if not self.is_closed:  # leaving a standby can end the session
+            self._start_task(Phase.WAITING, self._await_result(wait), QUEUED)
 
-    def _start_task(self, coroutine: Coroutine[None, None, None], phase: int) -> asyncio.Task[None]:
-        self._is_fast_path_ready = False
+    def _start_task(self, phase: Phase, coroutine: Coroutine[None, None, None], timer_phase: int) -> None:
         self._wait_started_s = time.monotonic()
-        self._enter_phase(phase)
-        self._wait_task = asyncio.get_running_loop().create_task(coroutine)
-        self._wait_task.add_done_callback(self._on_wait_done)
-        return self._wait_task
+        self._time_wait(timer_phase)
+        task = asyncio.get_running_loop().create_task(coroutine)
+        task.add_done_callback(self._on_wait_done)
+        self._move_to(phase, task)
+
+    def _end_wait(self) -> None:
+        if self.phase is Phase.CHECKING_AND_WAITING:
+            self._move_to(Phase.CHECKING, self.inspection)
+        elif self._wait_task is not None:
+            self._move_to(Phase.TRACKING)
 
     async def _await_result(self, wait: Wait) -> None:
         try:
             result = await wait.until()
         except ServerRefusedError as error:
-            self._wait_task = None
+            self._end_wait()
             self.terminate(make_fatal(self._adjust_for_retry(error.report)))
         else:
             self._resume_after_wait(result)
 
     def _resume_after_wait(self, result: WaitResult) -> None:
-        self._wait_task = None
+        self._end_wait()
         match result:
             case Restart():
                 self._carry_out(result)
@@ -872,21 +896,23 @@ class Session(FastPath):
             task.result()  # re-raise, so that the event loop logs it
 
     def _cancel_wait(self) -> None:
-        if self._wait_task is None:
-            return
-        self._wait_task.cancel()
-        self._wait_task = None
+        if (task := self._wait_task) is not None:
+            self._end_wait()
+            self._cancel_task(task)
+
+    def _cancel_task(self, task: asyncio.Task[None]) -> None:
+        task.cancel()
         if self.response_queue.head is None or not self.permit.is_admitted:  # else it is a running statement's
             self.endpoint.admission.withdraw(self.permit)
         self._release_query_permits()
 
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:
         self.client_parser.append(data)
-        task = self._start_wait(Wait(partial(self._acquire_server, waiter)))
-        self._enter_phase(HELD if waiter.is_held else QUEUED)
+        self._start_wait(Wait(partial(self._acquire_server, waiter)))
+        self._time_wait(HELD if waiter.is_held else QUEUED)
         pool = self.pool
-        if pool is not None:
-            task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
+        if pool is not None and self._wait_task is not None:
+            self._wait_task.add_done_callback(lambda task: self._abandon_waiter(waiter, pool))
 
     def _abandon_waiter(self, waiter: PoolWaiter, pool: Pool) -> None:
         release_hold(self.endpoint, waiter, self.traffic_class)
@@ -902,8 +928,8 @@ class Session(FastPath):
         """Answer a message that is not sent with ``report``, or with a stale result."""
         queue = self.response_queue
         self.rejection = None
-        if self.replay is not None:
-            self.replay.interrupt(is_rejection=True)
+        if self._replay is not None:
+            self._replay.interrupt(is_rejection=True)
             return None
         if queue.head is not None:  # the client would attribute the error to an earlier statement, which may commit
             self.rejection = report
@@ -937,8 +963,8 @@ class Session(FastPath):
         self._deliver(report.encode() if response is None else response)
         if request.kind in SELF_CONTAINED_MESSAGES:
             self._end_rejected_batch(batch)
-        else:
-            self._rejected_batch = batch
+        elif not self.is_closed:  # leaving a standby can end the session
+            self._move_to(Phase.DISCARDING, batch)
         return None
 
     def _adjust_for_retry(self, report: m.ErrorReport) -> m.ErrorReport:
@@ -953,6 +979,7 @@ class Session(FastPath):
             batch.add(request)
             self._forget_replaced_statement(request)
         elif self._can_follow(batch):
+            self._move_to(Phase.TRACKING)
             self._end_rejected_batch(batch)
         else:
             self.terminate(make_fatal(batch.report))
@@ -972,7 +999,6 @@ class Session(FastPath):
         return batch.is_status_known
 
     def _end_rejected_batch(self, batch: RejectedBatch) -> None:
-        self._rejected_batch = None
         if batch.status != self.response_queue.status:
             self._abort_transaction(batch.status)
         self._reset_placement()
@@ -1012,15 +1038,16 @@ class Session(FastPath):
 
     def _process_server_data(self, data: bytes, is_verified: bool = False) -> None:
         """Track server data, or withhold it until the server's role and the commit's durability are confirmed."""
+        self.fall_back()
         server = self.server
         if server is None:
             return
-        if self._state_check.inspection is not None:
-            self._continue_state_check(self._state_check.inspection, data)
+        if self.inspection is not None:
+            self._continue_state_check(self.inspection, data)
             return
-        if self.cancellation is not None:
-            self.cancellation.feed(data)
-            self._continue_cancellation(self.cancellation, server)
+        if isinstance(cancellation := self._phase_data, ThrottleCancellation):
+            cancellation.feed(data)
+            self._continue_cancellation(cancellation, server)
             return
         try:
             if self._confirmation.try_withhold(server, data, self._finish_verification, is_verified=is_verified):
@@ -1050,11 +1077,22 @@ class Session(FastPath):
 
     def verify_if_idle(self) -> bool:
         """Begin a verification without a statement from the client; return whether one has begun."""
-        if self.fast_batch.data or not (self.is_unblocked() and self.response_queue.is_idle):
+        if self.phase in FAST_BATCH_PHASES or not (self.is_unblocked() and self.response_queue.is_idle):
             self.activity.needs_review = True
             return False
         self.fall_back()
-        return self._state_check.begin(b"", self.terminate)
+        return self._begin_state_check(b"")
+
+    def _begin_state_check(self, response: bytes) -> bool:
+        """Verify the state if necessary; return whether ``response`` is deferred until that is done."""
+        inspection = self._state_check.begin(response, self.terminate)
+        if inspection is None:
+            return False
+        if self._wait_task is None:
+            self._move_to(Phase.CHECKING, inspection)
+        else:
+            self._move_to(Phase.CHECKING_AND_WAITING, CheckAndWait(inspection, self._wait_task))
+        return True
 
     def _continue_state_check(self, inspection: Inspection, data: bytes) -> None:
         try:
@@ -1066,7 +1104,7 @@ class Session(FastPath):
             self._handle_server_loss(f"{inspection.fatal.severity}: {inspection.fatal.text}")
         elif (
             inspection.is_done
-            and self._state_check.inspection is inspection
+            and self.inspection is inspection
             and not self._state_check.verify_deferred_commit(inspection, self._complete_state_check)
         ):
             self._complete_state_check(inspection)
@@ -1084,6 +1122,10 @@ class Session(FastPath):
 
     def _end_state_check(self) -> None:
         """Deliver the deferred response, with an unknown-outcome error if its commit could not be verified."""
+        if self.phase is Phase.CHECKING_AND_WAITING:
+            self._move_to(Phase.WAITING, self._wait_task)
+        elif self.phase is Phase.CHECKING:
+            self._move_to(Phase.TRACKING)
         response, is_commit_unverified = self._state_check.end()
         if is_commit_unverified:  # PostgreSQL also reports a failed commit just before ReadyForQuery
             before, ready, after = response.rpartition(m.ready_for_query(m.IDLE))
@@ -1147,10 +1189,13 @@ class Session(FastPath):
             output = confirmed
         elif self.attempt.is_read_only:
             output = self._confirm_retried_read(output)
-        was_blocked = self.attempt.blocks_input
+        stall = self._stall  # a state check may take the place of its phase
+        was_alone = self.phase is Phase.RUNNING_ALONE
+        if was_alone and replies.completed_count:
+            self._move_to(Phase.TRACKING)
         self._record_response(output, is_pending=is_pending)
         may_have_state = replies.became_idle and replies.abandon_reason is None and read is None
-        is_deferred = may_have_state and self._state_check.begin(output, self.terminate)
+        is_deferred = may_have_state and self._begin_state_check(output)
         if not is_deferred:
             self._deliver(output)
         if self.is_closed:
@@ -1163,19 +1208,33 @@ class Session(FastPath):
         if (replies.became_idle or replies.completed_count) and not is_deferred and read is None:
             self._admission_control.record_statement_end(replies)
         self._release_after_response()
-        if self._preflight.stall is not None and self.response_queue.head is None:
-            self._preflight.end_stall(self._preflight.stall)
-            self._resume()
-        elif was_blocked and not self.attempt.blocks_input:
-            self._resume()
-        elif self.state.prepared_by_sql and self.response_queue.is_idle and self.is_unblocked():
-            self._preflight.record_sql_shapes()
+        self._continue_after_response(stall, was_alone=was_alone)
         if self.read_router is not None:
             self.read_router.on_response()
 
+    def _continue_after_response(self, stall: StalledMessage | None, *, was_alone: bool) -> None:
+        """Process the input that has waited for the response, or else describe new prepared statements."""
+        if stall is not None:
+            if self.response_queue.head is None:
+                self._end_stall(stall)
+            return
+        self._reset_placement()
+        if was_alone and self.phase is not Phase.RUNNING_ALONE:
+            self._resume()
+        elif self.state.prepared_by_sql and self.response_queue.is_idle and self.is_unblocked():
+            stall = self._preflight.record_sql_shapes()
+            if stall is not None:
+                self._move_to(Phase.STALLED, stall)
+
+    def _end_stall(self, stall: StalledMessage) -> None:
+        if self.phase is Phase.STALLED:
+            self._move_to(Phase.TRACKING)
+        self._preflight.end_stall(stall)
+        self._resume()
+
     def _deliver(self, output: bytes) -> None:
-        if output and self.replay is not None:
-            output = self.replay.compare(output)
+        if output and (replay := self._replay) is not None:
+            output = replay.compare(output)
         if output:
             self.client.write(output)
 
@@ -1225,10 +1284,9 @@ class Session(FastPath):
                 self.release_pooled_server()
         if self.state.proxy_settings:
             self.apply_route_setting()
-        self._reset_placement()
 
     def _is_server_idle(self, server: ServerConnection) -> bool:
-        is_busy = self.fast_batch.data or self._confirmation.withheld or self._state_check.inspection
+        is_busy = self.phase in FAST_BATCH_PHASES or self._confirmation.withheld or self.inspection
         return not is_busy and self.response_queue.is_idle and server.is_settled
 
     def release_pooled_server(self) -> None:
@@ -1247,7 +1305,7 @@ class Session(FastPath):
         """Leave the standby if its work has ended, and terminate the session if it has left state there."""
         if self.response_queue.status == m.IN_FAILED_TRANSACTION:
             self._record_standby_failure(routed)
-        if self.fast_batch.data or self._state_check.inspection or not self.response_queue.is_idle:
+        if self.phase in FAST_BATCH_PHASES or self.inspection or not self.response_queue.is_idle:
             return
         if routed.text and self.read_router is not None:
             self.read_router.on_read_answered(routed)
@@ -1290,7 +1348,6 @@ class Session(FastPath):
         self._admission_control.release_query_permits()
 
     def _forget_exchange(self) -> None:
-        self.cancellation = None
         self._commit_tracking = None
         self._result_recorder = None
         self._confirmation.reset()
@@ -1318,11 +1375,11 @@ class Session(FastPath):
 
     def begin_cancellation(self, cancellation: ThrottleCancellation) -> Callable[[bool], None]:
         """Withhold the response to a statement that the throttle cancels. See `RunningExecution.interrupt`."""
-        self.cancellation = cancellation
+        self._move_to(Phase.CANCELING, cancellation)
         return partial(self._on_cancel_signalled, cancellation)
 
     def _on_cancel_signalled(self, cancellation: ThrottleCancellation, is_certain: bool) -> None:
-        if cancellation is not self.cancellation or self.server is None:
+        if cancellation is not self._phase_data or self.server is None:
             return
         cancellation.is_signalled = True
         if is_certain:
@@ -1335,7 +1392,7 @@ class Session(FastPath):
         server.pause_reading(not cancellation.is_signalled)
         if not cancellation.is_signalled or cancellation.is_confirmed is None:
             return
-        self.cancellation = None
+        self._move_to(Phase.TRACKING)
         action, restart = plan_requeue(self, is_canceled=cancellation.is_confirmed)
         must_fail = cancellation.is_deadlock and cancellation.is_confirmed and bool(restart.batch)
         if must_fail or action is Action.RESEND:
@@ -1347,6 +1404,8 @@ class Session(FastPath):
         server.pause_reading(self.is_client_backlogged)
         self._process_server_data(bytes(cancellation.data))
         self._resume()
+
+    # Loss of the server
 
     def on_server_lost(self, server: ServerConnection, reason: str) -> None:
         if server is self.server:
@@ -1365,8 +1424,9 @@ class Session(FastPath):
             self._detach(DetachReason.ABANDONED)
             self.terminate(server_error)
             return
-        if self._preflight.stall is not None:
-            self._preflight.abandon_stall(self._preflight.stall)
+        if self._stall is not None:
+            self._preflight.abandon_stall(self._stall)
+            self._move_to(Phase.TRACKING)
         self.timer.enter(HELD, time.monotonic())
         self._state_check.on_server_lost(server)
         self._end_state_check()
@@ -1384,76 +1444,55 @@ class Session(FastPath):
             self._cancel_wait()
         # The permits of a session that has lost nothing belong to its waiting statement.
         self._detach(DetachReason.LOST if self._wait_task is None else DetachReason.REPLACED, interruption.loss.status)
-        if self.is_closed or (self.replay is not None and self.replay.interrupt()):
+        if self.is_closed or (self._replay is not None and self._replay.interrupt()):
             return
         if self.record is not None:
             self.record.clear()
-        if self._rejected_batch is not None:
+        if self.phase is Phase.DISCARDING:
             interruption.cancel()
-        self._recover(interruption)
+        self._recovery = LossRecovery(self, interruption)
+        self._recovery.advance()
 
-    def _recover(self, interruption: Interruption) -> None:
-        """Carry out the action that the resend table gives for what is known now."""
-        action = interruption.next_action
-        if action in (Action.RESEND, Action.RESEND_READ_ONLY):
-            self.endpoint.counters.reads_retried += action is Action.RESEND_READ_ONLY
-            self.state.on_connection_lost()
-            self._resend(interruption.build_restart())
-        elif action in (Action.PROBE_SERVER, Action.RESOLVE_COMMIT):
-            self._interruption = interruption
-            self._start_task(self._establish_facts(interruption), HELD)
-        elif action is Action.AWAIT_PRIMARY:
-            self.replay = TransactionReplay(self, interruption, self.client_parser.take())
-            self._rewind(m.IDLE, *self.state.get_previous_prepared())
-            if self.record is not None:
-                self.record.discard(IneligibleReason.ALREADY_REPLAYED)
-        else:
-            if (reason := interruption.ineligible_reason) is not None:
-                self._count_replay(reason)
-            self._report_loss(interruption)
+    def wait_for_facts(self, recovery: LossRecovery) -> None:
+        """Buffer the client's input while ``recovery`` establishes facts, and then let it advance."""
+        self._start_task(Phase.RESOLVING, self._await_facts(recovery), HELD)
 
-    async def _establish_facts(self, interruption: Interruption) -> None:
-        if Fact.MAY_RESOLVE in interruption.facts:
-            await interruption.resolve_commit(self)
-        else:
-            await interruption.probe_server(self)
-        self._interruption = None
-        self._wait_task = None
-        self._recover(interruption)
+    async def _await_facts(self, recovery: LossRecovery) -> None:
+        await recovery.establish_facts()
+        self._end_wait()
+        recovery.advance()
 
-    def _report_loss(self, interruption: Interruption) -> None:
-        """Tell the client what has become of its work, if it had any, and continue if the session survives."""
-        loss = interruption.loss
-        outcome = interruption.outcome
-        success_response = None
-        if outcome is not TransactionOutcome.UNKNOWN:
-            loss = replace(loss, is_outcome_unknown=False)
-        if outcome is TransactionOutcome.COMMITTED:
-            success_response = build_committed_response(interruption.pending)
-            if success_response is not None:
-                apply_synthesized(self, interruption.pending)
-            self.state.on_ready(m.IDLE, failed=False)
-            if interruption.may_have_state:
-                self.state.pins |= {PinReason.UNVERIFIED}
-        else:
-            self.endpoint.record_server_loss(
-                self.client.build_identity(self.login),
-                self.traffic_class,
-                interruption.server.target,
-                loss,
-                idle_in_transaction=interruption.was_idle_in_transaction,
-            )
-        self.state.on_connection_lost()
-        self._deliver(success_response or b"")
+    def end_recovery(self, result: RecoveryResult) -> None:
+        """Give the session back to its client."""
+        self._recovery = None
+        if self.is_closed:
+            return
+        match result:
+            case Restart():
+                self._resend(result)
+            case Replayed():
+                self.client_parser.append(result.unsent)
+                asyncio.get_running_loop().call_soon(self._resume)  # a response may be half processed
+            case LossReport():
+                self._report_loss(result)
+                self._resume()
+
+    def _report_loss(self, report: LossReport) -> None:
+        interruption = report.interruption
+        self._deliver(report.response)
         if interruption.is_truncated:
             log.warning("client.aborted", reason="the server was lost in the middle of a partly forwarded message")
             self.on_client_lost()
             self.client.abort()
-        elif (error := find_fatal_error(self, interruption, is_hidden=success_response is not None)) is not None:
-            self._end_after_loss(interruption, error)
-        elif success_response is None and interruption.has_lost_work:
-            self._survive_loss(interruption)
-        self._resume()
+        elif report.fatal_error is not None:
+            self._end_after_loss(interruption, report.fatal_error)
+        elif report.is_survivable_error:
+            if interruption.was_idle_in_transaction:
+                self._unreported_loss = interruption.reason
+            elif interruption.loss.responses:  # otherwise an earlier loss may still be unreported
+                self._unreported_loss = None
+            if report.open_batch is not None:
+                self._move_to(Phase.DISCARDING, report.open_batch)
 
     def _end_after_loss(self, interruption: Interruption, error: m.ErrorReport) -> None:
         """End the session. Between two statements of a transaction, first give the client time to send the next.
@@ -1464,29 +1503,12 @@ class Session(FastPath):
         if not interruption.was_idle_in_transaction:
             self.terminate(error)
             return
-        self._unreported_loss = interruption.reason
-        self._final_error = error
+        self._move_to(Phase.ENDING, error)
         asyncio.get_running_loop().call_later(FINAL_ERROR_DELAY_S, self._send_final_error)
 
     def _send_final_error(self) -> None:
-        if not self.is_closed:
-            self.terminate(self._final_error)
-
-    def _survive_loss(self, interruption: Interruption) -> None:
-        """Answer the lost batches with errors, and leave the session as PostgreSQL would after those."""
-        loss = interruption.loss
-        if interruption.was_idle_in_transaction:
-            self._unreported_loss = interruption.reason
-        elif loss.responses:  # otherwise an earlier loss may still be unreported
-            self._unreported_loss = None
-        if loss.awaits_sync:
-            report = build_loss_error(loss, interruption.reason, interruption.outcome)
-            self._rejected_batch = RejectedBatch(report, loss.status, interruption.texts, interruption.portals)
-        if any(response.state is ResponseState.PARSE and response.name == b"" for response in interruption.pending):
-            self.state.remove_prepared(b"")  # a later Bind must not run the previous text
-        self.replace_prepared(self.state.prepared, self.state.shapes)
-        self.attempt.end()
-        self._deliver(build_loss_response(loss, interruption.reason, interruption.outcome))
+        if isinstance(self._phase_data, m.ErrorReport):
+            self.terminate(self._phase_data)
 
     def resume_input(self, server: ServerConnection | None = None, data: bytes = b"") -> asyncio.Task[None] | None:
         """Attach ``server``, and process the buffered input and ``data``; return the task for which they then wait."""
@@ -1496,39 +1518,15 @@ class Session(FastPath):
         self._resume()
         return self._wait_task
 
-    def end_replay(self, replay: TransactionReplay) -> None:
-        """Give the session back to its client. After a failure, it is in the state that it had without a replay."""
-        self.replay = None
-        self._count_replay(replay.failure or ReplayResult.REPLAYED)
-        if self.is_closed:
-            return
-        if replay.failure is None:
-            self.client_parser.append(replay.unsent + replay.held_input)
-            asyncio.get_running_loop().call_soon(self._resume_after_replay)  # a response may be half processed
-            return
-        self._rewind(replay.interruption.loss.status, *replay.prepared_at_loss)
-        self.client_parser.take()
-        self.client_parser.append(replay.held_input)
-        self.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
-        self._report_loss(replay.interruption)
-
-    def _resume_after_replay(self) -> None:
-        self.fall_back()
-        self._resume()
-
-    def _rewind(self, status: int, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
+    def rewind(self, status: int, prepared: dict[bytes, bytes], shapes: dict[bytes, bytes]) -> None:
         """Drop the server connection, if any, and forget its transaction and whatever was waiting for it."""
         self._cancel_wait()
         self._detach(DetachReason.ABANDONED, status)
         self._abort_transaction(status)
+        if self.phase in (Phase.STALLED, Phase.CHECKING):
+            self._move_to(Phase.TRACKING)
         self._preflight = Preflight(self)
         self._state_check.end()
         self.rejection = None
         self.attempt.end()
         self.replace_prepared(prepared, shapes)
-
-    def _count_replay(self, result: ReplayResult | IneligibleReason) -> None:
-        self.endpoint.replays.results[result] += 1
-        if result is not ReplayResult.REPLAYED:
-            login = self.login
-            log.info("transaction.not_replayed", reason=result.value, user=login.user, database=login.database)

@@ -50,16 +50,12 @@ _UNVERIFIED_STATE_ERROR: Final = m.fatal(
 
 
 class StateCheck:
-    """Verification of one session's state. Client input is buffered while `inspection` is set."""
+    """Verification of one session's state."""
 
-    __slots__ = (
-        *("_is_commit_unverified", "_session", "_verified_pins"),
-        *("deferred_response", "inspection"),
-    )
+    __slots__ = ("_is_commit_unverified", "_session", "_verified_pins", "deferred_response")
 
     def __init__(self, session: SessionView) -> None:
         self._session = session
-        self.inspection: Inspection | None = None
         self.deferred_response = b""  # the end of the client's response
         self._is_commit_unverified = False  # the deferred response may acknowledge a cancelled commit
         self._verified_pins: frozenset[PinReason] = EMPTY_SET
@@ -80,12 +76,12 @@ class StateCheck:
             return
         activity.needs_review = True
 
-    def begin(self, response: bytes, terminate: Callable[[m.ErrorReport], None]) -> bool:
-        """Verify the state if necessary; return whether the client's ``response`` is deferred until that is done."""
+    def begin(self, response: bytes, terminate: Callable[[m.ErrorReport], None]) -> Inspection | None:
+        """Verify the state if necessary, and return the inspection for which the client's ``response`` is deferred."""
         session = self._session
         server = session.server
         if server is None:
-            return False
+            return None
         if (
             session.response_queue.has_ignored_syncs
             or session.client_parser.inside_frame
@@ -93,13 +89,12 @@ class StateCheck:
         ):
             # No query can be inserted here, for example after a failed COPY.
             self._pin_unverified(server, StateChangeRisk.LIKELY)
-            return False
+            return None
         inspection = Inspection(self._check_state(server, terminate), server.write)
         if inspection.is_done:
-            return False
-        self.inspection = inspection
+            return None
         self.deferred_response = response
-        return True
+        return inspection
 
     def _needs_catalog(self, now_s: float) -> bool:
         activity = self._session.activity
@@ -215,7 +210,7 @@ class StateCheck:
     def _finish_deferred_commit(
         self, inspection: Inspection, server: ServerConnection, complete: Callable[[Inspection], None], is_durable: bool
     ) -> None:
-        if self.inspection is inspection:
+        if self._session.inspection is inspection:
             self._is_commit_unverified = not is_durable
             server.pause_reading(self._session.is_client_backlogged)
             complete(inspection)
@@ -223,7 +218,6 @@ class StateCheck:
     def end(self) -> tuple[bytes, bool]:
         """Return the deferred response, and whether it acknowledges a commit that could not be verified."""
         result = self.deferred_response, self._is_commit_unverified
-        self.inspection = None
         self.deferred_response = b""
         self._is_commit_unverified = False
         return result
@@ -236,7 +230,8 @@ class StateCheck:
             session.state.pins |= {PinReason.UNVERIFIED}
 
     def on_server_lost(self, server: ServerConnection) -> None:
-        self._pin_unverified(server, StateChangeRisk.LIKELY if self.inspection is None else StateChangeRisk.POSSIBLE)
+        is_checking = self._session.inspection is not None
+        self._pin_unverified(server, StateChangeRisk.POSSIBLE if is_checking else StateChangeRisk.LIKELY)
 
 
 def _is_reproduced(

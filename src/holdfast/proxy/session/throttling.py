@@ -27,6 +27,7 @@ from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.resend_rules import Action
 from holdfast.proxy.protocol.responses import STREAMABLE
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
+from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.restart import list_batch_statements, plan_move, plan_requeue
 from holdfast.proxy.session.view import SessionView
 from holdfast.proxy.throttle.throttle import PRIMARY, Prediction, get_server_name
@@ -81,9 +82,6 @@ class ThrottleCancellation:
 
 class ThrottleHost(SessionView, Protocol):
     """A session, with the events by which `Throttle` acts on its running statement."""
-
-    @property
-    def cancellation(self) -> ThrottleCancellation | None: ...
 
     def fall_back(self) -> None: ...
 
@@ -285,7 +283,7 @@ class SessionThrottling:
 
     @property
     def is_interrupted(self) -> bool:
-        return self._session.cancellation is not None
+        return self._session.phase is Phase.CANCELING
 
     @property
     def keeps_deadlocking(self) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 from holdfast.core.config.timeouts import ProxyTimeouts
@@ -30,13 +31,17 @@ class ReplayHost(SessionView, Protocol):
 
     def resume_input(self, server: ServerConnection | None = None, data: bytes = b"") -> asyncio.Task[None] | None: ...
 
-    def end_replay(self, replay: TransactionReplay) -> None: ...
-
 
 class TransactionReplay:
     """One interrupted transaction, until it continues on the new primary or is given up. It starts at once."""
 
-    def __init__(self, session: ReplayHost, interruption: Interruption, held_input: bytes) -> None:
+    def __init__(
+        self,
+        session: ReplayHost,
+        interruption: Interruption,
+        held_input: bytes,
+        on_end: Callable[[TransactionReplay], None],
+    ) -> None:
         plan = interruption.plan
         assert isinstance(plan, ReplayPlan)
         self.interruption = interruption
@@ -47,6 +52,7 @@ class TransactionReplay:
         self.prepared_at_loss = dict(session.state.prepared), dict(session.state.shapes)
         self.failure: ReplayResult | IneligibleReason | None = None
         self._session = session
+        self._on_end = on_end
         self._expected = deque(response for exchange in plan.exchanges for response in exchange.responses)
         self._has_output = asyncio.Event()
         self._may_commit = False  # the session has been given the unanswered requests
@@ -57,6 +63,9 @@ class TransactionReplay:
     @property
     def is_client_waiting(self) -> bool:
         return bool(self.interruption.loss.responses or self.held_input)
+
+    def hold_input(self, data: bytes) -> None:
+        self.held_input += data
 
     def interrupt(self, *, is_rejection: bool = False) -> bool:
         """End the replay early. Return True if the original loss will be reported, and False if the session continues.
@@ -144,7 +153,7 @@ class TransactionReplay:
         if self.failure is None and not self._has_ended:
             self._has_ended = True
             self._task.cancel()
-            self._session.end_replay(self)
+            self._on_end(self)
 
     def _fail(self, failure: ReplayResult | IneligibleReason) -> None:
         """Stop the replay. `_give_up` follows in a callback, because the session may be processing a message."""
@@ -160,4 +169,4 @@ class TransactionReplay:
         if not self._has_ended:
             self._has_ended = True
             self.failure = self.failure or ReplayResult.ABANDONED
-            self._session.end_replay(self)
+            self._on_end(self)

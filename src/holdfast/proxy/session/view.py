@@ -13,6 +13,7 @@ from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.fast_batch import FastBatch
+from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.requests import RequestTracker
 from holdfast.proxy.protocol.response_queue import ResponseQueue
 from holdfast.proxy.protocol.responses import ResponseTracker
@@ -21,11 +22,18 @@ from holdfast.proxy.protocol.transaction_record import TransactionRecord
 from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.attempt import Attempt
 from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.throttle.admission_base import SessionUsage
 
 
 class SessionView(ServerRequester, Protocol):
     """A session whose fields cannot be assigned, which mypy enforces. `SessionBase` describes them."""
+
+    @property
+    def phase(self) -> Phase: ...
+
+    @property
+    def inspection(self) -> Inspection | None: ...
 
     @property
     def endpoint(self) -> Endpoint: ...

@@ -94,7 +94,9 @@ class ThrottledSession(Protocol):
     server: ServerConnection | None
     permit: Permit
     usage: SessionUsage
-    is_closed: bool
+
+    @property
+    def is_closed(self) -> bool: ...
 
     def get_running_statement(self) -> tuple[bytes, float] | None: ...
 
