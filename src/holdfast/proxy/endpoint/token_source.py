@@ -36,6 +36,12 @@ class TokenSource(OptionalFeature):
         if not self.first_commit_s:
             self.first_commit_s = now_s
 
+    def record_delayed_commit(self, arrived_s: float, now_s: float) -> None:
+        """Record the acknowledgment of a commit whose response arrived at the monotonic time ``arrived_s``."""
+        self.first_commit_s = self.first_commit_s or now_s
+        # A response that was withheld during a failure does not show that the server was still working.
+        self.record_commit(max(arrived_s, self.last_commit_s))
+
     def issue_token(self, epoch: int, pid: int, checked_s: float) -> IssuedToken:
         """Return a new token for backend ``pid``, in the format that `TokenQuery` describes.
 

@@ -256,6 +256,9 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         else:
             self.verify_session()
 
+    def mark_state_verified(self) -> None:
+        self.has_unverified_state = False
+
     def verify_session(self) -> bool:
         """Ask the client session that uses the connection to verify its state; return whether it has begun to."""
         verify = getattr(self._session, "verify_if_idle", None)

@@ -56,6 +56,9 @@ class CatalogCheckSchedule:
             self.counts = self.counts.translate(_HALVED)
             self._halved_s = now_s
 
+    def record_sequence_read(self) -> None:
+        self.reads_sequences = True
+
     def may_read_sequences(self, sql: bytes) -> bool:
         """Return whether a statement, or the block that it begins, may use an object that reads sequence values."""
         return begins_transaction(sql) or self.hazards.names_sequence_reader(sql)
@@ -113,6 +116,15 @@ class UnverifiedStatements:
                     self.needs_review = True
             elif count == _FREQUENT:
                 self._schedule.samples[shape] = sql[:_TEXTS_BYTES_MAX]
+
+    def require_review(self) -> None:
+        self.needs_review = True
+
+    def treat_as_infrequent(self) -> None:
+        self.is_infrequent = True
+
+    def treat_as_frequent(self) -> None:
+        self.is_infrequent = False
 
     def list_all_texts(self) -> list[bytes] | None:
         """Return `texts` preceded by the skipped statement, or None if some texts were not kept."""

@@ -138,6 +138,9 @@ class RequestTracker:
             self._may_have_skipped = False
             self.texts = get_statement_texts(state.prepared)
 
+    def add_commit_flags(self, flags: int) -> None:
+        self.commit_flags |= flags
+
     def clear_portals(self) -> None:
         self.portals.clear()
 

@@ -236,6 +236,26 @@ class ResponseTracker:
         if self.became_idle:
             self._requests.clear_portals()
 
+    def take_token_row(self) -> bytes | None:
+        token_row = self.token_row
+        self.token_row = None
+        return token_row
+
+    def record_write(self) -> None:
+        self.has_written = True
+
+    def forget_write(self) -> None:
+        self.has_written = False
+
+    def abandon_injected(self, was_in_batch: bool) -> None:
+        """Disregard the proxy's own last messages. ``was_in_batch`` tells whether a batch was open before them."""
+        queue = self.queue
+        if queue.is_skipping:
+            return
+        queue.in_batch = was_in_batch
+        if not was_in_batch and all(response.is_hidden for response in queue.pending()):
+            self.reset(queue.status)
+
     def record_tag(self, tag: bytes) -> None:
         """Update `has_written` from a command tag, which includes the final zero byte."""
         if tag.startswith((b"INSERT", b"UPDATE", b"DELETE", b"MERGE")):

@@ -151,6 +151,29 @@ class SessionState(SessionStateBase):
         self.substituted = frozenset(names) or EMPTY_SET
         self.stale = self.substituted | self._outdated or EMPTY_SET
 
+    def unmark_stale(self, name: bytes) -> None:
+        self.stale -= {name}
+
+    def mark_substituted(self, name: bytes) -> None:
+        """Record that a Parse replaces the statement on the server, if PREPARE has made it."""
+        self.substituted |= {name} & self.prepared_by_sql
+
+    def take_undescribed(self) -> list[bytes]:
+        """Return the names of the statements made by PREPARE whose shape is unknown, each only once."""
+        names = sorted(self.prepared_by_sql.difference(self.shapes, self.stale))
+        self.shapes.update(dict.fromkeys(names, b""))
+        return names
+
+    def take_has_run_ddl(self) -> bool:
+        has_run_ddl = self.has_run_ddl
+        self.has_run_ddl = False
+        return has_run_ddl
+
+    def copy_pins(self, source: SessionState) -> None:
+        """Take over the pins of ``source``, with the channels on which it listens."""
+        self.pins = source.pins
+        self.channels = source.channels
+
     def pin(self, reason: PinReason) -> None:
         self.pins |= {reason}
 

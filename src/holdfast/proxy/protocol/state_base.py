@@ -28,6 +28,16 @@ class BackendState:
         self.unchecked_s = 0.0
         """Monotonic time of the last transaction that was not followed by a catalog check; 0 if there was none."""
 
+    def record_settings(self, settings: dict[str, str], application_name: str) -> None:
+        self.application_name = application_name
+        self.settings = dict(settings)
+
+    def record_sequence_discard(self, *, is_certain: bool) -> None:
+        self.has_own_sequences = is_certain
+
+    def mark_unchecked(self, now_s: float) -> None:
+        self.unchecked_s = now_s
+
 
 class SessionStateBase:
     """The compiled base of `SessionState`. Methods declared `cdef` in the .pxd file are private to compiled code."""

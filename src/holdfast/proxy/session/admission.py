@@ -13,8 +13,7 @@ from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.session.decisions import Decision, Reject, Wait
-from holdfast.proxy.session.throttling import SessionThrottling
-from holdfast.proxy.session.view import SessionView
+from holdfast.proxy.session.throttling import SessionThrottling, ThrottleHost
 from holdfast.proxy.throttle.admission import AdmissionFuture
 from holdfast.proxy.throttle.quarantine import QuarantinePermit
 
@@ -26,10 +25,14 @@ class SessionAdmission:
 
     __slots__ = ("_session", "quarantine_permit", "throttling")
 
-    def __init__(self, session: SessionView) -> None:
+    def __init__(self, session: ThrottleHost) -> None:
         self._session = session
         self.quarantine_permit = QuarantinePermit()
         self.throttling: SessionThrottling | None = None
+
+    def get_throttling(self) -> SessionThrottling:
+        self.throttling = self.throttling or SessionThrottling(self._session)
+        return self.throttling
 
     def release_query_permits(self) -> None:
         """Release the permits for particular queries without counting the statement as a success or a failure."""

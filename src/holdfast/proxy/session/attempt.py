@@ -38,6 +38,31 @@ class Attempt:
         """True if the batch is a retry that must not write."""
         return self.earlier_loss is not None and self.earlier_loss.may_have_written
 
+    def begin(self, sent: bytes = b"") -> None:
+        """Start recording a batch, of which the server already has ``sent``."""
+        self.sent = sent
+
+    def rule_out_resend(self) -> None:
+        self.sent = None
+
+    def restart(self, preamble: tuple[bytes, ...], earlier_loss: EarlierLoss | None) -> None:
+        """Prepare for the next connection. A loss after which the batch may have written is never replaced."""
+        self.preamble = preamble
+        if earlier_loss is not None and not self.is_read_only:
+            self.earlier_loss = earlier_loss
+
+    def on_attached(self) -> None:
+        """Forget the preamble, which the new connection has run."""
+        self.preamble = ()
+
+    def withhold(self, output: bytes) -> None:
+        self.withheld += output
+
+    def take_withheld(self) -> bytes:
+        withheld = self.withheld
+        self.withheld = b""
+        return withheld
+
     def record_request(self, message: bytes) -> None:
         if self.sent is not None and len(self.sent) + len(message) <= BATCH_BYTES_MAX:
             self.sent += message

@@ -166,7 +166,7 @@ class SessionBase(QueuedSession):
         if routed is not None:
             routed.reported_parameters = self.replies.reported_parameters
         self.server = server
-        self.attempt.preamble = ()
+        self.attempt.on_attached()
         self._end_server_bound_phase()
         server.attach(self)
         if self.pool_handle is not None:

@@ -62,6 +62,9 @@ class Confirmation:
             self._withheld_s = self._withheld_s or time.monotonic()
         return must_wait
 
+    def end_verification(self) -> None:
+        self.is_verifying = False
+
     def take_withheld(self) -> bytes:
         withheld = self.withheld
         self.withheld = b""
@@ -99,19 +102,18 @@ class Confirmation:
         tracker = session.endpoint.commit_tracker
         withheld_s = self._withheld_s
         self._withheld_s = 0.0
-        if replies.token_row is not None and session.server is not None:
+        token_row = replies.take_token_row()
+        if token_row is not None and session.server is not None:
             epoch = session.server.target.epoch
-            replies.has_written |= tracker.record_token_row(epoch, replies.token_row, session.sent_s)
-        replies.token_row = None
+            if tracker.record_token_row(epoch, token_row, session.sent_s):
+                replies.record_write()
         if replies.completed_count:
             self._may_commit = False
         if replies.has_written and replies.completed_count and replies.queue.status == m.IDLE:
-            replies.has_written = False
+            replies.forget_write()
             if not replies.has_failed:
-                # A response that was withheld during a failure does not show that the server was still working.
                 now_s = time.monotonic()
-                tracker.first_commit_s = tracker.first_commit_s or now_s
-                tracker.record_commit(max(withheld_s or now_s, tracker.last_commit_s))
+                tracker.record_delayed_commit(withheld_s or now_s, now_s)
 
 
 def _stays_in_block(session: SessionView) -> bool:

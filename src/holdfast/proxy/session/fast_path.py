@@ -671,7 +671,10 @@ class FastPath(SessionBase):
         data = batch.data
         server = self.server
         response_queue = self.replies.queue
-        self.attempt.sent = data if batch.is_response_unsent else None
+        if batch.is_response_unsent:
+            self.attempt.begin(data)
+        else:
+            self.attempt.rule_out_resend()
         if not batch.is_done:
             self.activity.add(batch.text)
         messages, received, rest = batch.export_progress()

@@ -51,6 +51,9 @@ class Preflight:
         self._probe: PendingResponse | None = None  # the Describe that the stalled message waits for
         self._next_describe: tuple[bytes | None, bytes | None] | None = None
 
+    def on_client_message(self) -> None:
+        self.is_proxy_batch = False
+
     def begin_stall(self, injected: OutgoingMessages, message: bytes) -> tuple[StalledMessage, bytes]:
         """Return the stall that holds ``message``, and the bytes to send to the server meanwhile."""
         self.is_proxy_batch |= not self._session.response_queue.in_batch
@@ -70,11 +73,7 @@ class Preflight:
         """Disregard the proxy's own messages to a lost server: the stalled message was never sent."""
         self.end_stall(stall)
         self._probe = None
-        response_queue = self._session.response_queue
-        if not response_queue.is_skipping:
-            response_queue.in_batch = stall.was_in_batch
-            if not response_queue.in_batch and all(response.is_hidden for response in response_queue.pending()):
-                self._session.replies.reset(response_queue.status)
+        self._session.replies.abandon_injected(stall.was_in_batch)
 
     def close_forgotten(self, bind: bytes) -> bytes:
         """Return a Close if ``bind``, whose text is unknown, could reach a statement that a rejected Parse replaced."""
@@ -107,8 +106,7 @@ class Preflight:
         session = self._session
         state = session.state
         injected: OutgoingMessages = []
-        for name in sorted(state.prepared_by_sql.difference(state.shapes, state.stale)):
-            state.shapes[name] = b""
+        for name in state.take_undescribed():
             injected += [
                 _build_describe(name, name, None),
                 (m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)),
@@ -181,7 +179,7 @@ class Preflight:
         if queue.status == m.IN_FAILED_TRANSACTION and not queue.is_status_outdated:
             return None  # the server rejects the client's message
         if not shape:  # a transaction replay has replaced the statement
-            state.stale -= {name}
+            state.unmark_stale(name)
             return None
         definition = build_definition(state.prepared[name], shape)
         if session.pool_handle is not None and name not in state.prepared_by_sql:
@@ -191,7 +189,7 @@ class Preflight:
             shared, injected = names.prepare_again(name, definition, backend_state)
             describe, self._probe = _build_describe(shared, None, shared or None)
             return [*injected, (describe, self._probe)]
-        state.substituted |= {name} & state.prepared_by_sql
+        state.mark_substituted(name)
         describe, self._probe = _build_describe(name, None, None)
         return [
             _build_close(_PROBE_STATEMENT_NAME),
@@ -209,7 +207,7 @@ class Preflight:
             return []  # a pending message may deallocate it
         definition = build_definition(session.state.prepared[name], shape)
         if is_verified:
-            session.state.stale -= {name}
+            session.state.unmark_stale(name)
             return [_build_close(name), _build_parse(name, definition)]
         describe, self._probe = _build_describe(_PROBE_STATEMENT_NAME, None, None)
         injected: OutgoingMessages = [

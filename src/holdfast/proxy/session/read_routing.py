@@ -339,8 +339,7 @@ class ReadRouter:
             self._record_hidden_error(work)
             self._eligibility_cache.record_settings_failure(self._key, state.settings_key, _NOT_SUPPORTED)
             raise
-        backend_state.application_name = self._application_name
-        backend_state.settings = dict(state.settings)
+        backend_state.record_settings(state.settings, self._application_name)
 
     def _accept(self, work: RoutedWork) -> RoutedWork | None:
         """Return ``work`` if its connection can stand in for the session's own; otherwise give that back."""

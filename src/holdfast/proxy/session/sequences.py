@@ -61,7 +61,8 @@ def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
         oid = int.from_bytes(request.message[HEADER_BYTES : HEADER_BYTES + 4], "big")
         sql = _FUNCTIONS.get(oid, b"holdfast_call_%d()" % oid)
     is_reading = _has_call(sql) or catalog.hazards.names_sequence_reader(sql)
-    catalog.reads_sequences |= is_reading
+    if is_reading:
+        catalog.record_sequence_read()
     if session.response_queue.is_idle:
         may_read_later = catalog.reads_sequences and (kind != m.QUERY or begins_transaction(sql))
         is_pinned = not session.pool_handle.may_release(session.state)
@@ -100,7 +101,7 @@ def _choose_in_transaction(session: SessionView, sql: bytes) -> bytes | Reject:
 def discard_sequences(session: SessionView, sql: bytes) -> bytes:
     """Register the result of `choose_discard` as a hidden statement, and return the bytes that the caller must send."""
     if session.server is not None:
-        session.server.backend_state.has_own_sequences = sql == _DISCARD_SQL
+        session.server.backend_state.record_sequence_discard(is_certain=sql == _DISCARD_SQL)
     messages = build_hidden_command(sql)
     if not session.response_queue.in_batch:  # otherwise the Sync would end the client's batch
         messages.append((m.SYNC_MESSAGE, PendingResponse(ResponseState.SYNC, is_hidden=True)))

@@ -262,9 +262,11 @@ class Session(FastPath):
         return SessionWait(start_times, 0) if is_idle and queue.status != m.IDLE else None
 
     def get_throttling(self) -> SessionThrottling:
-        control = self._admission_control
-        control.throttling = control.throttling or SessionThrottling(self)
-        return control.throttling
+        return self._admission_control.get_throttling()
+
+    def set_throttled(self, is_throttled: bool) -> None:
+        """Record whether the session waits for a throttled query, or runs it."""
+        self.permit.is_throttled = is_throttled
 
     def _get_commit_tracking(self) -> CommitTracking:
         self._commit_tracking = self._commit_tracking or CommitTracking(self)
@@ -280,7 +282,7 @@ class Session(FastPath):
         """Begin the session after the login response, in which the client received ``parameters``."""
         self.replies.set_reported_parameters(parameters)
         startup = ";".join(map("=".join, self.login.parameters.items())).replace("-", "_")
-        self.requests.commit_flags |= scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT
+        self.requests.add_commit_flags(scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT)
         self.report_opt_out()
         self.apply_replay_policy()
         self._reset_placement()
@@ -352,7 +354,7 @@ class Session(FastPath):
         """Handle a cancel request: end a wait in the proxy, or return the server whose statement is running."""
         self.timer.is_cancelled = True
         self.fall_back()
-        self.attempt.sent = None
+        self.attempt.rule_out_resend()
         if self._recovery is not None and self._recovery.unresolved is not None:
             self._recovery.unresolved.cancel()
             return None
@@ -586,7 +588,7 @@ class Session(FastPath):
         server = self.server
         assert server is not None
         if self.response_queue.is_settled:
-            self.attempt.sent = b""
+            self.attempt.begin()
         if (decision := self._prepare(request, server, outgoing)) is not None:
             return decision
         outgoing.append(self._send_message(request, server))
@@ -828,7 +830,7 @@ class Session(FastPath):
         return before + (message or request.message) + after
 
     def _record_request(self, request: Request) -> None:
-        self._preflight.is_proxy_batch = False
+        self._preflight.on_client_message()
         self._is_forwarding = True
         if self.timer.phase or self.timer.server is None:
             self.timer.on_sent(self.server, time.monotonic())
@@ -1069,7 +1071,7 @@ class Session(FastPath):
     def _finish_verification(self, server: ServerConnection, verified_bytes: int, is_durable: bool) -> None:
         if server is not self.server:
             return
-        self._confirmation.is_verifying = False
+        self._confirmation.end_verification()
         if is_durable:
             self._release_withheld(server, is_verified=len(self._confirmation.withheld) == verified_bytes)
         else:
@@ -1078,7 +1080,7 @@ class Session(FastPath):
     def verify_if_idle(self) -> bool:
         """Begin a verification without a statement from the client; return whether one has begun."""
         if self.phase in FAST_BATCH_PHASES or not (self.is_unblocked() and self.response_queue.is_idle):
-            self.activity.needs_review = True
+            self.activity.require_review()
             return False
         self.fall_back()
         return self._begin_state_check(b"")
@@ -1146,7 +1148,7 @@ class Session(FastPath):
         read.sqlstate = read.sqlstate or replies.sqlstate
         if not read.is_withheld:
             return output
-        self.attempt.withheld += output
+        self.attempt.withhold(output)
         if not replies.completed_count and len(self.attempt.withheld) <= _WITHHELD_READ_BYTES_MAX:
             return b""
         has_error = read.sqlstate not in ("", _CANCEL_ERROR.sqlstate)
@@ -1154,8 +1156,7 @@ class Session(FastPath):
         if has_failed and (restart := plan_fallback(self)) is not None:
             return restart
         read.is_withheld = False
-        output = self.attempt.withheld
-        self.attempt.withheld = b""
+        output = self.attempt.take_withheld()
         if has_error and replies.completed_count and self.timer.is_cancelled:  # the primary might have succeeded
             for kind, start, end in iter_messages(output):
                 if kind == m.ERROR:
@@ -1356,9 +1357,7 @@ class Session(FastPath):
 
     def _resend(self, restart: Restart) -> None:
         """Repeat work on the next connection, through all stages. The session has left the previous one."""
-        self.attempt.preamble = restart.preamble
-        if restart.earlier_loss is not None and not self.attempt.is_read_only:
-            self.attempt.earlier_loss = restart.earlier_loss
+        self.attempt.restart(restart.preamble, restart.earlier_loss)
         if restart.preamble:
             self.activity.clear()
             for sql in restart.preamble:
@@ -1381,7 +1380,7 @@ class Session(FastPath):
     def _on_cancel_signalled(self, cancellation: ThrottleCancellation, is_certain: bool) -> None:
         if cancellation is not self._phase_data or self.server is None:
             return
-        cancellation.is_signalled = True
+        cancellation.on_signalled()
         if is_certain:
             self._continue_cancellation(cancellation, self.server)
         else:

@@ -74,7 +74,7 @@ class StateCheck:
                     activity.add(text)
         else:
             return
-        activity.needs_review = True
+        activity.require_review()
 
     def begin(self, response: bytes, terminate: Callable[[m.ErrorReport], None]) -> Inspection | None:
         """Verify the state if necessary, and return the inspection for which the client's ``response`` is deferred."""
@@ -99,14 +99,14 @@ class StateCheck:
     def _needs_catalog(self, now_s: float) -> bool:
         activity = self._session.activity
         state = self._session.state
-        has_run_ddl = state.has_run_ddl
-        state.has_run_ddl = False
-        activity.is_infrequent |= has_run_ddl
+        has_run_ddl = state.take_has_run_ddl()
+        if has_run_ddl:
+            activity.treat_as_infrequent()
         catalog = self._session.catalog
         if has_run_ddl and (activity.usage is not None or any(map(catalog.hazards.may_grow_with, activity.texts))):
             return True
         if has_run_ddl and all(map(_creates_empty_table, activity.texts)):
-            activity.is_infrequent = False  # no code has run, and the next check finds every new table
+            activity.treat_as_frequent()  # no code has run, and the next check finds every new table
         if self._stays_pinned():
             return now_s >= catalog.due_s
         # A restore runs thousands of DDL statements: beyond the budget, they are left to the periodic check.
@@ -137,7 +137,7 @@ class StateCheck:
             self._detect_unverified_commit(server, was_hidden)
             must_query |= not is_current or bool(state.pins)
         elif session.activity.texts:
-            server.backend_state.unchecked_s = now_s
+            server.backend_state.mark_unchecked(now_s)
             if session.activity.is_infrequent:
                 catalog.postpone(session.activity.texts, now_s)
         usage = session.activity.summarize()
@@ -151,17 +151,17 @@ class StateCheck:
             names += ("application_name", *state.settings)
             rows = yield from fetch_state(names)
             if isinstance(rows, m.ErrorReport):
-                state.pins |= {PinReason.UNVERIFIED}
-                session.activity.needs_review = True
+                state.pin(PinReason.UNVERIFIED)
+                session.activity.require_review()
                 return
             own_settings = dict(state.settings)
             own_pins = state.pins
             state.reconcile(rows, session.login)
             changed = (name + b"=" + value for kind, name, value in rows if kind in (b"set", b"privileged"))
-            session.requests.commit_flags |= scan_settings(b";".join(changed))
+            session.requests.add_commit_flags(scan_settings(b";".join(changed)))
             self._detect_unverified_commit(server, was_hidden)
             if risk is StateChangeRisk.OPAQUE:
-                state.pins |= {PinReason.UNNAMED_SETTING}
+                state.pin(PinReason.UNNAMED_SETTING)
             if server.has_unverified_state and is_shared:
                 is_own = state.pins <= own_pins and state.settings.keys() <= own_settings.keys()
                 if is_own and state.settings != own_settings:
@@ -169,7 +169,7 @@ class StateCheck:
                 if not is_own:
                     terminate(_UNVERIFIED_STATE_ERROR)
             self._verified_pins = state.pins
-            server.has_unverified_state = False
+            server.mark_state_verified()
         session.activity.clear()
 
     def hides_warnings(self, server: ServerConnection) -> bool:
@@ -182,7 +182,7 @@ class StateCheck:
             return True
         if quiet is None or (activity.usage is None and not any(map(quiet.is_named_in, activity.texts))):
             return False
-        requests.commit_flags |= HIDES_WARNINGS
+        requests.add_commit_flags(HIDES_WARNINGS)
         return True
 
     def _detect_unverified_commit(self, server: ServerConnection, was_hidden: bool) -> None:
@@ -227,7 +227,7 @@ class StateCheck:
         session = self._session
         is_distrusted = server.has_unverified_state and session.pool_handle is None
         if is_distrusted or session.activity.summarize().rate(session.catalog.hazards) >= threshold:
-            session.state.pins |= {PinReason.UNVERIFIED}
+            session.state.pin(PinReason.UNVERIFIED)
 
     def on_server_lost(self, server: ServerConnection) -> None:
         is_checking = self._session.inspection is not None

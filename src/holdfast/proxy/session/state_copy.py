@@ -11,9 +11,8 @@ def copy_session_state(source: Session, target: Session) -> None:
     state = target.state
     state.settings.update(source.state.settings)
     for sql in state.settings.values():
-        target.requests.commit_flags |= scan_settings(sql.encode("latin-1"))
+        target.requests.add_commit_flags(scan_settings(sql.encode("latin-1")))
     state.proxy_settings.update(source.state.proxy_settings)
     target.replace_prepared(dict(source.state.prepared), dict(source.state.shapes))
     state.mark_outdated(source.state.outdated)
-    state.pins = source.state.pins
-    state.channels = source.state.channels
+    state.copy_pins(source.state)

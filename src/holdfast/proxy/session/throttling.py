@@ -66,6 +66,9 @@ class ThrottleCancellation:
         """True if the statement has ended with the cancellation; None while it is running."""
         self._decoder = FrameDecoder(STREAMABLE)
 
+    def on_signalled(self) -> None:
+        self.is_signalled = True
+
     def feed(self, data: bytes) -> None:
         self.data += data
         try:
@@ -82,6 +85,8 @@ class ThrottleCancellation:
 
 class ThrottleHost(SessionView, Protocol):
     """A session, with the events by which `Throttle` acts on its running statement."""
+
+    def set_throttled(self, is_throttled: bool) -> None: ...
 
     def fall_back(self) -> None: ...
 
@@ -114,7 +119,7 @@ class SessionThrottling:
         """Make a batch wait for its query's limit, if possible without a permit and a pooled connection."""
         session = self._session
         queue = session.response_queue
-        session.permit.is_throttled = self.throttle_permit.limit is not None  # a class comment replaces the permit
+        session.set_throttled(self.throttle_permit.limit is not None)  # a class comment replaces the permit
         is_new_batch = queue.is_between_statements and queue.status != m.IN_FAILED_TRANSACTION
         is_due = is_new_batch and self._waiter is None and session.endpoint.throttle.may_delay_any
         if is_due and not self._restricts_write(request):
@@ -164,7 +169,7 @@ class SessionThrottling:
         self.prediction = prediction
         self._is_query_running = any(throttle.is_query_of(prediction.limit, sql) for sql in texts)
         result = throttle.request(self, prediction)
-        session.permit.is_throttled = self.throttle_permit.limit is not None
+        session.set_throttled(self.throttle_permit.limit is not None)
         if result is True:
             return
         self._waiter = asyncio.get_running_loop().create_future()
@@ -246,7 +251,7 @@ class SessionThrottling:
     def on_adopted(self, prediction: Prediction) -> None:
         self.prediction = prediction
         self.throttle_permit.is_trial = False
-        self._session.permit.is_throttled = True
+        self._session.set_throttled(True)
         self._is_query_running = True
         self._session.fall_back()  # only the general path releases the permit
 
@@ -270,11 +275,11 @@ class SessionThrottling:
                 throttle.complete(self, session.permit, server_name, duration_ms)
             throttle.release(self.throttle_permit)
             self._is_query_running = False
-        session.permit.is_throttled = self.throttle_permit.limit is not None
+        session.set_throttled(self.throttle_permit.limit is not None)
 
     def release(self) -> None:
         """Release the permit of a statement that will not complete, or give up the wait for it."""
-        self._session.permit.is_throttled = False
+        self._session.set_throttled(False)
         self._session.endpoint.throttle.release(self.throttle_permit)
         if self._waiter is not None and self._is_in_burst:
             self.on_wait_ended(None)  # so that the next one gets its turn
