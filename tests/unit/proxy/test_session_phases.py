@@ -1,0 +1,112 @@
+"""The table of a session's phases, and the moves that need a rare order of events."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.core.pgwire import messages as m
+from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
+from holdfast.proxy.session.base import SessionBase
+from holdfast.proxy.session.phase import FAST_BATCH_PHASES, MOVES, IllegalMoveError, Phase
+from tests.support.proxy.replay_harness import ReplayHarness
+from tests.unit.proxy.test_session_transitions import QUERY, count_sent, open_harness, start_probation, yield_to_loop
+from tests.unit.proxy.test_transaction_replay import INSERT
+
+
+def find_paths(start: Phase) -> dict[Phase, list[Phase]]:
+    """Return the moves that lead to each phase that is reachable from ``start``."""
+    paths: dict[Phase, list[Phase]] = {start: []}
+    pending = [start]
+    while pending:
+        source = pending.pop()
+        for target in MOVES[source].keys() - paths.keys():
+            paths[target] = [*paths[source], target]
+            pending.append(target)
+    return paths
+
+
+@pytest.mark.parametrize("source", Phase, ids=lambda phase: phase.name)
+async def test_move_succeeds_only_if_the_table_lists_it(source: Phase) -> None:
+    async with open_harness("session") as harness:
+        for target in Phase:
+            session = SessionBase(harness.client, harness.endpoint, harness.session.login)
+            for step in find_paths(session.phase)[source]:
+                session._move_to(step, "old")
+            expected = source, session._phase_data
+            if target in MOVES[source]:
+                session._move_to(target, "new")
+                expected = target, "new"
+            else:
+                with pytest.raises(IllegalMoveError, match=f"{source.name} to {target.name}$"):
+                    session._move_to(target, "new")
+            assert (session.phase, session._phase_data) == expected
+
+
+def test_session_can_close_in_exactly_the_phases_of_the_general_path() -> None:
+    others = {phase for phase in Phase if Phase.CLOSED not in MOVES[phase]}
+    assert others == FAST_BATCH_PHASES | {Phase.FAST_READY, Phase.CLOSED}
+
+
+def test_ending_session_never_continues() -> None:
+    assert find_paths(Phase.ENDING).keys() == {Phase.ENDING, Phase.CLOSED}
+
+
+async def test_omitted_fall_back_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_harness("session") as harness:
+        harness.send(QUERY, 0)
+        with monkeypatch.context() as patch:
+            patch.setattr(harness.session, "fall_back", lambda: None)
+            with pytest.raises(IllegalMoveError, match="FAST_RUNNING to CLOSED"):
+                harness.session.on_client_lost()
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [("answer", Phase.WAITING), ("admit", Phase.TRACKING)],
+        [("admit", Phase.CHECKING), ("answer", Phase.TRACKING)],
+        [("disconnect", Phase.CLOSED), ("admit", Phase.CLOSED)],
+    ],
+    ids=lambda steps: steps[0][0],
+)
+async def test_pipelined_statement_is_sent_only_after_its_wait_and_a_state_check(
+    steps: list[tuple[str, Phase]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def check() -> InspectionSteps:
+        yield m.SYNC_MESSAGE, lambda row: None
+
+    async with open_harness("session") as harness:
+        session = harness.session
+        other = start_probation(harness)
+        write = harness.backends[0].connection.write
+        monkeypatch.setattr(session._state_check, "begin", lambda response, terminate: Inspection(check(), write))
+        events = {
+            "answer": lambda: harness.answer(100),
+            "admit": lambda: harness.endpoint.quarantine.release(other),
+            "disconnect": harness.disconnect_client,
+        }
+        harness.send(m.query(INSERT) + QUERY, 0)
+        task = session._wait_task
+        assert task is not None
+        for event, phase in [("answer", Phase.CHECKING_AND_WAITING), *steps]:
+            harness.observe()
+            events[event]()
+            await yield_to_loop()
+            assert session.phase is phase
+            assert count_sent(harness, QUERY) == (phase is Phase.TRACKING)
+        assert task.cancelled() is session.is_closed
+
+
+@pytest.mark.parametrize("is_client_lost", [False, True])
+@pytest.mark.parametrize("last", [INSERT, "commit"])
+async def test_recovery_exists_only_while_it_runs(last: str, is_client_lost: bool) -> None:
+    async with ReplayHarness() as harness:
+        await harness.run("begin", INSERT)
+        harness.start(last)
+        await harness.crash()
+        recovery = harness.session._recovery
+        assert recovery is not None
+        if is_client_lost:
+            harness.disconnect_client()
+        await harness.promote()
+        assert harness.session._recovery is None
