@@ -8,7 +8,9 @@ from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.session.base import SessionBase
 from holdfast.proxy.session.phase import FAST_BATCH_PHASES, MOVES, IllegalMoveError, Phase
+from holdfast.proxy.session.state_check import StateCheck
 from tests.support.proxy.replay_harness import ReplayHarness
+from tests.unit.proxy.test_commit_tracking import parsed
 from tests.unit.proxy.test_session_transitions import QUERY, count_sent, open_harness, start_probation, yield_to_loop
 from tests.unit.proxy.test_transaction_replay import INSERT
 
@@ -110,3 +112,24 @@ async def test_recovery_exists_only_while_it_runs(last: str, is_client_lost: boo
             harness.disconnect_client()
         await harness.promote()
         assert harness.session._recovery is None
+
+
+async def test_late_response_to_a_sync_during_copy_does_not_disturb_a_rejected_batch() -> None:
+    ready = m.ready_for_query(m.IDLE)
+    async with open_harness("session") as harness:
+        session = harness.session
+        session._state_check = StateCheck(session)
+        session.catalog.due_s = 0.0
+        server = harness.backends[0].connection
+        harness.send(m.query("copy t from stdin") + m.SYNC_MESSAGE, 0)
+        server.data_received(m.message(m.COPY_IN, b"\0\0\0") + m.error("P0001", "trigger failed").encode() + ready)
+        harness.close_admission()
+        harness.send(parsed(b"", b"select 1"), 0)
+        harness.cancel()
+        await yield_to_loop()
+        assert session.phase is Phase.DISCARDING
+        harness.sink.written.clear()
+        server.data_received(ready)
+        harness.send(m.SYNC_MESSAGE, 0)
+        assert harness.sink.written == ready * 2
+        assert session.verify_if_idle(), "the state check is only postponed"

@@ -34,6 +34,7 @@ from holdfast.proxy.protocol.inspection import (
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk, split_words
+from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.view import SessionView
 
 _STATE_RELEASING_KEYWORDS: Final = frozenset((b"drop", b"unlisten", b"close", b"deallocate", b"discard", b"reset"))
@@ -84,6 +85,7 @@ class StateCheck:
             return None
         if (
             session.response_queue.has_ignored_syncs
+            or session.phase is Phase.DISCARDING  # the server has answered such a Sync after all
             or session.client_parser.inside_frame
             or not session.replies.is_between_messages
         ):
