@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.session.base import SessionBase
+from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.session.phase import FAST_BATCH_PHASES, MOVES, IllegalMoveError, Phase
 from holdfast.proxy.session.state_check import StateCheck
 from tests.support.proxy.replay_harness import ReplayHarness
@@ -133,3 +136,22 @@ async def test_late_response_to_a_sync_during_copy_does_not_disturb_a_rejected_b
         harness.send(m.SYNC_MESSAGE, 0)
         assert harness.sink.written == ready * 2
         assert session.verify_if_idle(), "the state check is only postponed"
+
+
+@pytest.mark.parametrize("pooling", ["session", "transaction"])
+async def test_illegal_move_disconnects_the_client_and_leaks_nothing(pooling: str) -> None:
+    async with open_harness(pooling) as harness:
+        session = harness.session
+        harness.send(m.query(INSERT), 0)
+        tasks = asyncio.all_tasks()
+        with pytest.raises(IllegalMoveError, match="FAST_RUNNING to WAITING"):
+            session._start_wait(Wait(asyncio.get_running_loop().create_future))
+        await yield_to_loop()
+        assert (harness.sink.is_closing(), asyncio.all_tasks()) == (True, tasks)
+        harness.disconnect_client()
+        harness.observe()
+        harness.answer(100)
+        for backend in harness.backends:
+            backend.connection.connection_lost(None)
+        assert harness.endpoint.admission.limiter.in_flight == 0
+        assert session.pool is None or session.pool.open_count == 0

@@ -100,8 +100,13 @@ class SessionBase(QueuedSession):
         return _PHASES[self._phase]
 
     def _set_phase(self, phase: int, data: object) -> None:
-        """Enter ``phase`` with the data that `Phase` describes. Raises `IllegalMoveError`, and then changes nothing."""
+        """Enter ``phase`` with the data that `Phase` describes.
+
+        Raises `IllegalMoveError`, and then keeps the phase and disconnects the client.
+        """
         if not _IS_LEGAL[self._phase * _PHASE_COUNT + phase]:
+            # The caller may hold a response. Without it, the client would hang, or take the next one for it.
+            self.client.abort()
             raise IllegalMoveError(self.phase, Phase(phase))
         self._phase = phase
         self._phase_data = data

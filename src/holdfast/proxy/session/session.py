@@ -83,7 +83,7 @@ from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.fatal_errors import is_meant_for_session, qualify_termination
 from holdfast.proxy.session.injected_messages import build_hidden_failure, register_injected
 from holdfast.proxy.session.listen import RESTORED_NOTICE
-from holdfast.proxy.session.phase import FAST_BATCH_PHASES, FORWARDING_PHASES, READING_PHASES, Phase
+from holdfast.proxy.session.phase import FAST_BATCH_PHASES, FORWARDING_PHASES, READING_PHASES, IllegalMoveError, Phase
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight, StalledMessage
 from holdfast.proxy.session.read_routing import ReadRouter
@@ -860,7 +860,11 @@ class Session(FastPath):
         self._time_wait(timer_phase)
         task = asyncio.get_running_loop().create_task(coroutine)
         task.add_done_callback(self._on_wait_done)
-        self._move_to(phase, task)
+        try:
+            self._move_to(phase, task)
+        except IllegalMoveError:
+            task.cancel()  # it could acquire a connection that nothing would release
+            raise
 
     def _end_wait(self) -> None:
         if self.phase is Phase.CHECKING_AND_WAITING:
