@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from holdfast.system.file_status import path_exists
+from holdfast.system.file_status import find_paths, path_exists
 
 _PG_CLASS: Final = 1259
 _PG_DATABASE: Final = 1262
@@ -62,7 +62,10 @@ def may_hold_data(data_dir: Path, major: int, tablespace_oid: int) -> bool:
         for row in _read_rows(data_dir / "global", _PG_DATABASE):
             if any(row.startswith(oid, offset) for offset in range(_NAME_END, len(row), len(oid))):
                 return True
-        for database in (*data_dir.glob("base/[0-9]*"), *data_dir.glob(f"pg_tblspc/*/PG_{major}_*/[0-9]*")):
+        for database in (
+            *find_paths(data_dir, "base/[0-9]*"),
+            *find_paths(data_dir, f"pg_tblspc/*/PG_{major}_*/[0-9]*"),
+        ):
             if not path_exists(database / "PG_VERSION"):
                 continue  # the catalogs are in the database's default tablespace
             for row in _read_rows(database, _PG_CLASS):
@@ -77,7 +80,7 @@ def _read_rows(directory: Path, catalog_oid: int) -> Iterator[bytes]:
     mapping = (directory / "pg_filenode.map").read_bytes()
     (count,) = struct.unpack_from("=4xi", mapping)
     filenode = dict(struct.iter_unpack("=II", mapping[8 : 8 + 8 * count]))[catalog_oid]
-    for segment in (directory / str(filenode), *directory.glob(f"{filenode}.*")):
+    for segment in (directory / str(filenode), *find_paths(directory, f"{filenode}.*")):
         with segment.open("rb") as file:
             while page := file.read(_PAGE_BYTES):
                 yield from _split_page(page)

@@ -12,6 +12,7 @@ import psutil
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.system.file_status import find_paths
 from holdfast.system.files import write_durably
 
 FSTAB: Final = Path("/etc/fstab")
@@ -48,7 +49,7 @@ def require_mounted(layout: InstanceLayout, directories: Collection[Path]) -> No
 
 
 def _has_server_files(directory: Path) -> bool:
-    return any(directory.glob("PG_*")) or any(directory.glob("archive_status"))
+    return any(find_paths(directory, pattern, skip_denied=True) for pattern in ("PG_*", "archive_status"))
 
 
 def _list_mount_points() -> set[Path]:

@@ -13,6 +13,7 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.mounts import require_mounted
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.volumes import build_creation_error, read_tablespace_links
+from holdfast.system.file_status import find_paths
 from holdfast.system.files import sync_directory
 from holdfast.system.threads import run_in_thread
 
@@ -22,7 +23,7 @@ log = structlog.get_logger(__name__)
 def list_missing_tablespaces(layout: InstanceLayout, major: int) -> list[Path]:
     """Return the locations of the existing tablespaces that lack this version's directory. Raises OSError."""
     locations = read_tablespace_links(layout.data_dir).values()
-    return [location for location in locations if not any(location.glob(f"PG_{major}_*"))]
+    return [location for location in locations if not find_paths(location, f"PG_{major}_*", skip_denied=True)]
 
 
 def format_missing_hint(node: str, major: int) -> str:

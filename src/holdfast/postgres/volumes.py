@@ -25,7 +25,7 @@ from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout, is_mount_point
 from holdfast.postgres.mounts import record_mounts, require_mounted
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
-from holdfast.system.file_status import is_directory, is_regular_file, is_symlink, path_exists
+from holdfast.system.file_status import find_paths, is_directory, is_regular_file, is_symlink, path_exists
 from holdfast.system.files import make_directory, remove_durably, sync_directory, write_durably
 
 LOST_AND_FOUND: Final = "lost+found"
@@ -80,7 +80,11 @@ def find_volumes(layout: InstanceLayout) -> Volumes:
     elif path_exists(layout.wal_dir):
         wal = None
     # DROP TABLESPACE removes the version directory, and with it the claim to the location.
-    tablespaces = {oid: path for oid, path in tablespaces.items() if any(path.glob("PG_*")) or not layout.is_complete()}
+    tablespaces = {
+        oid: path
+        for oid, path in tablespaces.items()
+        if find_paths(path, "PG_*", skip_denied=True) or not layout.is_complete()
+    }
     return Volumes(identifier, wal, tablespaces | read_tablespace_links(layout.data_dir))
 
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from fnmatch import fnmatchcase
+from pathlib import Path
 
 _ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
@@ -28,6 +30,27 @@ def is_directory(path: os.PathLike[str]) -> bool:
 
 def is_symlink(path: os.PathLike[str]) -> bool:
     return stat.S_ISLNK(_read_mode(path, follow_symlinks=False))
+
+
+def find_paths(directory: Path, pattern: str, *, skip_denied: bool = False) -> list[Path]:
+    """Return the sorted paths that match a relative pattern without ``**``. The directory need not exist.
+
+    Use this where an empty result permits a change: since Python 3.12, `Path.glob` skips a directory after any error.
+    Raises `OSError`. With ``skip_denied``, a directory that this user may not list counts as empty.
+    """
+    if not is_directory(directory):
+        return []
+    first, _, rest = pattern.partition("/")
+    try:
+        with os.scandir(directory) as entries:
+            paths = sorted(directory / entry.name for entry in entries if fnmatchcase(entry.name, first))
+    except OSError as error:
+        if error.errno in _ABSENT or (skip_denied and isinstance(error, PermissionError)):
+            return []
+        raise
+    if not rest:
+        return paths
+    return [found for path in paths for found in find_paths(path, rest, skip_denied=skip_denied)]
 
 
 def _read_mode(path: os.PathLike[str], *, follow_symlinks: bool = True) -> int:

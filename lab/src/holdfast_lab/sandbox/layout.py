@@ -35,6 +35,7 @@ from holdfast.core.config.validation import format_validation_error
 from holdfast.core.model.cluster_state import NodeName
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.shared_memory import find_orphaned_shared_memory, remove_shared_memory
+from holdfast.system.file_status import is_directory, path_exists
 from holdfast.system.files import read_secret, write_atomically
 from holdfast_lab.sandbox.ports import choose_proxy_ports, is_port_free, iter_free_ports
 
@@ -311,7 +312,7 @@ class ClusterLayout:
     def exists(self) -> bool:
         """Return whether the directory contains a cluster. Raises `ConfigurationError` if access is denied."""
         try:
-            return self.cluster_file.exists()
+            return path_exists(self.cluster_file)
         except PermissionError as error:
             raise ConfigurationError(f"--dir {self.root}: {error.strerror}: choose a directory of your own") from error
 
@@ -379,9 +380,9 @@ _CLAIM_FILE = ".claimed"
 
 def check_directory_unused(layout: ClusterLayout) -> None:
     """Raise `ConfigurationError` unless the directory is absent or empty."""
-    if layout.root.exists() and not layout.root.is_dir():
+    if path_exists(layout.root) and not is_directory(layout.root):
         raise ConfigurationError(f"--dir {layout.root} is not a directory: choose another")
-    if layout.root.is_dir() and any(layout.root.iterdir()):
+    if is_directory(layout.root) and any(layout.root.iterdir()):
         raise ConfigurationError(
             f"--dir {layout.root} is not empty and contains no Holdfast cluster: choose another, or empty it"
         )
@@ -458,7 +459,7 @@ def claim_directory(layout: ClusterLayout) -> Iterator[None]:
 
     Raises `ConfigurationError`, without changing anything, if another process has claimed it.
     """
-    existed = layout.root.is_dir()
+    existed = is_directory(layout.root)
     layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
         os.close(os.open(layout.root / _CLAIM_FILE, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))

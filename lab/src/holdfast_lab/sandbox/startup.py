@@ -12,6 +12,7 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
+from holdfast.system.file_status import path_exists
 from holdfast_lab.sandbox import prerequisites
 from holdfast_lab.sandbox.cluster import LocalCluster, StartupProgressCallback
 from holdfast_lab.sandbox.companion import ensure_running, wait_for_companions
@@ -110,7 +111,7 @@ def report_components(cluster: LocalCluster, progress: StartupProgressCallback) 
 def _reopen(layout: ClusterLayout, nodes: int | None, port: int | None, witness: bool) -> LocalCluster:
     """Open an existing cluster, check the options against it, and locate server programs that have moved."""
     file = layout.load()
-    if layout.restore_marker.exists():
+    if path_exists(layout.restore_marker):
         raise ConfigurationError(f"--dir {layout.root}: the restore has not finished; wait for it, or run it again")
     if witness and file.witness is None:
         raise ConfigurationError(

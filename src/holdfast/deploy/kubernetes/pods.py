@@ -22,7 +22,7 @@ from holdfast.deploy.kubernetes.types import ETCD_MEMBERS, Release
 from holdfast.deploy.provision.rendering import render_etcd_environment
 from holdfast.deploy.provision.types import Host, Inventory
 from holdfast.postgres.layout import InstanceLayout
-from holdfast.system.file_status import path_exists
+from holdfast.system.file_status import find_paths, path_exists
 from holdfast.system.files import make_directory
 
 CONFIG_DIRECTORY: Final = Path("/etc/holdfast")
@@ -76,7 +76,7 @@ async def prepare_etcd(name: str, settings: DcsSettings, environment: Mapping[st
     variables |= environment
     local = LocalMember.from_environment(variables)
     make_directory(local.data_dir, None)
-    if any(local.data_dir.glob("member/wal/*.wal")):
+    if find_paths(local.data_dir, "member/wal/*.wal"):
         return variables
     async with aclosing(EtcdMembers(settings)) as client:
         has_seen_quorum = False

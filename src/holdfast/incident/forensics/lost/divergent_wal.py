@@ -38,7 +38,7 @@ from holdfast.postgres.wal.timelines import (
     read_history,
 )
 from holdfast.postgres.wal.waldump import DivergentWalParser
-from holdfast.system.file_status import is_directory, is_regular_file
+from holdfast.system.file_status import find_paths, is_directory, is_regular_file
 from holdfast.system.files import open_atomically, sync_directory
 from holdfast.system.storage.encryption import ENCRYPTED_SUFFIX, Encryptor
 from holdfast.system.threads import run_in_thread
@@ -177,7 +177,7 @@ def _copy_evidence(instance: Instance, target: Path, segments: list[Path], encry
         omitted.append(f"{needed_bytes:,} bytes of WAL: not enough free space")
         segments = []
     (target / "pg_wal").mkdir(exist_ok=True)
-    for path in (*segments, *layout.wal_dir.glob("*.history")):
+    for path in (*segments, *find_paths(layout.wal_dir, "*.history")):
         with path.open("rb") as file:
             _store(file, target / "pg_wal" / path.name, encryptor)
     sync_directory(target / "pg_wal")
