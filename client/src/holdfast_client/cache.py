@@ -111,7 +111,8 @@ class _SharedCache:
         """Run a command on the backend. Return None if the server is unavailable."""
         # The wait for a connection is outside the timeout, so that a burst of calls does not open the breaker.
         async with self._connections:
-            if self._failures >= BREAKER_FAILURES:
+            is_probe = self._failures >= BREAKER_FAILURES
+            if is_probe:
                 if time.monotonic() < self._probe_at:
                     return None
                 self._probe_at = time.monotonic() + self._timeout + BREAKER_OPEN_S
@@ -123,8 +124,9 @@ class _SharedCache:
             except (CacheBackendInteractionError, TimeoutError) as error:
                 self._stats.shared_errors += 1
                 self._failures += 1
-                if self._failures == BREAKER_FAILURES:
+                if is_probe or self._failures == BREAKER_FAILURES:
                     self._probe_at = time.monotonic() + BREAKER_OPEN_S
+                if self._failures == BREAKER_FAILURES:
                     log.warning("the shared cache is unavailable: %r", error.__cause__ or error)
                 return None
             self._failures = 0

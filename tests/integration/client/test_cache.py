@@ -223,6 +223,8 @@ async def test_killed_and_empty_server_causes_no_load_of_known_key(valkey: Valke
     assert [await cache.get("k", source) for _ in range(10)] == ["old"] * 10
     assert await cache.get("other", Source("new")) == "new"
     assert not await cache.invalidate("other")
+    errors = cache.stats.shared_errors
+    await until(lambda: cache.stats.shared_errors > errors)  # a refused probe must not delay the next by its timeout
     await valkey.start()
     await until(lambda: not cache._unsent)
     assert await valkey.client.exists("t:value:other")
