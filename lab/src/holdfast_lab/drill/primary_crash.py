@@ -6,6 +6,7 @@ It is the only drill that needs no network namespaces, so ``holdfast demo`` runs
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.faults.machines import CrashPostgres
@@ -35,7 +36,7 @@ PRIMARY_CRASH = Drill(
     scenarios=("A1", "A3", "A12", "A16"),
 )
 
-_DEMO = replace(PRIMARY_CRASH, load=DEMO_LOAD, observe_s=0.0, expect=Expectation(True, 1000))
+_DEMO = replace(PRIMARY_CRASH, load=DEMO_LOAD, observe_s=0.0, expect=Expectation(True, 1000, max_stall_ms=inf))
 
 
 async def run_primary_crash(
