@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
+
+import pytest
 
 from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.feature_hooks import NO_FEATURES
@@ -16,6 +18,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.dcs.event_log import EventLog
 from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
+from tests.support.simulated_time import in_simulated_time, running
 
 KEYS = DcsKeys("main")
 TIMEOUTS = Timeouts(dcs_request_timeout_ms=100).model_copy(update={"loop_interval_ms": 20})
@@ -45,3 +48,43 @@ async def test_lost_dcs_response_records_missed_switchover() -> None:
             await task
     (event,) = event_log.recent
     assert (event.kind, event.detail["target"]) == ("switchover.missed", "n2")
+
+
+async def run_schedule(
+    plan: PlannedSwitchover, switchover: AsyncMock, now_ms: int, *, is_leader: bool = True
+) -> tuple[list[str], bool]:
+    """Return the kinds of the recorded events, and whether the switchover is still scheduled."""
+    dcs = MemoryDcs("main")
+    await dcs.put(KEYS.planned_switchover, plan.to_json())
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    event_log = EventLog(dcs, "n1", TIMEOUTS)
+    control = Mock(switchover=switchover)
+    scheduler = SwitchoverScheduler(dcs, cache, KEYS, TIMEOUTS, control, event_log, lambda: is_leader, lambda: now_ms)
+    async with running(cache.run()), running(scheduler.run()):
+        await asyncio.sleep(1)
+    return [event.kind for event in event_log.recent], await dcs.get(KEYS.planned_switchover) is not None
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("lose_slots", [False, True])
+@in_simulated_time
+async def test_due_switchover_starts_once_with_its_options(force: bool, lose_slots: bool) -> None:
+    switchover = AsyncMock(return_value=(True, "started"))
+    assert await run_schedule(PlannedSwitchover("n2", 10, force, lose_slots), switchover, 10) == ([], False)
+    switchover.assert_awaited_once_with("n2", force=force, lose_slots=lose_slots)
+
+
+@in_simulated_time
+async def test_switchover_does_not_start_early_late_or_on_a_standby() -> None:
+    plan = PlannedSwitchover("n2", 10)
+    switchover = AsyncMock()
+    assert await run_schedule(plan, switchover, 9) == ([], True)
+    assert await run_schedule(plan, switchover, 10, is_leader=False) == ([], True)
+    assert await run_schedule(plan, switchover, 11 + TIMEOUTS.max_switchover_delay_ms) == (["switchover.missed"], False)
+    switchover.assert_not_awaited()
+
+
+@in_simulated_time
+async def test_refused_switchover_is_recorded_and_not_repeated() -> None:
+    switchover = AsyncMock(return_value=(False, "n2 lags"))
+    assert await run_schedule(PlannedSwitchover("n2", 10), switchover, 10) == (["switchover.refused"], False)

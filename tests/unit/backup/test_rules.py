@@ -125,6 +125,8 @@ def test_expiry_follows_each_backup() -> None:
         ([entry(0), entry(1, DIFFERENTIAL, parent="00"), entry(20, BackupKind.INCREMENTAL, parent="01")], "00 01 20"),
         ([entry(0, state="verified"), entry(1, state="verified"), entry(2), entry(3), entry(20)], "01 03 20"),
         ([entry(0), entry(1, state="failed"), entry(2, state="failed")], "00 02"),
+        ([entry(0), entry(1, state="failed"), entry(20, state="verified")], "00 20"),
+        ([entry(0), entry(1, LOGICAL), entry(10, state="failed"), entry(20)], "00 01 10 20"),
         ([entry(0), entry(1, LOGICAL, "verified"), entry(2, LOGICAL), entry(3, LOGICAL)], "00 01 03"),
         ([entry(0), entry(1, LOGICAL), entry(20, LOGICAL, "verified")], "00 20"),
     ],

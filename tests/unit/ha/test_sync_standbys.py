@@ -182,3 +182,11 @@ def test_leader_behind_barrier_removes_no_member() -> None:
         o, server=replace(o.server, synchronous_standby_names=BARRIER), last_streamed_ms=unresponsive
     )
     assert action(behind_barrier, state) is None
+
+
+def test_standby_that_is_not_promotable_leaves_the_quorum_and_does_not_join_it() -> None:
+    policy = Policy.model_validate({"nodes": {"n3": {"promotable": False}}})
+    o, state = leader(BOTH, BOTH, N2, N3)
+    assert action(replace(o, policy=policy), state) == a.ApplyPostgresQuorum(ONLY_N2)
+    o, state = leader(ONLY_N2, ONLY_N2, N2, N3)
+    assert action(replace(o, policy=policy), state) is None

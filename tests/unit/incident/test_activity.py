@@ -102,3 +102,8 @@ async def test_period_of_an_incident_lasts_until_the_election() -> None:
     with mock.patch.object(operations, "read_activity") as read_activity:
         await operations.read_activity_before(mock.sentinel.cluster, history)
     read_activity.assert_awaited_once_with(mock.sentinel.cluster, 400, 1031)
+
+
+def test_expired_interval_is_not_read_as_the_next_one_of_its_slot(tmp_path: Path) -> None:
+    ActivityStore(tmp_path).save([build_interval(0)])
+    assert not read(tmp_path, range(7 * DAY_S, 7 * DAY_S + 180, 60))

@@ -221,3 +221,11 @@ async def test_examples_of_the_manual_give_the_result_of_psql(db: Database) -> N
     direct.psql(script)
     assert {step.method for step in (await db.run(script, contract=True)).steps} == set(Method)
     assert db.dump() == direct.dump()
+
+
+async def test_batches_change_the_same_rows_as_one_statement(db: Database) -> None:
+    await db.run(
+        f"-- holdfast: batch\n{COUNT} WHERE id <= 10 OR id > 240;\n"
+        "-- holdfast: batch\nDELETE FROM item i USING parent p WHERE p.id = i.parent_id AND p.id % 2 = 0"
+    )
+    assert db.query("SELECT n, count(*) FROM item GROUP BY n ORDER BY n") == [(0, 115), (1, 10)]
