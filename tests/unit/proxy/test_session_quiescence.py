@@ -162,6 +162,24 @@ async def _play(pooling: str, events: list[Event]) -> None:
 
 
 @pytest.mark.parametrize("pooling", ["session", "transaction"])
+async def test_statement_whose_response_is_withheld_does_not_outlast_its_client(pooling: str) -> None:
+    harness = ContendedHarness(pooling)
+    try:
+        harness.send(m.query("begin"), 0)
+        await harness.settle()
+        harness.send(QUERY, 0)
+        harness.set_lease_valid(False)
+        harness.observe()
+        harness.answer(100)
+        assert harness.kept()["in_flight"] == 1
+        harness.disconnect_client()
+        assert not any(harness.kept().values())
+    finally:
+        harness.close()
+        await harness.turn()
+
+
+@pytest.mark.parametrize("pooling", ["session", "transaction"])
 def test_session_ends_without_waits_or_leaks(pooling: str) -> None:
     @settings(deadline=None, max_examples=40, suppress_health_check=list(HealthCheck))
     @given(crowded)

@@ -316,7 +316,11 @@ class Session(FastPath):
             self._cancel_task(wait_task)
         if self._confirmation.is_verifying:  # the statement has ended, so it does not become an orphan
             self.endpoint.admission.release_unused(self.permit)
+        server = self.server
+        withheld = self._confirmation.take_withheld()
         self._detach(DetachReason.SESSION_ENDED)
+        if server is not None and withheld:
+            self.endpoint.orphans.deliver(server, withheld)
         self.endpoint.throttle.forget_session(self)
 
     def terminate(self, report: m.ErrorReport | None) -> None:

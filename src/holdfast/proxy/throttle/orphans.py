@@ -52,6 +52,12 @@ class OrphanedStatements:
         server.send_terminate()
         server.pause_reading(False)
 
+    def deliver(self, server: ServerConnection, data: bytes) -> None:
+        """Give the orphan on ``server``, if any, the data that its session had received but not processed."""
+        orphan = next((orphan for orphan in self._orphans if orphan.server is server), None)
+        if orphan is not None:
+            orphan.on_server_data(data)
+
     def reroute(self, get_drop_reason: Callable[[ServerConnection], str | None]) -> None:
         """Abort the connections that a routing change invalidates."""
         for orphan in list(self._orphans):
