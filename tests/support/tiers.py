@@ -109,13 +109,15 @@ def _find_shard(nodeid: str) -> str:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Return the number of workers: none for paths, and one more than there are cores, because tests also wait."""
+    """Return the number of worker processes, or 0 to run the tests in this one."""
     core_count = len(os.sched_getaffinity(0))
     if _has_paths(config) or core_count == 1:
         return 0
     if config.getoption("all"):  # most extended tests keep a whole cluster busy
         return min(max(2, core_count // 2), _WORKERS_MAX)
-    return min(core_count + 1, _WORKERS_MAX)
+    if config.getoption("full"):  # a cluster uses CPU time as long as it runs, so slowing its tests adds work
+        return min(core_count, _WORKERS_MAX)
+    return min(core_count + 1, _WORKERS_MAX)  # the extra worker runs while another waits for a server
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -131,7 +133,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
         def _split_scope(self, nodeid: str) -> str:
             file = nodeid.partition("::")[0]
             if file.startswith(_CLUSTER_TESTS):
-                group_count = max(2, self.numnodes // 2)
+                group_count = max(1, self.numnodes // 2)
                 return f"{_CLUSTER_TESTS}{zlib.crc32(file.encode()) % group_count}"
             return file + _find_shard(nodeid)
 
