@@ -34,6 +34,7 @@ def make_overload_drill(name: str, title: str, proves: str, scenario_id: str, *s
         pooling="session" if scenarios[0].is_unannounced else "transaction",
         observe_s=0.0,
         scenarios=(scenario_id,),
+        has_phases=False,
     )
 
 
