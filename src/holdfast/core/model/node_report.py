@@ -12,6 +12,7 @@ from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.region_health import RegionHealth
+from holdfast.core.model.rehearsal import RehearsalReport
 from holdfast.core.model.server_view import ServerStatus
 
 DEFAULT_DISK_LOW_BYTES = 1024**3
@@ -188,3 +189,5 @@ class NodeReport(JsonRecord):
     """False from a restart until a comparison with other nodes shows that the disk has not gone back in time."""
     is_idle: bool = False
     """True while the cluster is healthy and no client is active, so that the agent runs most checks less often."""
+    rehearsals: RehearsalReport | None = None
+    """None if the agent's version does not rehearse."""

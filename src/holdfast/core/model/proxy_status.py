@@ -16,6 +16,13 @@ class OpenFilesStatus(TypedDict):
     needed: int
 
 
+class VirtualAddressStatus(TypedDict):
+    """The state of ``holdfast run vip`` on the proxy's host. ``problem`` says why it could not hold the address."""
+
+    is_holder: bool
+    problem: str | None
+
+
 class PendingLoginStatus(TypedDict):
     """Connections that have not logged in yet."""
 
@@ -290,7 +297,8 @@ class ProxyStatus(TypedDict):
     """The whole document.
 
     ``servers`` is keyed by node, ``databases`` by name, and the other mappings by port (``write`` or ``read``).
-    Each of ``findings`` is a serialized `Finding`. Only a proxy with several workers has ``workers``.
+    Each of ``findings`` is a serialized `Finding`, and ``rehearsals`` a `RehearsalReport`.
+    Only a proxy with several workers has ``workers``.
     """
 
     version: str
@@ -304,6 +312,8 @@ class ProxyStatus(TypedDict):
     primary: str | None
     switchover_target: str | None
     findings: list[dict[str, object]]
+    rehearsals: NotRequired[dict[str, object]]
+    virtual_address: NotRequired[VirtualAddressStatus]
     clients: int
     unauthenticated: PendingLoginStatus
     login_storm_waiters: int
