@@ -33,7 +33,7 @@ from holdfast.core.config.policy import NodeTags, Policy
 from holdfast.core.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
 from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
 from holdfast.core.model.api_version import API_PREFIX
-from holdfast.health.checks.metrics import FINDING_METRICS
+from holdfast.health.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.health.export.rendering import ExportOptions, render_shared_files
 from holdfast.health.response.metrics import RESPONSE_METRICS
 from holdfast.health.statistics.metrics import STATISTICS_METRICS
@@ -348,6 +348,7 @@ def render_metrics_page() -> str:
         ("Server and host statistics of agents", STATISTICS_METRICS),
         ("First response of agents", RESPONSE_METRICS),
         ("Findings", FINDING_METRICS),
+        ("Fault tolerance", TOLERANCE_METRICS),
         ("The primary's agent", BACKUP_METRICS),
         ("All processes", (*POLICY_METRICS, *TLS_METRICS)),
     )

@@ -32,6 +32,7 @@ from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerat
 from holdfast.agent.probation_memory import ProbationMemoryLimiter
 from holdfast.agent.probes import HttpPeerClient, SqlProbe
 from holdfast.agent.process_control import ProcessControl
+from holdfast.agent.proxy_hosts import ProxyHostService
 from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.region import build_region_route
 from holdfast.agent.region_config import RegionConfigCopier
@@ -161,6 +162,7 @@ async def run_node(
         CertificateMonitor(settings, agent.findings, instance),
         UpkeepService(agent, server.repairs),
         DcsLeaderService(agent),
+        ProxyHostService(settings.cluster, dcs, agent.dcs_cache, _follow_topology(settings, agent)),
         policy_copier,
         _create_subscription_service(agent, server),
         FenceService(agent, instance),

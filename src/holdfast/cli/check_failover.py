@@ -23,7 +23,8 @@ def failover(ctx: click.Context, as_json: bool) -> None:
     """Predict what would happen if the primary or a standby failed now.
 
     The failover rules are applied to the agents' current reports; nothing is changed. Exit with status 1 if no standby
-    could be promoted. In a standby region, predict the loss of the primary region.
+    could be promoted, or if clients could not write after the loss of some host. In a standby region, predict the loss
+    of the primary region.
     """
     from holdfast.cluster.cdc.operations import list_slots_at_risk
     from holdfast.cluster.ops.failover_check import read_forecast
@@ -38,9 +39,16 @@ def failover(ctx: click.Context, as_json: bool) -> None:
         slot_lines = (
             ["", "Logical slots that a promotion would lose:", *(f"  {text}" for text in slots)] if slots else []
         )
-        for line in (*_format_forecast(forecast), *slot_lines):
+        for line in (*_format_faults(forecast), *_format_forecast(forecast), *slot_lines):
             echo(expand_commands(line))
-    ctx.exit(0 if forecast.on_primary_loss.candidate is not None else EXIT_FAILED)
+    ctx.exit(0 if forecast.on_primary_loss.candidate is not None and not forecast.untolerated else EXIT_FAILED)
+
+
+def _format_faults(forecast: ClusterForecast) -> list[str]:
+    lines = [f"The {loss}" for loss in forecast.untolerated]
+    if forecast.component_faults:
+        lines += ["Faults (see `holdfast status`):", *(f"  {fault}" for fault in forecast.component_faults)]
+    return [*lines, ""] if lines else []
 
 
 def _format_forecast(prediction: ClusterForecast) -> list[str]:

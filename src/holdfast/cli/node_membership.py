@@ -23,6 +23,7 @@ _HELP = {
     unless the event log records its removal.
 
     If `holdfast init` has set up etcd, the host's etcd member is removed, and another host takes its place.
+    A proxy is no longer expected on the host.
     """,
     "reinit": """Replace the data of the standby NAME with a new clone of the primary or relay, after taking a capture.
 
@@ -38,10 +39,18 @@ def _build_command(operation: str) -> click.Command:
     @click.option("--dry-run", is_flag=True, help="Show the steps, or why the request would be refused.")
     @click.option("--no-wait", is_flag=True, help="Exit once the request is accepted. Run the command again to wait.")
     @json_option
-    def command(name: str, dry_run: bool, no_wait: bool, as_json: bool) -> None:
+    def command(name: str, dry_run: bool, no_wait: bool, as_json: bool, proxy: bool = False) -> None:
+        from holdfast.cluster.ops.components import remove_proxy
         from holdfast.cluster.ops.membership import change_node, plan_node_change
         from holdfast.core.model.cluster_state import NodeOperation
 
+        if proxy:
+            message = run_with_cluster(lambda cluster: remove_proxy(cluster, name, dry_run=dry_run))
+            if as_json:
+                print_json({"ok": True, "dry_run": dry_run, "message": message})
+            else:
+                click.echo(message)
+            return
         kind = NodeOperation(operation)
         if dry_run:
             summary, *steps = run_with_cluster(lambda cluster: plan_node_change(cluster, kind, name))
@@ -56,6 +65,9 @@ def _build_command(operation: str) -> click.Command:
         if as_json:
             print_json({"ok": True, "message": message})
 
+    if operation == "remove":
+        text = "Only stop expecting a proxy on NAME, which may also be the address of a host without a node."
+        return click.option("--proxy", is_flag=True, help=text)(command)
     return command
 
 

@@ -18,10 +18,10 @@ from holdfast.cli.check import format_counts, format_coverage
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, expand_commands, format_finding, json_option, print_json
+from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.quoting import escape_for_terminal
 from holdfast.core.model.region_health import RegionRole
-from holdfast.ha.zone_forecast import ZoneLossForecast
 from holdfast.health.checks.types import HealthReport
 
 if TYPE_CHECKING:
@@ -120,7 +120,8 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
         f"durability  {snapshot.durability or '-'}",
         f"tolerates   {snapshot.tolerates}",
         *(Text(escape_for_terminal(expand_commands(f"            but {blocker}"))) for blocker in snapshot.blockers),
-        *map(Text, _format_section("zones", [_format_zone(zone) for zone in snapshot.zones])),
+        *map(Text, _format_section("hosts", [_format_loss(host) for host in snapshot.hosts if host.problems])),
+        *map(Text, _format_section("zones", [_format_loss(zone) for zone in snapshot.zones])),
         *map(Text, _format_section("backups", list(format_backup_status(snapshot)))),
         *map(Text, _format_policy(snapshot)),
         *_format_caches(snapshot),
@@ -134,9 +135,8 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
     )
 
 
-def _format_zone(forecast: ZoneLossForecast) -> str:
-    effect = f"is NOT tolerated: {'; '.join(forecast.problems)}" if forecast.problems else "is tolerated"
-    return expand_commands(f"loss of {forecast.zone} ({', '.join(forecast.nodes)}) {effect}")
+def _format_loss(loss: LossForecast) -> str:
+    return escape_for_terminal(expand_commands(str(loss)))
 
 
 def _format_state(snapshot: ClusterStatus) -> str:

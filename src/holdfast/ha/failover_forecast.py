@@ -80,6 +80,10 @@ class ClusterForecast:
     """Set in a standby or fenced region, where ``on_primary_loss`` describes the promotion of the region."""
     durability_risks: tuple[str, ...] = ()
     """The primary's findings about writes that the RPO does not cover."""
+    untolerated: tuple[str, ...] = ()
+    """A sentence for each host that must not fail, from `holdfast.ha.fault_tolerance`."""
+    component_faults: tuple[str, ...] = ()
+    """A sentence for each missing component and each failed rehearsal."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from holdfast.api.proxy_status import ProxyResponse
-from holdfast.cluster.ops import status
+from holdfast.cluster.ops import components
 from holdfast.core.model.topology import ProxyRecord
 from holdfast_lab.memory_dcs import DcsFault
+from tests.support.ha.components import check_proxies
 from tests.support.proxy.cluster import until
 from tests.support.proxy.peers import Proxies
 
@@ -21,14 +22,14 @@ async def test_short_outage_is_a_warning_and_a_long_one_an_alarm(
 
     def list_codes() -> list[str]:
         response = ProxyResponse(ProxyRecord.build("db1", "127.0.0.1", 1, 2, 3), proxy.status())
-        findings = status.check_proxies([response], serving=False)
+        findings = check_proxies([response], serving=False)
         return [finding.code for found in findings.values() for finding in found]
 
     await until(lambda: not list_codes())
     proxies.cluster.dcs.set_fault(DcsFault.REFUSED)
     await until(lambda: bool(list_codes()))
     assert list_codes() == ["proxy_reconnecting"]
-    monkeypatch.setattr(status, "COMMAND_DCS_TIMEOUT_MS", 50)
+    monkeypatch.setattr(components, "COMMAND_DCS_TIMEOUT_MS", 50)
     await until(lambda: list_codes() == ["proxy_unavailable"])
     proxies.cluster.dcs.set_fault(DcsFault.NONE)
     await until(lambda: not list_codes())

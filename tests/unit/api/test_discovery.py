@@ -12,7 +12,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.api.proxy_status import query_proxies
 from holdfast.api.service import ServiceRoute
 from holdfast.cluster.ops.dcs_rebuild import propose_rebuild
-from holdfast.cluster.ops.status import check_proxies, read_status
+from holdfast.cluster.ops.status import read_status
 from holdfast.core.config.settings import ClientApiSettings
 from holdfast.core.model.cluster_state import (
     NO_QUORUM,
@@ -29,6 +29,7 @@ from holdfast.core.model.findings import Severity
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
+from tests.support.ha.components import check_proxies
 
 KEYS = DcsKeys("main")
 NOWHERE = "http://127.0.0.1:1"

@@ -16,9 +16,9 @@ from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status, _show
 from holdfast.cluster.ops.status import ClusterStatus, NodeStatus
 from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.node_report import CacheReport
-from holdfast.ha.zone_forecast import ZoneLossForecast
 from holdfast.health.checks.types import HealthReport
 
 PRIMARY = NodeStatus("n1", "primary", 3, "3:0/5000000", None, False, False, True, 5001, None)
@@ -193,8 +193,8 @@ def test_node_setting_is_parsed_for_a_name_with_dots() -> None:
 
 
 def test_each_zone_is_shown_with_the_effect_of_its_loss() -> None:
-    tolerated = ZoneLossForecast("a", ("n1",), True, True, True, ())
-    blocked = ZoneLossForecast("b", ("n2", "n3"), True, True, False, ("writes would wait",))
+    tolerated = LossForecast("zone", "a", ("n1",), ())
+    blocked = LossForecast("zone", "b", ("n2", "n3"), ("writes would wait",))
     page = render(replace(STATUS, zones=(tolerated, blocked)))
     assert "zones       loss of a (n1) is tolerated" in page
     assert "            loss of b (n2, n3) is NOT tolerated: writes would wait" in page

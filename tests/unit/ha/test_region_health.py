@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.cluster.ops.status import is_healthy
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, Region
 from holdfast.core.model.findings import Finding, Severity
@@ -26,6 +25,7 @@ from holdfast.ha.region_health import RegionSample, RegionTracker, describe_role
 from holdfast.health.response.rules import ClusterFacts, NodeFacts, find_problems
 from holdfast.health.response.types import NodeEvidence
 from tests.support.ha.builders import N1, N2, N3, at, make_state, observation, primary, report, standby
+from tests.support.ha.components import is_healthy
 
 START = round(1000 * datetime(2030, 1, 1, tzinfo=UTC).timestamp())
 HOME = make_state().with_region(Region(1, 1, "dr", "id", ()))

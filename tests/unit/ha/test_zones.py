@@ -7,9 +7,9 @@ from holdfast.core.model.cluster_state import ClusterState, Quorum
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.policy_validation import validate_policy
-from holdfast.ha.zone_forecast import forecast_zone_losses
 from holdfast.ha.zones import ZoneRule, check_zone_redundancy
 from tests.support.ha.builders import N1, N2, N3, at, make_state, report
+from tests.support.ha.components import assess_voters
 
 NODES = ("n1", "n2", "n3")
 ONLY_N3 = make_state().with_quorum(Quorum(frozenset({N3}), 1))
@@ -23,7 +23,7 @@ def zoned(*zones: str, **settings: object) -> Policy:
 def forecast(policy: Policy, state: ClusterState) -> dict[str, str]:
     primary = report(N1, status=ServerStatus.PRIMARY, streaming=False, position=at(1, 500))
     reports = {"n1": primary, "n2": report(N2, position=at(1, 500)), "n3": report(N3, position=at(1, 500))}
-    return {f.zone: "; ".join(f.problems) for f in forecast_zone_losses(ClusterSnapshot(state, reports, policy))}
+    return {f.name: "; ".join(f.problems) for f in assess_voters(ClusterSnapshot(state, reports, policy)).zones}
 
 
 def test_rule_needs_promotable_nodes_in_two_zones() -> None:

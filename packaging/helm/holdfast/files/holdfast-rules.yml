@@ -259,6 +259,24 @@ groups:
           summary: "{{ $labels.instance }} reports the warning {{ $labels.code }}."
           action: "Run `holdfast status` for the cause and the fix."
           runbook_url: "docs/runbooks/alerts.md#holdfasthealthwarning"
+      - alert: HoldfastHostLossNotTolerated
+        expr: |
+          min by (cluster) (holdfast_cluster_loss_tolerated{scope="host"}) == 0
+        for: 3m
+        labels: {service: holdfast, severity: critical}
+        annotations:
+          summary: "Clients could not write after the loss of one more host."
+          action: "Run `holdfast status`, and repair what it reports before any maintenance."
+          runbook_url: "docs/runbooks/alerts.md#holdfasthostlossnottolerated"
+      - alert: HoldfastComponentFailing
+        expr: |
+          max by (cluster) (holdfast_cluster_findings{code=~"component_missing|proxy_unavailable|rehearsal_failed"}) > 0
+        for: 3m
+        labels: {service: holdfast, severity: warning}
+        annotations:
+          summary: "A component or a connection that a failover needs does not work."
+          action: "Run `holdfast status` for the host, the error and the fix."
+          runbook_url: "docs/runbooks/alerts.md#holdfastcomponentfailing"
       # The findings of `holdfast check` that have no other alert. They are collected once a minute.
       - alert: HoldfastCheckError
         expr: |

@@ -8,8 +8,12 @@ from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
+from holdfast.cluster.ops.components import survey_components
 from holdfast.core.config.timeouts import COMMAND_DCS_TIMEOUT_MS, Timeouts
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
+from holdfast.dcs.proxy_hosts import read_proxy_hosts
+from holdfast.ha.components import describe_components
 from holdfast.ha.failover_forecast import (
     ClusterForecast,
     ClusterSnapshot,
@@ -18,6 +22,7 @@ from holdfast.ha.failover_forecast import (
     build_forecast,
     list_unknown_nodes,
 )
+from holdfast.ha.fault_tolerance import assess_tolerance
 from holdfast.ha.health_checks import CANNOT_VOTE, find_finding
 from holdfast.incident.failover_history import FailoverHistory, find_last_failover
 
@@ -47,7 +52,21 @@ async def forecast_failover(
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None:
         raise HoldfastError("the DCS has no cluster state: see `holdfast status`")
-    forecast = build_forecast(ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto))
+    snapshot = ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto)
+    proxy_hosts = await read_proxy_hosts(cluster.dcs(), DcsKeys(cluster.name))
+    survey = await survey_components(cluster, reports, proxy_hosts, serving=cluster_state.leader is not None)
+    tolerance = assess_tolerance(snapshot, survey.components)
+    essential = {node for host in tolerance.hosts if host.problems for node in host.nodes}
+    forecast = build_forecast(snapshot)
+    forecast = replace(
+        forecast,
+        on_standby_loss=tuple(
+            replace(loss, writes_continue=False) if loss.node in essential else loss
+            for loss in forecast.on_standby_loss
+        ),
+        untolerated=tolerance.untolerated,
+        component_faults=tuple(f"{f.subject}: {f.message}" for f in describe_components(survey.components)),
+    )
     unknown = [name for name in list_unknown_nodes(reports) if name != forecast.primary]
     loss = forecast.on_primary_loss
     if not unknown or loss.candidate is not None:

@@ -11,6 +11,7 @@ from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.inventory import check_new_nodes
 from holdfast.api.requests import build_requester_headers
+from holdfast.cluster.ops.components import redeclare_proxy, undeclare_proxy
 from holdfast.cluster.ops.dcs_members import change_members, describe_member_changes
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import ClusterState, NodeChange, NodeOperation, NodeRecord
@@ -59,6 +60,8 @@ async def change_node(
         await _submit(cluster, operation, node, dry_run=True, is_starting=is_starting)
         await _check_new_host(cluster, node)
     summary, *_ = await _submit(cluster, operation, node, is_starting=is_starting)
+    if operation is NodeOperation.REMOVE:
+        await undeclare_proxy(cluster, node)  # now, while the node's address is still known
     if not wait:
         is_pending = bool(await describe_member_changes(cluster, operation, node))
         hint = "; run the command again without --no-wait to change the members of etcd" if is_pending else ""
@@ -77,6 +80,8 @@ async def change_node(
         result = await _wait_for_streaming(cluster, node, change, progress)
     await change_members(cluster, operation, node, progress)
     await cluster.discover()
+    if operation is NodeOperation.ADD:
+        await redeclare_proxy(cluster, node)
     return f"{result}; the voters are {', '.join(state.voters)}"
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
@@ -12,17 +12,18 @@ from typing import Any, NamedTuple
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.api.procedure.types import ProcedureStatus
-from holdfast.api.proxy_status import ProxyResponse, query_proxies
+from holdfast.api.proxy_status import ProxyResponse
 from holdfast.backup.operations import read_backup_status
 from holdfast.backup.summary import BackupStatus
+from holdfast.cluster.ops.components import ComponentSurvey, is_reconnecting, survey_components
 from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.cluster.ops.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.core.config.timeouts import COMMAND_DCS_TIMEOUT_MS
 from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.client_errors import ClientErrors
-from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, EpochPhase, NodeRecord, Quorum
+from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, NodeRecord, Quorum
+from holdfast.core.model.components import Component, LossForecast, ProxyHost
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.findings import Finding, Severity
@@ -34,6 +35,8 @@ from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
+from holdfast.dcs.proxy_hosts import read_proxy_hosts
+from holdfast.ha.components import describe_components
 from holdfast.ha.durability import is_async
 from holdfast.ha.failover_blockers import has_alarm
 from holdfast.ha.failover_forecast import (
@@ -44,13 +47,12 @@ from holdfast.ha.failover_forecast import (
     list_unknown_nodes,
     summarize_region,
 )
+from holdfast.ha.fault_tolerance import ClusterTolerance, assess_tolerance
 from holdfast.ha.health_checks import HealthCondition, find_finding, is_receiving
 from holdfast.ha.outage_diagnosis import find_bootstrap_blocker, find_cluster_blocker
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.repair_backoff import PROMOTED_EXTERNALLY
 from holdfast.ha.sync_standbys import parse_effective_quorum
-from holdfast.ha.zone_forecast import ZoneLossForecast, forecast_zone_losses
-from holdfast.ha.zones import ZoneRule
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,7 @@ class VoterStatus:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and working proxies.
+    """The status of a cluster. ``healthy`` requires `is_healthy`, a supervisor, the DCS and every component.
 
     Operations wait for ``healthy``, so it ignores load, application errors and advice. What operators see is
     `holdfast.health.checks.types.HealthReport`.
@@ -149,8 +151,11 @@ class ClusterStatus:
     consoles: tuple[str, ...] = ()
     """URLs of the web console."""
     findings: dict[str, tuple[Finding, ...]] = field(default_factory=dict)
-    """Findings about proxies, witnesses and unresponsive agents, by name. The others are in ``nodes``."""
-    zones: tuple[ZoneLossForecast, ...] = ()
+    """Findings about components and witnesses, by subject. Those that an agent reports are in ``nodes``."""
+    components: tuple[Component, ...] = ()
+    hosts: tuple[LossForecast, ...] = ()
+    """The effect of losing each host; empty without a primary."""
+    zones: tuple[LossForecast, ...] = ()
     """The effect of losing each zone; empty without zones or without a primary."""
     backups: BackupStatus | None = None
     """None while the DCS is unavailable."""
@@ -171,8 +176,8 @@ class ClusterStatus:
 
     def list_findings(self) -> list[Finding]:
         """Return everything that the agents and the proxies report, each with its subject."""
-        by_name = {node.name: node.findings for node in self.nodes} | self.findings
-        named = [replace(finding, subject=name) for name, findings in by_name.items() for finding in findings]
+        by_name = [*((node.name, node.findings) for node in self.nodes), *self.findings.items()]
+        named = [replace(finding, subject=name) for name, findings in by_name for finding in findings]
         known = {(problem.code, problem.subject) for problem in self.problems}  # these say more, such as the log file
         others = [finding for finding in named if (finding.code, finding.subject) not in known]
         return [*self.problems, *others, *self.proxy_restrictions, *describe_mixed_versions(self.versions)]
@@ -187,6 +192,7 @@ class _DcsContents(NamedTuple):
     policy: Policy = DEFAULT_POLICY
     plan: PlannedSwitchover | None = None
     lease: LeaseRecord | None = None
+    proxy_hosts: Mapping[str, ProxyHost] = {}
     reachable: bool = True
 
 
@@ -197,6 +203,7 @@ async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
         async with cluster.limit_dcs_wait():
             read = read._replace(cluster_state=await cluster.read_cluster_state())
             read = read._replace(records=await cluster.node_records())
+            read = read._replace(proxy_hosts=await read_proxy_hosts(cluster.dcs(), DcsKeys(cluster.name)))
             policy = await cluster.read_policy()
             plan = await read_scheduled_switchover(cluster)
             read = read._replace(policy=policy, plan=plan, lease=await cluster.read_lease(), reachable=True)
@@ -221,8 +228,8 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     supervised = cluster.is_supervised()
     running = cluster.is_running()
     reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
-    cluster_state, records, policy, plan, lease, reachable = await _read_dcs(cluster) if running else _DcsContents()
-    topology = cluster.topology
+    stored = await _read_dcs(cluster) if running else _DcsContents()
+    cluster_state, records, policy, plan, lease, proxy_hosts, reachable = stored
     addresses = cluster.topology.addresses
     nodes = tuple(
         _build_node_status(n, records.get(n), cluster_state, reports, addresses.get(n)) for n in cluster.nodes
@@ -233,15 +240,16 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     voters = cluster_state.voters if cluster_state else cluster.nodes
     snapshot = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
     prediction = build_forecast(snapshot) if snapshot else None
-    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
     quorum = cluster_state.committed.quorum if cluster_state and not is_following else None
-    responses = await query_proxies(cluster) if running else []
-    proxy_findings = check_proxies(responses, serving=leader is not None)
-    is_proxy_impaired = any(
-        finding.severity is Severity.ALARM or finding == _PROXY_RECONNECTING
-        for found in proxy_findings.values()
-        for finding in found
-    )
+    survey = ComponentSurvey()
+    if running:
+        survey = await survey_components(cluster, reports, proxy_hosts, serving=leader is not None)
+    responses = survey.responses
+    topology = replace(cluster.topology, proxies=tuple(p for p in cluster.topology.proxies if p not in survey.removed))
+    tolerance = assess_tolerance(snapshot, survey.components) if snapshot else _assess_without_cluster_state(reports)
+    tolerated = tolerance.summary
+    findings = collect_component_findings(reports, cluster.nodes, survey)
+    is_impaired = any(f.is_serious or f == _PROXY_RECONNECTING for found in findings.values() for f in found)
     leader_report = reports.get(leader.node) if leader else None
     return ClusterStatus(
         location=cluster.location,
@@ -260,19 +268,25 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         tolerates_primary=tolerated.survives_primary_loss,
         tolerates_standbys=tolerated.tolerated_standby_losses,
         tolerates=_describe_region_tolerance(region, tolerated, dcs_reachable=reachable)
-        or _summarize_tolerance(cluster_state, prediction, tolerated, policy, reports, running, reachable),
+        or _summarize_tolerance(cluster_state, prediction, tolerance, policy, reports, running, reachable),
         proxies=topology.proxies,
-        healthy=supervised and reachable and not is_proxy_impaired and snapshot is not None and is_healthy(snapshot),
+        healthy=supervised
+        and reachable
+        and not is_impaired
+        and snapshot is not None
+        and is_healthy(snapshot, tolerance),
         nodes=nodes,
         voters=tuple(_build_voter_status(name, reports.get(name)) for name in voters if running and not is_following),
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
         proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, responses)),
-        findings=_collect_findings(reports, cluster.nodes) | proxy_findings if running else {},
+        findings=findings,
         problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
         policy=policy.flatten() if running and reachable else {},
-        zones=forecast_zone_losses(snapshot) if snapshot else (),
+        components=survey.components,
+        hosts=tolerance.hosts,
+        zones=tolerance.zones,
         policy_changes=policy.get_non_default_values(),
         backups=await read_backup_status(cluster, leader_report) if cluster_state and reachable else None,
         client_errors=_parse_client_errors(responses),
@@ -282,7 +296,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         consoles=topology.list_console_urls() if running else (),
         region=region,
         relay=cluster_state.upstream_node if cluster_state and is_following else None,
-        connection_strings=_describe_connection(cluster),
+        connection_strings=_describe_connection(cluster, topology),
         versions=_collect_versions(reports, responses),
     )
 
@@ -305,9 +319,9 @@ def describe_mixed_versions(versions: Mapping[str, str]) -> list[Finding]:
     return [Finding("holdfast_versions", Severity.WARNING, message, detail, hint)] if len(holders) > 1 else []
 
 
-def _describe_connection(cluster: ClusterClient) -> ConnectionStrings | None:
+def _describe_connection(cluster: ClusterClient, topology: ClusterTopology) -> ConnectionStrings | None:
     # After a major upgrade, the source's proxies have certificates from another CA, and are about to be retired.
-    proxies = [proxy for proxy in cluster.topology.proxies if proxy.home_cluster is None] or cluster.topology.proxies
+    proxies = [proxy for proxy in topology.proxies if proxy.home_cluster is None] or topology.proxies
     if not proxies:
         return None
     addresses = sorted({proxy.virtual_write_address or proxy.write_address for proxy in proxies})
@@ -315,8 +329,8 @@ def _describe_connection(cluster: ClusterClient) -> ConnectionStrings | None:
     return build_connection_strings(addresses, None if tls is None else str(tls.ca_file.absolute()))
 
 
-def is_healthy(forecast_input: ClusterSnapshot) -> bool:
-    """Return whether the primary serves, all voters take part without an alarm, and any one node may be lost.
+def is_healthy(forecast_input: ClusterSnapshot, tolerance: ClusterTolerance) -> bool:
+    """Return whether the primary serves, all voters take part without an alarm, and any one host may be lost.
 
     In a standby region, all nodes must stream instead.
     """
@@ -334,13 +348,9 @@ def is_healthy(forecast_input: ClusterSnapshot) -> bool:
         return False
     if cluster_state.relay is not None:
         return True
-    # Under load, positions sampled at different moments differ by more than the limit. Lasting lag is a finding.
-    prediction = build_forecast(
-        replace(forecast_input, policy=policy.model_copy(update={"max_failover_lag_bytes": sys.maxsize}))
-    )
-    if prediction.primary_failure is not None or prediction.on_primary_loss.candidate is None:
+    if tolerance.untolerated or build_forecast(forecast_input).primary_failure is not None:
         return False
-    tolerated = _compute_tolerance(cluster_state, reports, prediction, policy)
+    tolerated = tolerance.summary
     return tolerated.tolerated_standby_losses >= 1 and (
         tolerated.survives_primary_loss or policy.durability is Durability.ASYNCHRONOUS
     )
@@ -354,13 +364,19 @@ def _is_participating(report: NodeReport, cluster_state: ClusterState) -> bool:
     return report.node in cluster_state.witnesses or (report.streaming and report.isolation_reason is None)
 
 
-def _collect_findings(reports: NodeReports, nodes: Collection[str]) -> dict[str, tuple[Finding, ...]]:
-    """Return the findings that `NodeStatus` does not carry: those of witnesses, and one for each unresponsive agent."""
-    return {
-        name: (HealthCondition.AGENT_UNREACHABLE.describe(),) if report is None else report.findings
-        for name, report in reports.items()
-        if report is None or (name not in nodes and report.findings)
-    }
+def collect_component_findings(
+    reports: NodeReports, nodes: Collection[str], survey: ComponentSurvey
+) -> dict[str, tuple[Finding, ...]]:
+    """Return the findings that `NodeStatus` does not carry, by subject."""
+    findings = defaultdict[str, tuple[Finding, ...]](tuple)
+    for finding in describe_components(survey.components):
+        findings[finding.subject] += (finding,)
+    for name, report in reports.items():
+        if report is not None and name not in nodes:
+            findings[name] += report.findings
+    for response in survey.responses:
+        findings[f"proxy {response.proxy.name}"] += tuple(_describe_proxy_warnings(response))
+    return {subject: found for subject, found in findings.items() if found}
 
 
 def _build_metrics_urls(topology: ClusterTopology) -> dict[str, str]:
@@ -412,35 +428,16 @@ _PROXY_RECONNECTING = Finding(
 )
 
 
-def check_proxies(responses: Sequence[ProxyResponse], *, serving: bool) -> dict[str, tuple[Finding, ...]]:
-    """Return the findings about the proxies and their sessions, by ``proxy NAME``."""
-    if not responses:
-        return {"proxy": (HealthCondition.PROXY_UNAVAILABLE.describe("No proxy has published its address."),)}
-    findings = {f"proxy {response.proxy.name}": _check_proxy(response, serving=serving) for response in responses}
-    return {name: found for name, found in findings.items() if found}
-
-
-def _check_proxy(response: ProxyResponse, *, serving: bool) -> tuple[Finding, ...]:
-    proxy = response.status
+def _describe_proxy_warnings(response: ProxyResponse) -> Iterator[Finding]:
     if not response.was_queried:
-        hint = f"It {response.problem}."
-        return (Finding("proxy_not_checked", Severity.UNKNOWN, "the proxy cannot be checked from here", hint),)
-    if proxy is None:
-        return (HealthCondition.PROXY_UNAVAILABLE.describe("It does not respond."),)
-    outage_ms = proxy.get("dcs_outage_ms")
-    is_recent = outage_ms is not None and outage_ms < COMMAND_DCS_TIMEOUT_MS
-    fault = None
-    if not proxy["dcs_connected"] and is_recent:
-        fault = _PROXY_RECONNECTING
-    elif not proxy["dcs_connected"]:
-        fault = HealthCondition.PROXY_UNAVAILABLE.describe("It cannot reach etcd, so it would not learn of a failover.")
-    elif serving and not proxy["serving"] and proxy["switchover_target"] is None:
-        fault = HealthCondition.PROXY_UNAVAILABLE.describe("It has no route to the primary.")
-    warnings = tuple(
-        Finding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
-        for message in proxy.get("durability_opt_outs", ())
-    )
-    return (fault, *warnings) if fault else warnings
+        detail = f"It {response.problem}."
+        yield Finding("proxy_not_checked", Severity.UNKNOWN, "the proxy cannot be checked from here", detail)
+    if response.status is None:
+        return
+    if is_reconnecting(response.status):
+        yield _PROXY_RECONNECTING
+    for message in response.status.get("durability_opt_outs", ()):
+        yield Finding("durability_opt_out", Severity.WARNING, message, "Their commits can be lost in a failover.")
 
 
 def _describe_wait(
@@ -499,27 +496,12 @@ def _build_voter_status(name: str, report: NodeReport | None) -> VoterStatus:
     )
 
 
-def _compute_tolerance(
-    cluster_state: ClusterState | None, reports: NodeReports, prediction: ClusterForecast | None, policy: Policy
-) -> FaultTolerance:
+def _assess_without_cluster_state(reports: NodeReports) -> ClusterTolerance:
     streaming = [r.member for r in reports.values() if r is not None and is_receiving(r) and r.member is not None]
-    if cluster_state is None:
-        names = [
-            r.synchronous_standby_names for r in reports.values() if r is not None and r.status is ServerStatus.PRIMARY
-        ]
-        quorum = parse_effective_quorum(names[0]) if names else None
-        return replace(compute_fault_tolerance(quorum or NO_QUORUM, streaming), survives_primary_loss=False)
-    if cluster_state.phase is not EpochPhase.SERVING:
-        spare = max(0, len(streaming) - 1) if cluster_state.relay is not None else 0
-        return FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=spare)
-    quorum = cluster_state.committed.quorum
-    result = compute_fault_tolerance(quorum, streaming, may_degrade=policy.allows_async_commit)
-    if prediction is None:
-        return result
-    # The forecast also counts standbys that their zone keeps out of the quorum.
-    is_zoned = not is_async(quorum) and ZoneRule(policy, cluster_state.data_nodes).applies_to(quorum.members)
-    survives = (result.survives_primary_loss or is_zoned) and prediction.on_primary_loss.candidate is not None
-    return replace(result, survives_primary_loss=survives)
+    names = [r.synchronous_standby_names for r in reports.values() if r and r.status is ServerStatus.PRIMARY]
+    quorum = parse_effective_quorum(names[0]) if names else None
+    tolerated = compute_fault_tolerance(quorum or NO_QUORUM, streaming)
+    return ClusterTolerance(replace(tolerated, survives_primary_loss=False))
 
 
 def describe_durability(policy: Policy, quorum: Quorum) -> str:
@@ -547,12 +529,13 @@ def _describe_region_tolerance(region: RegionHealth | None, tolerated: FaultTole
 def _summarize_tolerance(
     cluster_state: ClusterState | None,
     prediction: ClusterForecast | None,
-    tolerated: FaultTolerance,
+    tolerance: ClusterTolerance,
     policy: Policy,
     reports: dict[str, NodeReport | None],
     running: bool,
     dcs_reachable: bool,
 ) -> str:
+    tolerated = tolerance.summary
     if cluster_state is None and running:
         return _summarize_without_cluster_state(tolerated, reports, dcs_reachable=dcs_reachable)
     unknown = list_unknown_nodes(reports)
@@ -560,13 +543,18 @@ def _summarize_tolerance(
     suffix = ""
     if unknown and is_serving:
         suffix = f" (not counting {', '.join(unknown)}, whose state is unknown)"
+    has_successor = prediction is not None and prediction.on_primary_loss.candidate is not None
+    essential = [loss.name for loss in tolerance.hosts if loss.problems]
+    if essential and has_successor and dcs_reachable:
+        subject = f"host {essential[0]}" if len(essential) == 1 else f"hosts {', '.join(essential)}"
+        return (describe_lost_primary(prediction) or f"{subject} must not fail") + suffix
     text = describe_lost_primary(prediction) or describe_tolerance(
         tolerated,
         policy.max_failover_lag_bytes if cluster_state and is_async(cluster_state.committed.quorum) else None,
         serving=cluster_state is not None and cluster_state.leader is not None,
         running=running,
         dcs_reachable=dcs_reachable,
-        has_successor=prediction is not None and prediction.on_primary_loss.candidate is not None,
+        has_successor=has_successor,
         may_degrade=policy.allows_async_commit,
     )
     return text + suffix

@@ -304,6 +304,8 @@ class ClusterSettings(Section):
     """Names of all PostgreSQL nodes; required to create the cluster."""
     witnesses: tuple[NodeName, ...] = ()
     """Names of voters without PostgreSQL (`holdfast run witness`); read when the cluster is created."""
+    proxy_hosts: tuple[str, ...] = ()
+    """Hosts that should run a proxy, as names of nodes or as addresses. A proxy that starts adds its host."""
 
     @field_validator("nodes")
     @classmethod

@@ -36,6 +36,8 @@ HTTP_ACCEPT_RETRY_S = 0.05
 """Pause in accepting HTTP connections while no file descriptor is free; well below ``peer_timeout_ms``."""
 PROXY_CLIENT_COUNT_INTERVAL_S = 1
 """Interval at which a proxy compares the number of its clients with the one that it has published."""
+CLIENT_PORT_TIMEOUT_S = 4.0
+"""Time in which a host's kernel must accept a connection to a proxy. It allows for two retransmissions."""
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
 BALANCED_PROXY_RECORD_LEASE_S = 30

@@ -22,6 +22,8 @@ class DcsKeys:
         self.all_participants = f"{self.prefix}elections/"
         self.proxies = f"{self.prefix}proxies/"
         self.proxy_addresses = f"{self.prefix}proxy-addresses/"
+        self.proxy_hosts = f"{self.prefix}proxy-hosts/"
+        """A `ProxyHost` for each host that should run a proxy, or did."""
         self.proxy_epochs = f"{self.prefix}proxy-epochs/"
         self.cluster_move = f"{self.prefix}cluster-move"
         self.remote_region = f"{self.prefix}remote-region"

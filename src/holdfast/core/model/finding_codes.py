@@ -45,7 +45,7 @@ GROUPS: Final = (
         "operator_required process_failing storage_stalled process_stopped agent_unreachable dcs_not_writable "
         "ha_loop_stalled proxy_unavailable configuration_invalid locale_missing tablespace_missing not_a_member "
         "promoted_externally repair_failing rebuild_blocked restart_required standby_ahead wal_unverified "
-        "policy_unreadable",
+        "policy_unreadable component_missing rehearsal_failed",
         Area.NOW,
         "runbooks/findings.md",
         "See the logs of the agent and of the server on that node.",

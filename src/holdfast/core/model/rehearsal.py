@@ -33,7 +33,7 @@ class RehearsalFailure:
     target: str
     """The name of a node, a witness or an etcd member."""
     message: str
-    """What failed, with the target's name and port, but without the name of the reporting process."""
+    """The failure, with the target's name and port, but without the name of the reporting process."""
     error: str
     """The words of PostgreSQL, etcd or the operating system."""
     hint: str

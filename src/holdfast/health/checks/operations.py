@@ -26,7 +26,8 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
     findings = escalate_overflows([*current, *scheduled.findings])
     if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):
         findings.append(_describe_degradation(status))
-    return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s)
+    losses = (*status.hosts, *status.zones)
+    return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s, losses)
 
 
 def _describe_degradation(status: ClusterStatus) -> Finding:
@@ -40,7 +41,8 @@ def _describe_degradation(status: ClusterStatus) -> Finding:
         hint = "Start the supervisor with `holdfast up`."
     elif any(finding.code == "proxy_reconnecting" for finding in status.list_findings()):
         hint = "A proxy is reconnecting to etcd, which may be electing a leader. Check again in a few seconds."
-    return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(status.blockers), hint)
+    reasons = (*status.blockers, *(str(loss) for loss in status.hosts if loss.problems))
+    return Finding("cluster_degraded", Severity.ALARM, message, "\n".join(reasons), hint)
 
 
 async def _fetch_scheduled_results(cluster: ClusterClient, status: ClusterStatus, *, refresh: bool) -> ScheduledResults:

@@ -26,10 +26,11 @@ from holdfast.core.config.timeouts import (
     SCHEDULED_CHECKS_TIMEOUT_S,
     SCHEDULED_CHECKS_WAIT_S,
 )
+from holdfast.core.model.components import LossForecast
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.health.checks.metrics import FINDING_METRICS
+from holdfast.health.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.health.checks.rules import describe_missing_results, is_incident
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
 from holdfast.health.collector_process import Collector
@@ -64,6 +65,7 @@ class CheckScheduler:
         if self._checks is not None:
             self._checks.cancel()
         self._findings: tuple[Finding, ...] = ()
+        self._losses: tuple[LossForecast, ...] = ()
         self._results = ScheduledResults()
         self._problem: str | None = _NOT_RUN
         self._checked_s: float | None = None
@@ -71,7 +73,9 @@ class CheckScheduler:
         self._recorded_s: dict[str, float] = {}
 
     def render_metrics(self) -> bytes:
-        return render_metrics(FINDING_METRICS, self._findings if self._is_responsible() else ())
+        is_responsible = self._is_responsible()
+        findings = render_metrics(FINDING_METRICS, self._findings if is_responsible else ())
+        return findings + render_metrics(TOLERANCE_METRICS, self._losses if is_responsible else ())
 
     async def run(self) -> None:
         try:
@@ -97,7 +101,9 @@ class CheckScheduler:
             earlier = (finding for finding in self._findings if finding.code != "not_examined")
             self._findings = (*earlier, Finding("not_examined", Severity.UNKNOWN, json.loads(value)))
             return
-        self._findings = HealthReport.from_json(value).findings
+        report = HealthReport.from_json(value)
+        self._findings = report.findings
+        self._losses = report.losses
         serious = [f for f in self._findings if f.is_serious and f.area is Area.NOW][:_MAX_RECORDED]
         now_s = time.monotonic()
         if any(now_s - self._recorded_s.get(f.code, -math.inf) >= _EVENT_INTERVAL_S for f in serious):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
+from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
 
@@ -31,6 +32,8 @@ class HealthReport(JsonRecord):
     findings: tuple[Finding, ...] = ()
     omitted: Mapping[str, int] = field(default_factory=dict)
     scheduled_age_s: float | None = None
+    losses: tuple[LossForecast, ...] = ()
+    """The effect of losing each host and each zone."""
 
     @property
     def healthy(self) -> bool:
@@ -43,4 +46,5 @@ class HealthReport(JsonRecord):
             "findings": [finding.to_dict() for finding in self.findings],
             "omitted": dict(self.omitted),
             "scheduled_age_s": self.scheduled_age_s,
+            "losses": [asdict(loss) for loss in self.losses],
         }

@@ -135,6 +135,13 @@ CASES: dict[str, Case] = {
         {**PRIMARY, 'up{job="holdfast", process="witness"}': fault(1, 0), **finding("peer_unreachable", "alarm")},
     ),
     "warning": Case("HealthWarning:warning", finding("unlogged_tables", "warning")),
+    "host-loss": Case(
+        "HostLossNotTolerated:critical", {'cluster_loss_tolerated{scope="host", name="n1"}': fault(1, 0)}
+    ),
+    "component": Case(
+        "ComponentFailing:warning",
+        {'cluster_findings{code="rehearsal_failed", severity="alarm", area="now"}': fault(0, 1)},
+    ),
     "check-error": Case(
         "CheckError:critical", {'cluster_findings{code="lock_holder", severity="error", area="now"}': fault(0, 1)}
     ),

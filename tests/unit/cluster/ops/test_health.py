@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from holdfast.cluster.ops.status import is_healthy
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import LeaderConfiguration, Quorum
 from holdfast.core.model.findings import Finding, Severity
@@ -16,6 +15,7 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.health_checks import HealthCondition
 from tests.support.ha.builders import BOTH, N1, N2, N3, at, make_health, make_state, report
+from tests.support.ha.components import is_healthy
 
 REPLICAS = tuple(ReplicaReport(member, "streaming", None) for member in (N2, N3))
 WITNESS = replace(report(N1), member=None, status=ServerStatus.ABSENT, streaming=False)

@@ -136,6 +136,6 @@ def test_connection_strings_name_the_proxies_of_an_upgraded_source_only_without_
     for proxies in ((own, guest), (guest,)):
         topology = ClusterTopology("main18", proxies=proxies)
         cluster: Any = SimpleNamespace(topology=topology, settings=SimpleNamespace(tls=None))
-        strings = _describe_connection(cluster)
+        strings = _describe_connection(cluster, topology)
         assert strings is not None
         assert f"//{proxies[0].write_address}/" in strings.libpq

@@ -120,16 +120,15 @@ export function renderTopology(s, client) {
   ];
 }
 
-export function renderReadiness({ primary, on_primary_loss: loss, on_standby_loss, slots_not_ready, region }, client) {
+export function renderReadiness({ primary, on_primary_loss: loss, untolerated = [], component_faults = [], slots_not_ready, region }, client) {
   if (!client.isCurrent("readiness")) return soft(UNKNOWN);
   const status = client.sections.status?.data;
   if (status?.dcs_reachable && status.primary !== primary) return soft("The primary has changed. Waiting for a new forecast.");
-  const risks = [...loss.blockers, ...slots_not_ready];
-  risks.push(...on_standby_loss.filter((s) => !s.writes_continue).map((s) => `Writes would block if ${s.node} failed`));
+  const risks = [...untolerated, ...component_faults, ...loss.blockers, ...slots_not_ready];
   const rto = client.sections.incidents?.data?.rto;
   const rpo = region ? `RPO ${known(region.rpo_ms, duration)}`
     : loss.rpo_bytes === null ? "Unknown" : loss.is_async ? `At least ${bytes(loss.rpo_bytes)} of WAL` : "No acknowledged commit";
-  const state = !loss.candidate ? ["bad", "Not ready"] : risks.length ? ["warn", "Ready, with limits"] : ["good", "Ready"];
+  const state = !loss.candidate || untolerated.length ? ["bad", "Not ready"] : risks.length ? ["warn", "Ready, with limits"] : ["good", "Ready"];
   return [
     el("p.figure", badge(...state)),
     loss.candidate

@@ -1,0 +1,156 @@
+"""Comparison of the components that a cluster should have with those that work."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from holdfast.core.model.components import Component, ComponentKind, ProxyHost, identify_host, parse_hostname
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.proxy_status import VirtualAddressStatus
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
+from holdfast.core.model.topology import ClusterTopology, ProxyRecord
+from holdfast.ha.failover_forecast import NodeReports
+from holdfast.ha.health_checks import HealthCondition
+
+_TARGET_KINDS: Mapping[str, ComponentKind] = {
+    RehearsalKind.SERVER: ComponentKind.AGENT,
+    RehearsalKind.AGENT: ComponentKind.AGENT,
+    RehearsalKind.DCS: ComponentKind.DCS,
+    RehearsalKind.DCS_PEER: ComponentKind.DCS,
+}
+_HINTS = {
+    ComponentKind.DCS: "Run `journalctl -u holdfast-etcd` on {host}, or read the log of your own etcd. If the data of "
+    "a member that `holdfast init` has set up is damaged, `holdfast node add {host}` replaces it.",
+    ComponentKind.PROXY: "Run `journalctl -u holdfast-proxy` and `systemctl start holdfast-proxy` on {host}. If that "
+    "host is not meant to run a proxy any more, run `holdfast node remove --proxy {host}`.",
+    ComponentKind.VIP: "Run `journalctl -u holdfast-vip` and `systemctl restart holdfast-vip` on {host}.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyFacts:
+    """The observations of a proxy that has published its address. ``problem`` is a sentence."""
+
+    record: ProxyRecord
+    problem: str | None = None
+    failures: tuple[RehearsalFailure, ...] = ()
+    virtual_address: VirtualAddressStatus | None = None
+
+
+def find_proxy_host(topology: ClusterTopology, proxy: ProxyRecord) -> str:
+    return identify_host(topology, parse_hostname(proxy.write_address))
+
+
+def list_new_proxy_hosts(
+    topology: ClusterTopology, configured: Iterable[str], stored: Mapping[str, ProxyHost]
+) -> set[str]:
+    """Return the hosts to declare: those that are ``configured``, and those on which a proxy has started.
+
+    A proxy behind a load balancer is replaced by one with another address, and a guest belongs to another cluster.
+    """
+    hosts = {identify_host(topology, host) for host in configured} - stored.keys()
+    for proxy in topology.proxies:
+        host = find_proxy_host(topology, proxy)
+        record = stored.get(host)
+        is_new = record is None or (record.is_removed and proxy.process_id not in record.removed_process_ids)
+        if is_new and proxy.load_balancer is None and proxy.home_cluster is None:
+            hosts.add(host)
+    return hosts - {""}
+
+
+def list_components(
+    topology: ClusterTopology, reports: NodeReports, proxies: Sequence[ProxyFacts], proxy_hosts: Collection[str]
+) -> tuple[Component, ...]:
+    """Return every declared component. ``reports`` has an entry for each voter."""
+    return (
+        *_list_agents(topology, reports),
+        *_list_dcs_members(topology, reports),
+        *_list_proxies(topology, proxies, proxy_hosts),
+        *_list_vip_services(topology, proxies),
+    )
+
+
+def _list_agents(topology: ClusterTopology, reports: NodeReports) -> Iterator[Component]:
+    for name, report in reports.items():
+        address = topology.addresses.get(name)
+        host = "" if address is None else identify_host(topology, parse_hostname(address.api_url))
+        problem = "It does not respond." if report is None else None
+        failures = report.rehearsals.failures if report and report.rehearsals else ()
+        yield Component(ComponentKind.AGENT, name, host or name, problem, failures)
+
+
+def _list_dcs_members(topology: ClusterTopology, reports: NodeReports) -> Iterator[Component]:
+    """Yield the voting members. One is missing if no voter can use it."""
+    responding = [report for report in reports.values() if report is not None]
+    # A voter without etcd may still list a member that has been removed.
+    current = [report for report in responding if report.dcs_connected] or responding
+    rehearsals = [report.rehearsals for report in current if report.rehearsals is not None]
+    members = {member.name: member for each in rehearsals for member in each.dcs_members if not member.is_learner}
+    for name, member in sorted(members.items()):
+        errors = [
+            next((f.error for f in each.failures if f.kind == RehearsalKind.DCS and f.target == name), None)
+            for each in rehearsals
+            if any(known.name == name for known in each.dcs_members)
+        ]
+        host = identify_host(topology, parse_hostname((*member.client_urls, *member.peer_urls, name)[0]))
+        if host and name in reports and host not in reports:  # it uses another address of that voter's host
+            host = name
+        yield Component(ComponentKind.DCS, name, host, None if None in errors else errors[0])
+
+
+def _list_proxies(
+    topology: ClusterTopology, proxies: Sequence[ProxyFacts], proxy_hosts: Collection[str]
+) -> Iterator[Component]:
+    absent = {identify_host(topology, host) for host in proxy_hosts}
+    for proxy in proxies:
+        host = find_proxy_host(topology, proxy.record)
+        absent.discard(host)
+        yield Component(ComponentKind.PROXY, proxy.record.name, host, proxy.problem, proxy.failures)
+    for host in sorted(absent):
+        yield Component(ComponentKind.PROXY, host, host, "It is not running, or has not published its address in etcd.")
+    if not proxies and not absent:
+        yield Component(ComponentKind.PROXY, "", "", "No proxy has published its address.")
+
+
+def _list_vip_services(topology: ClusterTopology, proxies: Sequence[ProxyFacts]) -> Iterator[Component]:
+    states = {find_proxy_host(topology, p.record): p.virtual_address for p in proxies if p.virtual_address}
+    holders = [host for host, state in states.items() if state["is_holder"]]
+    # A proxy that does not respond, or has an older version, may be the holder.
+    is_complete = all(p.virtual_address for p in proxies if p.record.virtual_write_address)
+    for host, state in states.items():
+        problem = state["problem"]
+        if problem is None and is_complete and not holders:
+            problem = "No host holds the address."
+        elif problem is None and host in holders and len(holders) > 1:
+            problem = f"Several hosts hold the address: {', '.join(holders)}. VRRP (IP protocol 112) may be blocked."
+        yield Component(ComponentKind.VIP, host, host, problem)
+
+
+def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
+    """Yield an alarm for each missing component, and for each failed rehearsal that a missing one does not explain."""
+    missing = {(component.kind, component.name) for component in components if component.problem is not None}
+    for component in components:
+        subject = component.name
+        place = ""
+        if component.kind is ComponentKind.PROXY:
+            subject = f"proxy {component.name}".strip()
+            place = f"on {component.host}, " if component.host else ""
+        if component.problem is not None:
+            yield replace(_describe_missing(component, component.problem), subject=subject)
+        for failure in component.failures:
+            if (_TARGET_KINDS.get(failure.kind), failure.target) not in missing:
+                message = place + failure.message
+                yield Finding("rehearsal_failed", Severity.ALARM, message, failure.error, failure.hint, subject)
+
+
+def _describe_missing(component: Component, problem: str) -> Finding:
+    if component.kind is ComponentKind.AGENT:
+        return HealthCondition.AGENT_UNREACHABLE.describe()
+    is_proxy = component.kind is ComponentKind.PROXY
+    if is_proxy and not component.host:
+        return HealthCondition.PROXY_UNAVAILABLE.describe(problem)
+    host = component.host or component.name
+    code = HealthCondition.PROXY_UNAVAILABLE.value if is_proxy else "component_missing"
+    message = f"host {host} has no working {component.kind}"
+    return Finding(code, Severity.ALARM, message, problem, _HINTS[component.kind].format(host=host))

@@ -1,0 +1,164 @@
+"""The hosts of ``init --vip`` with a hidden fault: what is reported, and which hosts must then not fail."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.cluster.ops.status import is_healthy
+from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.components import Component, ProxyHost
+from holdfast.core.model.etcd_facts import EtcdMember
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
+from holdfast.ha.components import ProxyFacts, describe_components, list_components, list_new_proxy_hosts
+from holdfast.ha.failover_forecast import ClusterSnapshot
+from holdfast.ha.fault_tolerance import assess_tolerance
+from tests.support.ha.builders import N1, N2, N3, at, make_state, report
+
+HOSTS = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}
+ADDRESSES = {name: AgentAddress(f"https://{host}:8008", 5432) for name, host in HOSTS.items()}
+TOPOLOGY = ClusterTopology("main", tuple(HOSTS), (), ADDRESSES)
+
+
+def make_proxy(host: str) -> ProxyRecord:
+    return replace(ProxyRecord.build("", host, 6432, 6433, 8009), virtual_write_address="10.0.0.9:6432", process_id="a")
+
+
+def make_failure(kind: str, target: str) -> RehearsalFailure:
+    return RehearsalFailure(kind, target, f"{kind} {target} fails", "refused", "")
+
+
+class Cluster:
+    """A sound cluster with the primary n1 and the virtual address on n2, which a test damages."""
+
+    def __init__(self) -> None:
+        self.members = {name: EtcdMember(name, name, (f"https://{host}:2379",)) for name, host in HOSTS.items()}
+        self.proxies = {
+            name: ProxyFacts(make_proxy(host), virtual_address={"is_holder": name == "n2", "problem": None})
+            for name, host in HOSTS.items()
+        }
+        self.proxy_hosts = set(HOSTS)
+        self.failures: dict[str, list[RehearsalFailure]] = {name: [] for name in HOSTS}
+
+    def set_vip(self, name: str, *, is_holder: bool = False, problem: str | None = None) -> None:
+        self.proxies[name] = replace(self.proxies[name], virtual_address={"is_holder": is_holder, "problem": problem})
+
+    def _observe(self) -> tuple[ClusterSnapshot, tuple[Component, ...]]:
+        primary = report(N1, status=ServerStatus.PRIMARY, streaming=False, position=at(1, 500))
+        members = tuple(self.members.values())
+        reports = {
+            each.node: replace(each, rehearsals=RehearsalReport(tuple(self.failures[each.node]), members))
+            for each in (primary, report(N2, position=at(1, 500)), report(N3, position=at(1, 400)))
+        }
+        policy = DEFAULT_POLICY.with_changes({"nodes": {name: {"zone": name} for name in HOSTS}})
+        components = list_components(TOPOLOGY, reports, list(self.proxies.values()), self.proxy_hosts)
+        return ClusterSnapshot(make_state(), reports, policy), components
+
+    def list_essential_hosts(self) -> dict[str, str]:
+        snapshot, components = self._observe()
+        tolerance = assess_tolerance(snapshot, components)
+        essential = {loss.name: "; ".join(loss.problems) for loss in tolerance.hosts if loss.problems}
+        assert tolerance.summary.survives_primary_loss == ("n1" not in essential)
+        assert tolerance.summary.tolerated_standby_losses == int(essential.keys().isdisjoint({"n2", "n3"}))
+        assert all(zone.problems for zone in tolerance.zones if zone.name in essential)
+        assert not essential or not is_healthy(snapshot, tolerance)
+        return essential
+
+    def list_messages(self) -> list[str]:
+        return [finding.message for finding in describe_components(self._observe()[1])]
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+def test_sound_cluster_tolerates_the_loss_of_each_host(cluster: Cluster) -> None:
+    assert cluster.list_essential_hosts() == {}
+    assert cluster.list_messages() == []
+
+
+def test_dead_etcd_member_is_one_finding_and_prevents_a_failover(cluster: Cluster) -> None:
+    for failures in cluster.failures.values():
+        failures += [make_failure(RehearsalKind.DCS, "n2"), make_failure(RehearsalKind.DCS_PEER, "n2")]
+    assert cluster.list_messages() == ["host n2 has no working etcd member"]
+    assert cluster.list_essential_hosts() == {"n1": "1 of 3 etcd members would be left, and etcd needs 2"}
+
+
+def test_learner_does_not_count_for_the_quorum_of_etcd(cluster: Cluster) -> None:
+    cluster.members["n3"] = replace(cluster.members["n3"], is_learner=True)
+    assert cluster.list_essential_hosts() == {"n1": "1 of 2 etcd members would be left, and etcd needs 2"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "target", "problem"),
+    [
+        (RehearsalKind.SERVER, "n2", "n3 could not confirm the commits of n2"),
+        (RehearsalKind.AGENT, "n2", "n3 could not reach a majority of the voters"),
+        (RehearsalKind.DCS_PEER, "n2", "the remaining etcd members cannot reach each other"),
+        (RehearsalKind.AGREEMENT, "n1", "n3 may be promoted, but agreement n1 fails"),
+        (RehearsalKind.DCS, "n2", None),
+        ("newer", "n2", None),
+    ],
+)
+def test_failed_rehearsal_counts_even_on_the_standby_with_less_wal(
+    cluster: Cluster, kind: str, target: str, problem: str | None
+) -> None:
+    cluster.failures["n3"].append(make_failure(kind, target))
+    assert cluster.list_messages() == [f"{kind} {target} fails"]
+    assert cluster.list_essential_hosts() == ({} if problem is None else {"n1": problem})
+
+
+def test_voter_that_reaches_only_the_etcd_member_of_the_primary_cannot_vote(cluster: Cluster) -> None:
+    cluster.failures["n3"] += [make_failure(RehearsalKind.DCS, name) for name in ("n2", "n3")]
+    assert cluster.list_essential_hosts() == {"n1": "1 of 3 voters would be left, and a failover needs 2"}
+
+
+def test_proxy_must_reach_every_possible_primary(cluster: Cluster) -> None:
+    cluster.proxies["n2"] = replace(cluster.proxies["n2"], failures=(make_failure(RehearsalKind.SERVER, "n3"),))
+    assert cluster.list_essential_hosts() == {"n1": "the proxy 10.0.0.2:6432 could not use n3"}
+
+
+def test_stopped_proxies_are_missing_and_their_removal_restores_no_tolerance(cluster: Cluster) -> None:
+    cluster.proxies = {"n2": cluster.proxies["n2"]}
+    assert cluster.list_messages() == ["host n1 has no working proxy", "host n3 has no working proxy"]
+    cluster.proxy_hosts = {HOSTS["n2"]}
+    assert cluster.list_messages() == []
+    assert cluster.list_essential_hosts() == {"n2": "no working proxy would be left"}
+
+
+def test_only_proxy_on_a_host_of_its_own_must_not_fail(cluster: Cluster) -> None:
+    cluster.proxies = {"p1": ProxyFacts(make_proxy("10.0.0.7"))}
+    assert cluster.list_essential_hosts() == {"10.0.0.7": "no working proxy would be left"}
+
+
+def test_virtual_address_needs_its_service_and_a_proxy_on_the_same_host(cluster: Cluster) -> None:
+    cluster.set_vip("n1", problem="It is stopped.")
+    assert cluster.list_essential_hosts() == {}
+    cluster.proxies["n3"] = replace(cluster.proxies["n3"], problem="It has no route to the primary.")
+    assert cluster.list_essential_hosts() == {"n2": "no host with a working proxy could take the virtual address"}
+
+
+@pytest.mark.parametrize("holders", [(), ("n2", "n3")])
+def test_virtual_address_needs_exactly_one_holder(cluster: Cluster, holders: tuple[str, ...]) -> None:
+    for name in HOSTS:
+        cluster.set_vip(name, is_holder=name in holders)
+    assert "host n2 has no working virtual address service" in cluster.list_messages()
+    assert "n1" in cluster.list_essential_hosts()
+
+
+def test_proxy_declares_its_host_unless_its_address_is_temporary_or_local() -> None:
+    balanced = replace(make_proxy("10.0.0.5"), virtual_write_address="db.example:6432")
+    guest = replace(make_proxy("10.0.0.6"), home_cluster="old")
+    topology = replace(TOPOLOGY, proxies=(make_proxy(HOSTS["n1"]), make_proxy("127.0.0.1"), balanced, guest))
+    assert list_new_proxy_hosts(topology, ["n2", "n3"], {"n3": ProxyHost("n3")}) == {"n1", "n2"}
+
+
+@pytest.mark.parametrize(("removed_process", "declared"), [("a", set()), ("earlier", {"n1"})])
+def test_removed_host_is_declared_again_only_by_a_new_process(removed_process: str, declared: set[str]) -> None:
+    topology = replace(TOPOLOGY, proxies=(make_proxy(HOSTS["n1"]),))
+    stored = {"n1": ProxyHost("n1", is_removed=True, removed_process_ids=(removed_process,))}
+    assert list_new_proxy_hosts(topology, ["n1"], stored) == declared
