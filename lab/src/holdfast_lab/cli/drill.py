@@ -59,6 +59,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.canary import CANARY
     from holdfast_lab.drill.cdc.scenario import CDC_FAILOVER
     from holdfast_lab.drill.game_day import GAME_DAY
+    from holdfast_lab.drill.latent.scenario import LATENT_FAULTS
     from holdfast_lab.drill.major_upgrade import MAJOR_UPGRADE
     from holdfast_lab.drill.majority_loss import MAJORITY_LOSS
     from holdfast_lab.drill.migration.scenario import ONLINE_MIGRATION
@@ -78,6 +79,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         LAG_RISING,
         CPU_STARVATION,
         GAME_DAY,
+        LATENT_FAULTS,
         MAJORITY_LOSS,
         CANARY,
         *SOAK_DRILLS,
@@ -190,6 +192,7 @@ def list_drills(as_json: bool) -> None:
     default=None,
     help="Run only this trial of a shop drill (protection and rate factor), and keep its logs.",
 )
+@click.option("--faults", metavar="REGEX", default=None, help="Run only the matching faults of latent-faults.")
 @click.pass_context
 def run_drill(
     ctx: click.Context,
@@ -207,6 +210,7 @@ def run_drill(
     crashes: int | None,
     rows: int | None,
     minutes: int | None,
+    faults: str | None,
     trial: str | None,
 ) -> None:
     """Run one drill, or `all`. Exit with status 0 only if every run passes.
@@ -224,6 +228,8 @@ def run_drill(
         raise click.UsageError(f"--rows is for {MIGRATION_DRILL}.")
     if minutes is not None and not name.startswith("soak"):
         raise click.UsageError("--minutes is for soak and soak-steady.")
+    if faults is not None and name != "latent-faults":
+        raise click.UsageError("--faults is for latent-faults.")
     if trial is not None and not _is_shop(name):
         raise click.UsageError("--trial is for the drills of the shop.")
     on_loopback = place == "loopback" or (place is None and name == LOOPBACK_DRILL and runs is None)
@@ -232,7 +238,7 @@ def run_drill(
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
-        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial, rows, minutes))
+        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial, rows, minutes, faults))
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")

@@ -99,6 +99,7 @@ def run_standalone(
     trial: str | None = None,
     rows: int | None = None,
     minutes: int | None = None,
+    faults: str | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -111,7 +112,7 @@ def run_standalone(
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
     options = StandaloneOptions(
-        steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows, minutes
+        steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows, minutes, faults
     )
     result = run_async(drill.execute(options))
     for target in result.targets:

@@ -199,7 +199,7 @@ NETWORK_DRILLS = (
         "The primary's network link goes down and up eight times",
         "interruptions shorter than the failure detection timeout do not cause a failover",
         steps=(DrillStep(network.FlapLink(FaultTarget.PRIMARY)),),
-        expect=Expectation(failover=False, target_stall_ms=1500),
+        expect=Expectation(failover=False, target_stall_ms=1500, forbid_false_alarms=True),
         scenarios=("A2",),
     ),
     Drill(
@@ -312,7 +312,7 @@ PLANNED_DRILLS = (
             DrillStep(operator_actions.ShutDownHost(FaultTarget.PRIMARY)),
             DrillStep(PowerOn(), 1.0),
         ),
-        expect=Expectation(failover=True, target_stall_ms=1000, allow_errors=False),
+        expect=Expectation(failover=True, target_stall_ms=1000, allow_errors=False, forbid_false_alarms=True),
         scenarios=("A13", "D2"),
         separate_proxies=True,
     ),

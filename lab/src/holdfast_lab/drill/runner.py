@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import UTC, datetime
 
 import psycopg
@@ -15,6 +15,7 @@ from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, StoredStateError
 from holdfast.core.model.event import Event
 from holdfast.incident.phases import find_phase_end_times
+from holdfast_lab.drill.checks.false_alarms import watch_for_false_alarms
 from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.evaluator import Evaluator
@@ -86,7 +87,7 @@ class DrillRunner:
         try:
             cluster_state = await self._wait_until_healthy()
             context = await self._prepare(cluster_state)
-            async with self._sampling():
+            async with self._sampling(), self._watch_alarms(context):
                 await self._warm_up(context)
                 await self._inject_fault(context)
                 await self._run_until_recovered(context)
@@ -105,6 +106,11 @@ class DrillRunner:
                 await _run_cleanups(context)
             await self._stressor.close()
             await self._workload.close()
+
+    def _watch_alarms(self, context: DrillContext) -> AbstractAsyncContextManager[None]:
+        if not self._drill.expect.forbid_false_alarms:
+            return nullcontext()
+        return watch_for_false_alarms(context.host_cluster, context.record_problem)
 
     async def _wait_until_healthy(self) -> ClusterState:
         self._observer.on_stage(DrillStage.WAITING)

@@ -79,6 +79,8 @@ class Expectation:
     """Writes must be acknowledged while the fault persists."""
     allow_data_loss: bool = False
     """Acknowledged writes may be lost, provided that the cluster reports them."""
+    forbid_false_alarms: bool = False
+    """No component is broken, so none may be reported as such, or be repaired."""
     verify_outage: bool = False
     """The outage in the incident report must agree with the stall that the clients measured."""
 

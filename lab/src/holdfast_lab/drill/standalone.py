@@ -12,7 +12,7 @@ from holdfast_lab.drill.results.measurement import Measurement
 
 @dataclass(frozen=True, slots=True)
 class StandaloneOptions:
-    """The options of a run. Each of the last five applies to some drills only."""
+    """The options of a run. Each of the last six applies to some drills only."""
 
     report: Callable[[str], None]
     """Prints a line of progress."""
@@ -23,6 +23,7 @@ class StandaloneOptions:
     trial: str | None = None
     rows: int | None = None
     minutes: int | None = None
+    faults: str | None = None
 
 
 class StandaloneResult(Protocol):

@@ -28,7 +28,7 @@ def make_overload_drill(name: str, title: str, proves: str, scenario_id: str, *s
         title,
         proves,
         steps=(DrillStep(CompareProtection(scenarios)),),
-        expect=EXPECT_OVERLOAD,
+        expect=replace(EXPECT_OVERLOAD, forbid_false_alarms=any(g.login_storm for g in scenarios[0].client_groups)),
         load=VERIFICATION_LOAD,
         parameters=() if scenarios[0].is_unannounced else SINGLE_CORE_PARAMETERS,
         pooling="session" if scenarios[0].is_unannounced else "transaction",

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from holdfast.core.model.event import Event
 from holdfast.ha.health_checks import HealthCondition
+from holdfast_lab.drill.checks.false_alarms import COMPONENT_CODES
 
 _INTERVENTIONS: Final = ("postgres.killed", "postgres.stopped", "walsender.ended", "walsender.killed", "violation")
 _FAILURES: Final = frozenset(HealthCondition) - {
@@ -46,7 +47,7 @@ def _check_status(status: Output, primary: str) -> Iterator[str]:
 
 def _check_diagnosis(diagnosis: Output, primary: str) -> Iterator[str]:
     for problem in diagnosis["findings"]:
-        if problem["code"] in (*_OUTAGES, *_FAILURES):
+        if problem["code"] in (*_OUTAGES, *_FAILURES, *COMPONENT_CODES):
             yield f"{problem['message']} ({problem.get('subject')}: {problem.get('detail')})"
 
 
