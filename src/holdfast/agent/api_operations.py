@@ -27,6 +27,7 @@ from holdfast.core.model.region import RegionReport, RegionRequest
 from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.core.model.role_lookup import ClientTrust, LoginCheck, LoginCheckResult, RoleLookup
 from holdfast.core.model.server_activity import ServerActivity
+from holdfast.core.model.server_profile import ServerProfile
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.types import ScheduledResults
 from holdfast.health.doctor.types import HostFacts
@@ -193,6 +194,9 @@ OPERATIONS: Final = {
         "Return the node's configuration and pending restart.",
         {"brief": "If present, return only the cluster-wide configuration, without querying the server."},
         response=NodeConfigStatus,
+    ),
+    "GET /config/profile": Operation(
+        "Internal: return what standbys compare with the primary.", response=ServerProfile
     ),
     "POST /config/check": _describe_request("Check cluster-wide `parameters` and `hba` without storing them."),
     "POST /canary": Operation(

@@ -273,7 +273,9 @@ class Agent:
             started = False
             message = "etcd is unavailable"
             if self._dcs_cache.connected:
-                started, message = await self.control.switchover(None, force=True, lose_slots=True)
+                started, message = await self.control.switchover(
+                    None, self.control.select_shutdown_target, force=True, lose_slots=True
+                )
             if started or monotonic_ms() >= deadline_ms or not is_switchover_worth_retrying(o):
                 log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
                 return

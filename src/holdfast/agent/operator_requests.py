@@ -50,7 +50,12 @@ from holdfast.ha.durability import is_async
 from holdfast.ha.membership import validate_policy_change
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.region import get_fresh_report
-from holdfast.ha.switchover import SwitchoverConsent, describe_switchover_steps, select_switchover_target
+from holdfast.ha.switchover import (
+    SwitchoverConsent,
+    describe_switchover_steps,
+    select_rehearsed_target,
+    select_switchover_target,
+)
 from holdfast.system.clock import monotonic_ms
 
 NOT_READY_MESSAGE = "the agent is still starting: try again"
@@ -142,7 +147,7 @@ class ClusterControl:
     async def switchover(
         self,
         to: str | None,
-        select_target: Callable[[Observation, str | None], tuple[str | None, str]] = select_switchover_target,
+        select_target: Callable[[Observation, str | None], tuple[str | None, str]] | None = None,
         *,
         force: bool = False,
         lose_slots: bool = False,
@@ -154,6 +159,7 @@ class ClusterControl:
         ``force`` accepts the loss of the contents of unlogged tables, and ``lose_slots`` that of logical slots.
         With ``region``, only ``accepted_slots`` may be lost.
         """
+        select_target = select_target or self._select_rehearsed_target
         o = self._last_observation()
         target, message = await self._select_target(o, to, select_target, lose_slots=lose_slots)
         if o is None or target is None or o.cluster_state is None:
@@ -192,6 +198,16 @@ class ClusterControl:
             self._record("region.switchover_started", cluster_state.epoch, timestamp, peer=target)
         self._dcs_cache.update_cluster_state(new_state, new_revision)
         return True, f"switching over to {target}: {message}"
+
+    def _select_rehearsed_target(self, o: Observation, to: str | None) -> tuple[str | None, str]:
+        return select_rehearsed_target(o, to, self._build_report().rehearsals, self._dcs_cache.proxy_addresses.values())
+
+    def select_shutdown_target(self, o: Observation, to: str | None) -> tuple[str | None, str]:
+        """Prefer a target that has passed its rehearsals. Any other is still better than the failover after a stop."""
+        target, message = self._select_rehearsed_target(o, to)
+        if target is None and (to is None or self._select_rehearsed_target(o, None)[0] is None):
+            return select_switchover_target(o, to)
+        return target, message
 
     async def _select_target(
         self,
@@ -258,7 +274,7 @@ class ClusterControl:
     ) -> tuple[bool, str]:
         """Describe the steps of a switchover without changing anything."""
         o = self._last_observation()
-        target, message = await self._select_target(o, to, select_switchover_target, lose_slots=lose_slots)
+        target, message = await self._select_target(o, to, self._select_rehearsed_target, lose_slots=lose_slots)
         if o is None or target is None:
             return False, message
         if refusal := await self._check_unlogged(force=force):

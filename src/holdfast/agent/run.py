@@ -37,6 +37,7 @@ from holdfast.agent.quorum_lsn_route import build_quorum_lsn_route
 from holdfast.agent.region import build_region_route
 from holdfast.agent.region_config import RegionConfigCopier
 from holdfast.agent.region_lag_monitor import RegionLagMonitor
+from holdfast.agent.rehearsals import LocalServerRehearsals, RehearsalService, build_profile_route
 from holdfast.agent.role_lookup import build_role_routes
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.subscription_service import SubscriptionService
@@ -117,7 +118,7 @@ async def run_node(
     def extend_report(report: NodeReport) -> NodeReport:
         for source in (warmer, backups.archiver, backups.rescuer, backups.fallback, backups.second_archiver, lag):
             report = source.extend_report(report)
-        return report
+        return rehearsals.extend_report(report)
 
     features = FeatureHooks(
         list_slots_not_ready=lambda node: slots.list_not_ready(node),
@@ -135,6 +136,8 @@ async def run_node(
     agent = Agent(settings, dependencies, bootstrap=bootstrap or request.exists)
     configuration: config_service.ConfigService = config_service.ConfigService(agent, instance)
     process = ProcessControl(agent, settings, read_settings, configuration)
+    local_rehearsals = LocalServerRehearsals(instance, configuration, token)
+    rehearsals: RehearsalService = RehearsalService(agent, settings, read_settings, dcs, token, local_rehearsals)
     await agent.prepare()
     policy_copier = policy_copy.PolicyCopier(agent, instance)
     policy_copier.load()
@@ -172,6 +175,7 @@ async def run_node(
         CrashReporter(agent, server.crashes),
         lag,
         game_days,
+        rehearsals,
         ProbationMemoryLimiter(agent, instance, server.crashes, agent.dcs_cache.quarantined_queries),
         DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
@@ -192,6 +196,7 @@ async def run_node(
         scheduler=scheduler,
         history=history,
         policy_copier=policy_copier,
+        rehearsals=local_rehearsals,
     )
     try:
         metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
@@ -371,6 +376,7 @@ def build_service_routes(
     trials: canary.TrialService | None = None,
     history: activity_history.ActivityService | None = None,
     policy_copier: policy_copy.PolicyCopier | None = None,
+    rehearsals: LocalServerRehearsals | None = None,
 ) -> list[ServiceRoute]:
     """Return the HTTP routes of all features. The defaults are for a witness, which serves the same paths."""
     name = settings.node.name if isinstance(settings, NodeSettings) else settings.witness.name
@@ -409,6 +415,7 @@ def build_service_routes(
         *capture.build_routes(captures_dir, name),
         *prewarm.build_routes(warmer),
         *config_service.build_routes(configuration),
+        build_profile_route(rehearsals),
         canary.build_route(trials),
         *outcome.build_routes(outcomes),
         *jobs.build_routes(None if backups is None else backups.job_runner),
@@ -501,7 +508,8 @@ async def run_witness(
     event_log = EventLog(dcs, settings.witness.name, settings.timeouts)
     client = HttpPeerClient(settings.timeouts, token, dcs.clock.observe, settings.tls)
     sql_probe = SqlProbe(settings.witness.replication_password_file, settings.tls.ca_file if settings.tls else None)
-    witness = Witness(settings, dcs, client, sql_probe, event_log)
+    witness = Witness(settings, dcs, client, sql_probe, event_log, lambda report: rehearsals.extend_report(report))
+    rehearsals: RehearsalService = RehearsalService(witness, settings, read_settings, dcs, token)
     log.info("witness.started", name=settings.witness.name)
     read_token = _load_read_token(settings.api)
     process = ProcessControl(witness, settings, read_settings)
@@ -511,7 +519,7 @@ async def run_witness(
     )
     identity = settings.witness
     zones = ZoneService(identity.name, identity.zone, witness.control, witness.findings, settings.timeouts)
-    services = zones, HealthChecker(settings, witness, dcs), CertificateMonitor(settings, witness.findings)
+    services = zones, rehearsals, HealthChecker(settings, witness, dcs), CertificateMonitor(settings, witness.findings)
     return await _run_until_stopped(process, api, *(service.run for service in services))
 
 

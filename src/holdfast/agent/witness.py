@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 
 import structlog
 
@@ -44,12 +45,19 @@ class Witness:
     """A witness process. It implements `ApiBackend`, which documents its queries."""
 
     def __init__(
-        self, settings: WitnessSettings, dcs: Dcs, peer_client: PeerClient, sql_probe: SessionProbe, event_log: EventLog
+        self,
+        settings: WitnessSettings,
+        dcs: Dcs,
+        peer_client: PeerClient,
+        sql_probe: SessionProbe,
+        event_log: EventLog,
+        extend_report: Callable[[NodeReport], NodeReport] = lambda report: report,
     ) -> None:
         name = settings.witness.name
         timeouts = settings.timeouts
         keys = DcsKeys(settings.cluster.name)
         self._name = name
+        self._extend_report = extend_report
         self._settings = settings
         self._timeouts = timeouts
         self._wake = asyncio.Event()
@@ -198,7 +206,10 @@ class Witness:
     def build_report(self) -> NodeReport:
         o = self._last_observation
         findings = self.findings.current
-        return build_node_report(self._name, o, None, self._dcs_cache, self._coordinator, None, None, findings=findings)
+        report = build_node_report(
+            self._name, o, None, self._dcs_cache, self._coordinator, None, None, findings=findings
+        )
+        return self._extend_report(report)
 
     def recent_events(self) -> tuple[Event, ...]:
         return tuple(self._event_log.recent)

@@ -14,6 +14,7 @@ from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HostEnvironmentError, StoredStateError
+from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.core.model.event import Event
 from holdfast.dcs.clock import HybridClock
 from holdfast.dcs.etcd_gateway import (
@@ -86,6 +87,8 @@ class EtcdDcs:
         """
         self._max_events = max_events
         self._gateway = EtcdGateway(settings, timeouts, cluster)
+        self._settings = settings
+        self._checking_gateway: EtcdGateway | None = None
         self._timeouts = timeouts
         self._keys = DcsKeys(cluster)
         self._writer_id = secrets.token_hex(4)
@@ -93,6 +96,23 @@ class EtcdDcs:
         self._append_lock = asyncio.Lock()
         self._owner = owner
         self.clock = HybridClock()
+
+    @property
+    def members(self) -> tuple[EtcdMember, ...]:
+        """The members at the last `refresh_members`. With ``dcs.managed``, a watch refreshes them too."""
+        return self._gateway.members
+
+    async def refresh_members(self) -> None:
+        try:
+            await self._gateway.list_members()
+        except EtcdRejectedError as error:
+            raise _translate_error(error) from error
+
+    async def check_endpoint(self, endpoint: str) -> None:
+        """Read at ``endpoint`` through a new connection, with the present credentials. The caller sets the timeout."""
+        if self._checking_gateway is None:  # a wrong password must not cost the other requests their valid token
+            self._checking_gateway = EtcdGateway(self._settings, self._timeouts, reuses_connections=False)
+        await self._checking_gateway.check_endpoint(endpoint, self._keys.cluster_state)
 
     async def server_version(self) -> str:
         """Return the etcd version, such as ``3.5.1``."""
@@ -190,6 +210,8 @@ class EtcdDcs:
 
     async def close(self) -> None:
         await self._gateway.close()
+        if self._checking_gateway is not None:
+            await self._checking_gateway.close()
 
     async def _trim_event_log(self, prefix: str) -> None:
         """Delete the oldest events under ``prefix`` beyond the limit. A failure does not affect the new event."""

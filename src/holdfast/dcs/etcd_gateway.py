@@ -112,12 +112,15 @@ class _MemberConnector(aiohttp.TCPConnector):
 class EtcdGateway:
     """Client that prefers the endpoint which responded last."""
 
-    def __init__(self, settings: DcsSettings, timeouts: Timeouts, cluster: str | None = None) -> None:
+    def __init__(
+        self, settings: DcsSettings, timeouts: Timeouts, cluster: str | None = None, *, reuses_connections: bool = True
+    ) -> None:
         """Raise `ConfigurationError` if the certificates or the password are unusable.
 
         ``dcs.enable_auth`` takes effect only with the name of the ``cluster``, on which the permissions depend.
         """
         self._cluster = cluster
+        self._reuses_connections = reuses_connections
         self._settings = settings
         self._timeouts = timeouts
         self._endpoints = settings.endpoints
@@ -141,6 +144,9 @@ class EtcdGateway:
         """One for each endpoint, so that a login at an unresponsive member does not delay a hedged request."""
         self._has_succeeded = False
         self._member_task: asyncio.Task[None] | None = None
+        self._checked_password: str | None = None
+        self.members: tuple[EtcdMember, ...] = ()
+        """The last result of `list_members`."""
         self.closed = False
         if settings.user is not None:
             self._read_password()
@@ -219,7 +225,7 @@ class EtcdGateway:
     async def list_members(self) -> tuple[EtcdMember, ...]:
         """Return the member list of an endpoint that has a leader. Raises like `call`."""
         response = await self.call("/v3/cluster/member/list", {})
-        return tuple(
+        self.members = tuple(
             EtcdMember(
                 id=str(member["ID"]),
                 name=member.get("name", ""),
@@ -229,6 +235,29 @@ class EtcdGateway:
             )
             for member in response.body.get("members", ())
         )
+        return self.members
+
+    async def check_endpoint(self, endpoint: str, key: str) -> None:
+        """Read ``key`` at any one member, without a timeout. Raises `DcsUnavailableError` or `ConfigurationError`.
+
+        The login is repeated only if the password has changed, in the file or in etcd, which then revokes the token:
+        each login is a write to the Raft log, and etcd logs the expiry of its token.
+        """
+        password = None if self._settings.user is None else self._read_password()
+        if password != self._checked_password:
+            self._checked_password = password
+            self._token = None
+        request = {"key": b64encode(key.encode()).decode(), "count_only": True}
+        try:
+            await self._post_authenticated(endpoint, "/v3/kv/range", request)
+        except (aiohttp.ClientError, OSError) as error:
+            raise DcsUnavailableError(str(error) or type(error).__name__) from error
+        except (_EndpointError, EtcdRejectedError) as error:
+            self._token = None
+            raise DcsUnavailableError(str(error).removeprefix(f"{endpoint}: ")) from error
+        except asyncio.CancelledError:
+            self._token = None  # see `_summarize_errors`
+            raise
 
     def follow_members(self) -> None:
         """With ``dcs.managed``, keep the endpoints equal to etcd's members, and prefer the local one, until `close`."""
@@ -323,7 +352,12 @@ class EtcdGateway:
         if self.closed:
             raise DcsUnavailableError("the DCS client is closed")
         if self._session is None:
-            connector = _MemberConnector(limit=0, use_dns_cache=False, ssl=self._ssl if self._ssl is not None else True)
+            connector = _MemberConnector(
+                limit=0,
+                force_close=not self._reuses_connections,
+                use_dns_cache=False,
+                ssl=self._ssl if self._ssl is not None else True,
+            )
             self._session = aiohttp.ClientSession(connector=connector)
         return self._session
 

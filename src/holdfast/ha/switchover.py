@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
 from holdfast.ha.observation import Observation
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES, find_caught_up_members
@@ -83,6 +86,56 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
     if zones.get_zone_to_avoid(target) and confirming < needed:
         return None, f"too few standbys stream outside the zone of {target}: after the switchover writes would wait"
     return target, f"{target} streams {lag_bytes[target]} bytes behind"
+
+
+def select_rehearsed_target(
+    o: Observation, requested: str | None, own: RehearsalReport | None, proxies: Collection[ProxyRecord]
+) -> tuple[str | None, str]:
+    """Select like `select_switchover_target`, but only a target that has passed the rehearsals of what it would need.
+
+    ``own`` are the results of this node, the primary.
+    """
+    best, reason = select_switchover_target(o, requested)
+    if best is None or o.cluster_state is None:
+        return None, reason
+    refusals = []
+    for node in [best] if requested else dict.fromkeys((best, *o.cluster_state.data_nodes)):
+        target, reason = select_switchover_target(o, node)
+        if target is None:
+            continue
+        blocker = next(_list_blocking_failures(o, target, own, proxies), None)
+        if blocker is None:
+            return target, reason
+        source, failure = blocker
+        refusals.append(f"{target} is not ready. {source}: {failure.message}: {failure.error}. {failure.hint}")
+    return None, "\n".join(refusals)
+
+
+def _list_blocking_failures(
+    o: Observation, target: str, own: RehearsalReport | None, proxies: Collection[ProxyRecord]
+) -> Iterator[tuple[str, RehearsalFailure]]:
+    """List the failures that would take effect with ``target`` as the primary, each with its reporting process."""
+    streaming = {replica.member.node for replica in o.server.replicas}
+    reports = {o.node: own or RehearsalReport()}
+    for name, peer in o.peers.items():
+        if name in streaming and peer.report is not None and peer.report.rehearsals is not None:
+            reports[name] = peer.report.rehearsals
+    results = reports.pop(target, RehearsalReport())
+    members = {member.name for member in results.dcs_members if not member.is_learner}
+    unusable = {failure.target for failure in results.failures if failure.kind == RehearsalKind.DCS}
+    for failure in results.failures:
+        is_local = failure.kind in (RehearsalKind.START, RehearsalKind.AGREEMENT)
+        lacks_dcs = failure.kind == RehearsalKind.DCS and bool(members) and members <= unusable
+        # Any other agent may simply be down.
+        lacks_agent = failure.kind == RehearsalKind.AGENT and failure.target == o.node
+        if is_local or lacks_dcs or lacks_agent:
+            yield target, failure
+    for name, report in reports.items():
+        yield from ((name, f) for f in report.failures if f.kind == RehearsalKind.SERVER and f.target == target)
+    for proxy in proxies:
+        # A proxy that cannot use the present primary either has nothing to lose.
+        present = {failure.kind for failure in proxy.failures if failure.target == o.node}
+        yield from ((f"proxy {proxy.name}", f) for f in proxy.failures if f.target == target and f.kind not in present)
 
 
 def is_switchover_worth_retrying(o: Observation) -> bool:

@@ -112,10 +112,17 @@ def _create_directory(instance: Instance, writer: ConfigWriter) -> Path:
         if (
             path.name not in contents
             and not _NOT_LINKED.match(path.name)
-            and (is_regular_file(path) or path.suffix == ".d")
+            and (is_regular_file(path) or _holds_configuration(path))
         ):
             (directory / path.name).symlink_to(path)
     return directory
+
+
+def _holds_configuration(path: Path) -> bool:
+    """Return whether an entry of the data directory is an operator's directory of included files or certificates."""
+    if path.name in _DIRECTORIES:
+        return False
+    return path.suffix == ".d" or any(file.suffix in (".conf", ".crt", ".key", ".pem") for file in path.glob("*"))
 
 
 def _remove_directories(instance: Instance) -> None:

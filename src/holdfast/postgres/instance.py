@@ -165,7 +165,7 @@ class Instance:
     async def start(self, *, standby: bool) -> None:
         if self.running:
             raise PostgresError(f"the server in {self.layout.data_dir} is already running (PID {self.postmaster_pid})")
-        await asyncio.to_thread(self._check_startable)
+        await asyncio.to_thread(self.check_startable)
         await self.inspect_data_dir()
         await self.kill_orphans()
         await self._prepare_tablespaces()
@@ -625,7 +625,8 @@ class Instance:
         if not self.layout.is_complete():
             raise PostgresError(f"{self.layout.data_dir} holds no complete data directory")
 
-    def _check_startable(self) -> None:
+    def check_startable(self) -> None:
+        """Raise `HoldfastError` unless the data directory is complete and of the programs' version."""
         if not self.layout.is_complete():
             raise PostgresError(f"{self.layout.data_dir} holds no complete data directory: initialize or clone it")
         major = self.layout.read_major_version()

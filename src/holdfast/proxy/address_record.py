@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Sized
+from collections.abc import Iterable, Sized
 from dataclasses import replace
 
 from holdfast import __version__
@@ -15,6 +15,7 @@ from holdfast.core.config.timeouts import (
     PROXY_RECORD_LEASE_S,
 )
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
 from holdfast.dcs.leased_record import LeasedRecord
@@ -54,6 +55,12 @@ class AddressPublisher:
         """Write the count if it has changed noticeably, so that an idle or steady proxy writes nothing."""
         if abs(clients - self._address.clients) > _CLIENT_COUNT_TOLERANCE_RATIO * clients:
             self._address = replace(self._address, clients=clients)
+            self.record.publish(self.key, self._address.to_json())
+
+    def publish_failures(self, failures: Iterable[RehearsalFailure]) -> None:
+        relevant = tuple(f for f in failures if f.kind in (RehearsalKind.SERVER, RehearsalKind.AGENT))
+        if relevant != self._address.failures:
+            self._address = replace(self._address, failures=relevant)
             self.record.publish(self.key, self._address.to_json())
 
     async def count_clients(self, sessions: Sized) -> None:

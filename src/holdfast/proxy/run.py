@@ -11,7 +11,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import cast
 
@@ -21,6 +21,7 @@ from pydantic import JsonValue
 from holdfast import __version__
 from holdfast.api.monitoring.budget_ledger import BudgetLedger
 from holdfast.api.monitoring.tracing import create_span_writer
+from holdfast.api.rehearsal.scheduler import RehearsalScheduler
 from holdfast.core.config.reload import merge_reloadable
 from holdfast.core.config.settings import ProxySettings
 from holdfast.core.config.timeouts import ProxyTimeouts
@@ -76,6 +77,7 @@ from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
 from holdfast.proxy.reads.standbys import ReadReplicaSet
+from holdfast.proxy.rehearsals import ProxyRehearsals
 from holdfast.proxy.replication.session import ReplicationSessions
 from holdfast.proxy.routing.agent_token import AgentToken
 from holdfast.proxy.routing.health_reporter import HealthReporter
@@ -168,6 +170,10 @@ class Proxy:
         self.dcs_synced = asyncio.Event()
         self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
         self._create_frontend(home, name)
+        rehearsals = ProxyRehearsals(self.routing, dcs, lambda: self.settings, self._home._read_settings)
+        self._rehearsals = RehearsalScheduler(rehearsals.plan, self._address.publish_failures)
+        # One process of a service rehearses. A proxy without a configuration file is no service.
+        self._rehearses: bool = home._rehearses if home else read_settings is not None and self.group.number <= 1
         self.admin_console = AdminConsole(self._build_view(), self.group.supervisor)
         reconnect = self.admin_console.commands.reconnect_matching
         self._canary = CanaryController(keys, self.replicas, self.observer, self._sessions.values(), reconnect)
@@ -356,6 +362,8 @@ class Proxy:
             self.admin_console.averages.run,
             *more_services,
         ]
+        if self._rehearses:
+            services.append(self._rehearsals.run)
         for endpoint in self.endpoints.values():
             services += [
                 endpoint.admission.run,
@@ -830,6 +838,7 @@ class Proxy:
             "primary": primary.node if primary is not None else None,
             "switchover_target": cluster_state.switchover_target if cluster_state is not None else None,
             "findings": [finding.to_dict() for finding in findings],
+            "rehearsals": {"failures": [asdict(failure) for failure in self._rehearsals.list_failures()]},
             "clients": len(self.clients),
             "unauthenticated": {"connections": len(self.pending_logins), "evicted": self.pending_logins.evicted},
             "login_storm_waiters": self.login_throttle.storm_waiters,

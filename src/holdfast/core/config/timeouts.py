@@ -504,6 +504,29 @@ class WorkerTimeouts:
     """Time for which a statement can wait for a share, even if its class allows no queueing."""
 
 
+class RehearsalTimeouts:
+    """Timing of the rehearsals of agents, witnesses and proxies; not configurable."""
+
+    plan_interval_ms: ClassVar[int] = 5000
+    """Pause between searches for rehearsals that are due. An idle agent wakes at this interval anyway."""
+    first_delay_ms: ClassVar[int] = 2000
+    """Minimum delay after a change of the target, so that rehearsals do not compete with a failover."""
+    interval_ms: ClassVar[int] = 22_500
+    """Minimum interval of a rehearsal that succeeds. The next search follows after 25 s."""
+    thorough_interval_ms: ClassVar[int] = 300_000
+    """Interval of the expensive steps, whose results rarely change alone."""
+    retry_interval_ms: ClassVar[int] = 1500
+    """Interval of a rehearsal that fails."""
+    report_delay_ms: ClassVar[int] = 7000
+    """Time for which all attempts must fail; longer than a restart of a process or an election in etcd."""
+    slow_attempt_ms: ClassVar[int] = 1500
+    """Duration of an attempt after which the port itself is tested."""
+    connect_timeout_ms: ClassVar[int] = 2500
+    """Time for that test, which allows for one lost packet."""
+    response_timeout_ms: ClassVar[int] = 25_000
+    """Time for a process whose port accepts connections to respond."""
+
+
 class ProxyTimeouts:
     """Internal timeouts of the proxy; not configurable."""
 

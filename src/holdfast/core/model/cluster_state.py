@@ -475,6 +475,11 @@ class NodeRecord(JsonRecord):
     ip_address: str | None = None
     """The node's ``node.ip_address``, which is valid only within its region."""
 
+    @property
+    def is_serving(self) -> bool:
+        """True if the node last published that its server accepts clients."""
+        return self.state in (NodeState.PRIMARY, NodeState.STANDBY) and self.epoch > 0
+
     def to_address_record(self) -> NodeRecord:
         return replace(self, state=NodeState.UNRESPONSIVE, epoch=0)
 

@@ -11,6 +11,7 @@ from typing import Final, Self
 from holdfast.core.model.cluster_state import ClusterState, NodeRecord
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import JsonRecord
+from holdfast.core.model.rehearsal import RehearsalFailure
 
 CONSOLE_PATH: Final = "/console"
 """Path of the web console on the API port of every agent and witness."""
@@ -52,6 +53,8 @@ class ProxyRecord(JsonRecord):
     """The number of the worker, each of which publishes a record; 0 if the proxy is a single process."""
     version: str = field(default="", compare=False)
     """The version of Holdfast; empty if it is not known."""
+    failures: tuple[RehearsalFailure, ...] = field(default=(), compare=False)
+    """Its failed rehearsals of servers and agents, which the primary's agent considers before a switchover."""
 
     @property
     def process_name(self) -> str:

@@ -17,12 +17,12 @@ class AgentToken:
 
     def __init__(self, path: Path | None = None) -> None:
         """Read the token. Raises `ConfigurationError` if the file is unreadable or empty."""
-        self._tokens = Tokens() if path is None else Tokens.from_file(path, "proxy.agent_token_file")
+        self.tokens = Tokens() if path is None else Tokens.from_file(path, "proxy.agent_token_file")
         self._is_rejected = False
 
     @property
     def headers(self) -> dict[str, str]:
-        return self._tokens.headers
+        return self.tokens.headers
 
     @property
     def findings(self) -> list[Finding]:

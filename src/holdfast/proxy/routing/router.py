@@ -77,7 +77,7 @@ class Routing(Versioned):
     def __init__(self, cluster: str) -> None:
         super().__init__()
         self._sockets: dict[str, str] = {}
-        self._tls: ServerTls | None = None
+        self.server_tls: ServerTls | None = None
         self._keys = DcsKeys(cluster)
         self._records: dict[str, NodeRecord] = {}
         self._live_nodes: set[str] = set()
@@ -111,10 +111,10 @@ class Routing(Versioned):
 
     def configure_transport(self, sockets: Mapping[str, Path], tls: ServerTls | None) -> bool:
         """Set the Unix socket directories by node and the TLS settings. Return whether they changed."""
-        previous = self._sockets, self._tls
+        previous = self._sockets, self.server_tls
         self._sockets = {node: str(directory) for node, directory in sockets.items()}
-        self._tls = tls
-        return (self._sockets, self._tls) != previous
+        self.server_tls = tls
+        return (self._sockets, self.server_tls) != previous
 
     def apply(self, change: WatchEvent) -> bool:
         """Apply a DCS watch event. Return whether it is relevant to routing."""
@@ -340,11 +340,18 @@ class Routing(Versioned):
         socket_dir = self._sockets.get(node, "")
         term = 0 if state.region is None else state.region.term
         is_remote = remote is not None
-        return ServerTarget(node, host, port, state.epoch, True, record.api_url, socket_dir, self._tls, term, is_remote)
+        return ServerTarget(
+            node, host, port, state.epoch, True, record.api_url, socket_dir, self.server_tls, term, is_remote
+        )
 
     def get_standby_agent_urls(self) -> dict[str, str]:
         """Return the agents of the readable standbys, by node."""
         return {target.node: self._records[target.node].api_url for target in self.list_standbys()}
+
+    def list_serving_records(self) -> list[NodeRecord]:
+        """Return this region's members whose agent is running and whose server accepts clients."""
+        nodes = () if self.cluster_state is None else self.cluster_state.data_nodes
+        return [self._records[n] for n in nodes if n in self._live_nodes and self._records[n].is_serving]
 
     def list_agent_urls(self) -> list[str]:
         return [target.api_url for target in self.list_servers()]
@@ -374,7 +381,7 @@ class Routing(Versioned):
             return []
         epoch = cluster_state.committed.epoch
         sockets = self._sockets
-        tls = self._tls
+        tls = self.server_tls
         return [
             ServerTarget(node, record.postgres_host, record.postgres_port, epoch, False, "", sockets.get(node, ""), tls)
             for node, record in sorted(self._records.items())

@@ -60,10 +60,11 @@ class FileCache(Generic[T]):
         return self._value
 
     def _read_versions(self) -> list[tuple[int, int, int] | None]:
-        return [_read_version(path) for path in self._paths]
+        return [read_version(path) for path in self._paths]
 
 
-def _read_version(path: Path) -> tuple[int, int, int] | None:
+def read_version(path: Path) -> tuple[int, int, int] | None:
+    """Return a file's inode, size and time of change in nanoseconds, or None if it is inaccessible."""
     try:
         status = path.stat()
     except OSError:

@@ -1,0 +1,180 @@
+"""The scheduler that repeats a process's rehearsals and decides which failures are reported."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+import aiohttp
+import structlog
+
+from holdfast.core.config.timeouts import RehearsalTimeouts
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
+from holdfast.system import pacing
+from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.tasks import cancel_and_wait
+
+log = structlog.get_logger(__name__)
+
+_MAX_ERROR_LENGTH: Final = 600
+_BUSY: Final = re.compile(
+    r"too many (clients|connections|requests)|connection slots are reserved|exceeds \"?max_wal_senders"
+    r"|the database system is|PostgreSQL did not answer within|PostgreSQL is not accepting|trial start timed out"
+)
+"""Errors of a server that is full, slow, starting or stopping. libpq gives no SQLSTATE for a failed login."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rehearsal:
+    """Something to try repeatedly. ``message`` identifies it; see `RehearsalFailure` for the first four fields."""
+
+    kind: RehearsalKind
+    target: str
+    message: str
+    hint: str
+    attempt: Callable[[bool], Awaitable[object]]
+    """Raises `HoldfastError`, `OSError` or `aiohttp.ClientError`. The argument asks for the expensive steps too."""
+    address: tuple[str, int] | None = None
+    """The host and port to which it connects. Without them, a timeout is no failure."""
+    target_state: object = None
+    """A value whose change makes earlier results obsolete."""
+    is_optional: bool = False
+    """True if the path need not exist, so that failures count only after a success."""
+
+
+@dataclass(slots=True)
+class _Progress:
+    """The state of one rehearsal. Times are those of the event loop."""
+
+    rehearsal: Rehearsal
+    due_s: float
+    thorough_due_s: float = -math.inf
+    failing_since_s: float = math.inf
+    has_succeeded: bool = False
+    failure: RehearsalFailure | None = None
+    task: asyncio.Task[None] | None = None
+
+
+class RehearsalScheduler:
+    """Runner of the rehearsals that ``plan`` lists.
+
+    ``publish`` receives the current failures. Both functions are called often, and must not perform I/O.
+    """
+
+    def __init__(
+        self,
+        plan: Callable[[], Iterable[Rehearsal]],
+        publish: Callable[[tuple[RehearsalFailure, ...]], None] = lambda failures: None,
+    ) -> None:
+        self._publish = publish
+        self._plan = plan
+        self._progress: dict[str, _Progress] = {}
+
+    def list_failures(self) -> tuple[RehearsalFailure, ...]:
+        if any(progress.failure for progress in self._progress.values()):
+            self._follow_plan()  # the target may just have returned
+        return tuple(progress.failure for progress in self._progress.values() if progress.failure is not None)
+
+    async def run(self) -> None:
+        """Rehearse until cancelled. An unexpected exception of an attempt is raised in an `ExceptionGroup`."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                self._follow_plan()
+                self._publish(self.list_failures())
+                for progress in self._progress.values():
+                    if progress.due_s <= _now_s() and (progress.task is None or progress.task.done()):
+                        progress.task = group.create_task(_rehearse(progress))
+                if any(progress.failing_since_s < math.inf for progress in self._progress.values()):
+                    await asyncio.sleep(RehearsalTimeouts.retry_interval_ms / 1000)
+                else:
+                    await pacing.tick(RehearsalTimeouts.plan_interval_ms)
+
+    def _follow_plan(self) -> None:
+        previous = self._progress
+        self._progress = {}
+        for rehearsal in self._plan():
+            progress = previous.get(rehearsal.message)
+            if progress is not None and progress.rehearsal.target_state == rehearsal.target_state:
+                del previous[rehearsal.message]
+                progress.rehearsal = rehearsal
+            else:
+                progress = _Progress(rehearsal, _now_s() + RehearsalTimeouts.first_delay_ms / 1000)
+            self._progress[rehearsal.message] = progress
+        for obsolete in previous.values():
+            if obsolete.task is not None:
+                obsolete.task.cancel()
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def _rehearse(progress: _Progress) -> None:
+    rehearsal = progress.rehearsal
+    started_s = _now_s()
+    is_thorough = started_s >= progress.thorough_due_s
+    progress.due_s = started_s + RehearsalTimeouts.interval_ms / 1000
+    try:
+        async with CpuAwareTimeout(RehearsalTimeouts.response_timeout_ms / 1000):
+            error = await _find_error(rehearsal, is_thorough)
+    except TimeoutError:
+        if rehearsal.address is not None:
+            _record_error(progress, f"no response within {RehearsalTimeouts.response_timeout_ms} ms", started_s)
+        return
+    if error is not None and not _BUSY.search(error):
+        _record_error(progress, error, _now_s())
+        return
+    if progress.failure is not None:
+        log.info("rehearsal.recovered", kind=rehearsal.kind.value, target=rehearsal.target)
+    progress.failure = None
+    progress.failing_since_s = math.inf
+    progress.has_succeeded = True
+    if is_thorough and error is None:
+        progress.thorough_due_s = started_s + RehearsalTimeouts.thorough_interval_ms / 1000
+
+
+def _record_error(progress: _Progress, error: str, since_s: float) -> None:
+    rehearsal = progress.rehearsal
+    if rehearsal.is_optional and not progress.has_succeeded:
+        return
+    progress.due_s = -math.inf
+    progress.failing_since_s = min(progress.failing_since_s, since_s)
+    if _now_s() - progress.failing_since_s < RehearsalTimeouts.report_delay_ms / 1000:
+        return
+    if progress.failure is None:
+        log.warning("rehearsal.failed", what=rehearsal.message, error=error)
+    progress.failure = RehearsalFailure(
+        rehearsal.kind.value, rehearsal.target, rehearsal.message, error, rehearsal.hint
+    )
+
+
+async def _find_error(rehearsal: Rehearsal, is_thorough: bool) -> str | None:
+    attempt = asyncio.ensure_future(rehearsal.attempt(is_thorough))
+    try:
+        await asyncio.wait([attempt], timeout=RehearsalTimeouts.slow_attempt_ms / 1000)
+        if not attempt.done() and rehearsal.address is not None:
+            port_error = await _find_port_error(*rehearsal.address)
+            if port_error is not None and not attempt.done():
+                return port_error
+        await attempt
+    except (HoldfastError, OSError, aiohttp.ClientError) as error:
+        return " ".join(str(error).split())[:_MAX_ERROR_LENGTH] or type(error).__name__
+    finally:
+        await cancel_and_wait(attempt)
+    return None
+
+
+async def _find_port_error(host: str, port: int) -> str | None:
+    """Tell a blocked port from a slow process, for which the kernel still accepts connections."""
+    try:
+        async with CpuAwareTimeout(RehearsalTimeouts.connect_timeout_ms / 1000):
+            _, writer = await asyncio.open_connection(host, port)
+    except OSError as error:
+        return str(error) or "Connection timed out"
+    writer.close()
+    return None

@@ -1,0 +1,118 @@
+"""The part of a server's configuration that clients depend on, and its comparison between nodes."""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import zip_longest
+from typing import Final
+
+from holdfast.core.model.hba import normalize_rule
+from holdfast.core.model.json_record import JsonRecord
+
+PROFILE_PATH: Final = "/config/profile"
+
+_SESSION_DEFAULTS: Final = {
+    "bytea_output": "hex",
+    "datestyle": "iso,mdy",
+    "default_transaction_isolation": "read committed",
+    "default_transaction_read_only": "off",
+    "intervalstyle": "postgres",
+    "row_security": "on",
+    "search_path": "$user,public",
+    "standard_conforming_strings": "on",
+    "timezone": "utc",
+    "transform_null_equals": "off",
+}
+"""The parameters that change the results of statements, with their normalized defaults."""
+_FEATURES: Final = {"archive_mode": "on", "ssl": "on", "track_commit_timestamp": "on", "wal_level": "logical"}
+_SYNONYMS: Final = {
+    **dict.fromkeys(("true", "yes", "1", "always"), "on"),
+    **dict.fromkeys(("false", "no", "0"), "off"),
+    **dict.fromkeys(("etc/utc", "gmt"), "utc"),
+}
+_OPTIONS: Final = re.compile(r"[^\s=]*=.*")
+
+
+@dataclass(frozen=True, slots=True)
+class ProfileRule:
+    """An HBA rule without its options, which can be passwords, and a keyed digest of the whole rule."""
+
+    text: str
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class ServerProfile(JsonRecord):
+    """The configuration with which a node would serve as the primary."""
+
+    config_version: int
+    hba: tuple[ProfileRule, ...]
+    ident: tuple[str, ...]
+    parameters: dict[str, str]
+    """Values that must be equal."""
+    features: tuple[str, ...]
+    """Capabilities of which a standby may have more."""
+    libraries: tuple[str, ...]
+    """The installed modules, without a directory or suffix."""
+
+
+def list_preloaded(parameters: Mapping[str, str]) -> list[str]:
+    """Return the preloaded libraries as they are written, but without a suffix or ``$libdir``."""
+    values = (parameters.get(f"{scope}_preload_libraries", "") for scope in ("shared", "session"))
+    names = (name.strip(' "') for value in values for name in value.split(","))
+    return [name.removeprefix("$libdir/").removesuffix(".so") for name in names if name]
+
+
+def build_profile(
+    config_version: int,
+    hba: Iterable[str],
+    ident: Iterable[str],
+    parameters: Mapping[str, str],
+    libraries: Iterable[str],
+    key: bytes,
+) -> ServerProfile:
+    """Normalize a configuration. Only profiles with the same secret ``key`` can be compared."""
+    # Rules for physical replication usually name the other nodes, and a repeated rule has no effect.
+    rules = [rule for rule in dict.fromkeys(map(normalize_rule, hba)) if rule.split()[1:2] != ["replication"]]
+    features = [f"{name} = {on}" for name, on in _FEATURES.items() if _normalize(parameters.get(name, "")) == on]
+    features += [f"preloaded library {name.rpartition('/')[2]}" for name in list_preloaded(parameters)]
+    return ServerProfile(
+        config_version,
+        tuple(ProfileRule(_OPTIONS.sub("...", r), hmac.digest(key, r.encode(), "sha256").hex()) for r in rules),
+        tuple(line for line in map(normalize_rule, ident) if not line.startswith("holdfast ")),
+        {name: _normalize(parameters.get(name, default)) for name, default in _SESSION_DEFAULTS.items()},
+        tuple(features),
+        tuple(sorted(libraries)),
+    )
+
+
+def _normalize(value: str) -> str:
+    value = ",".join(item.strip(' "') for item in value.lower().split(","))
+    return _SYNONYMS.get(value, value)
+
+
+def list_differences(standby: ServerProfile, primary: ServerProfile) -> Iterator[str]:
+    """Describe what the promotion of ``standby`` would change for clients, without secrets and except for libraries."""
+    for own, other in zip_longest(standby.hba, primary.hba):
+        if own == other:
+            continue
+        if own is not None and other is not None and own.text == other.text:
+            yield f'HBA rule "{own.text}" has other options'
+        else:
+            yield f"the standby has {_quote(own)} where the primary has {_quote(other)}"
+        break
+    if maps := sorted({line.split()[0] for line in primary.ident if line not in standby.ident}):
+        yield f"the standby's pg_ident.conf lacks lines of map {', '.join(maps)}"
+    for name, value in standby.parameters.items():
+        if primary.parameters.get(name, value) != value:
+            yield f"{name} is '{value}' on the standby and '{primary.parameters[name]}' on the primary"
+    for feature in primary.features:
+        if feature not in standby.features:
+            yield f"the standby lacks {feature}"
+
+
+def _quote(rule: ProfileRule | None) -> str:
+    return "no HBA rule" if rule is None else f'HBA rule "{rule.text}"'

@@ -1,0 +1,94 @@
+"""The rehearsals of a proxy: its own start, and new connections to each server, agent and etcd member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from holdfast.api.rehearsal.agents import TokenUse, plan_agent
+from holdfast.api.rehearsal.etcd import EtcdRehearsals
+from holdfast.api.rehearsal.process_start import ProcessStart
+from holdfast.api.rehearsal.scheduler import Rehearsal
+from holdfast.core.config.settings import ProxySettings
+from holdfast.core.model.rehearsal import RehearsalKind
+from holdfast.core.model.role_lookup import ROLE_PATH
+from holdfast.core.pgwire.startup import TLS_REQUEST
+from holdfast.dcs.interface import Dcs
+from holdfast.proxy.net.tls import ServerTls, create_frontend_context
+from holdfast.proxy.pool.users import UserRegistry
+from holdfast.proxy.routing.router import Routing
+from holdfast.system.security.tokens import Tokens
+
+
+class ProxyRehearsals:
+    """The plan of a proxy. ``get_settings`` returns the settings in use, and ``read_settings`` reads their file."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        dcs: Dcs,
+        get_settings: Callable[[], ProxySettings],
+        read_settings: Callable[[], ProxySettings],
+    ) -> None:
+        self._routing = routing
+        self._get_settings = get_settings
+        self._etcd = EtcdRehearsals(dcs, get_settings().dcs)
+        self._start = ProcessStart("proxy", read_settings, _load_files)
+
+    def plan(self) -> Iterator[Rehearsal]:
+        routing = self._routing
+        yield self._start.rehearsal
+        if routing.cluster_state is None:
+            return
+        yield from self._etcd.plan()
+        uses = list(self._list_token_uses())
+        for record in routing.list_serving_records():
+            name = record.member.node
+            host = record.postgres_host
+            port = record.postgres_port
+            yield plan_agent(record, routing.agent_tls, uses, record)
+            yield Rehearsal(
+                RehearsalKind.SERVER,
+                name,
+                f"cannot connect to PostgreSQL on {name} ({host}, port {port})",
+                f"Open port {port} between the hosts, and run `holdfast check setup` on the proxy's host.",
+                partial(connect_without_login, host, port, routing.server_tls),
+                (host, port),
+                record,
+            )
+
+    def _list_token_uses(self) -> Iterator[TokenUse]:
+        proxy = self._get_settings().proxy
+        path = "/live" if proxy.agent_token_file is None else "/topology"
+        yield TokenUse("proxy.agent_token_file", self._routing.agent_token.tokens, "GET", path)
+        if proxy.auth_token_file is not None:
+            # This role cannot log in, so the response contains no secret.
+            yield TokenUse("proxy.auth_token_file", self._routing.auth_tokens, "GET", f"{ROLE_PATH}?name=pg_monitor")
+
+
+async def connect_without_login(host: str, port: int, tls: ServerTls | None, is_thorough: bool) -> None:
+    """Connect to a server and verify it; the proxy has no role of its own. Raises `OSError`."""
+    reader, writer = await asyncio.open_connection(host, port)
+    try:
+        if tls is not None:
+            writer.write(TLS_REQUEST)
+            response = await reader.read(1)
+            if response == b"S":
+                await writer.start_tls((tls.with_certificate or tls).context, server_hostname=host)
+            elif response == b"N" and tls.mode != "prefer":
+                raise ConnectionRefusedError("server does not support TLS")
+            elif not response:
+                raise ConnectionResetError("server closed the connection unexpectedly")
+    finally:
+        writer.close()  # PostgreSQL would log an end without TLS's close_notify
+
+
+def _load_files(settings: ProxySettings) -> None:
+    proxy = settings.proxy
+    create_frontend_context(proxy)
+    ServerTls.from_settings(proxy)
+    UserRegistry.from_settings(proxy)
+    for name in ("agent_token_file", "auth_token_file"):
+        if (path := getattr(proxy, name)) is not None:
+            Tokens.from_file(path, f"proxy.{name}")
