@@ -21,6 +21,7 @@ from typing import Final
 
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.config import CONF_FILE, ConfigWriter, RuntimeConfig, quote_setting, read_settings
+from holdfast.postgres.config_files import ConfigReader
 from holdfast.postgres.connection_check import find_connection_failure
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
@@ -112,17 +113,29 @@ def _create_directory(instance: Instance, writer: ConfigWriter) -> Path:
         if (
             path.name not in contents
             and not _NOT_LINKED.match(path.name)
-            and (is_regular_file(path) or _holds_configuration(path))
+            and (is_regular_file(path) or path.suffix == ".d")
         ):
             (directory / path.name).symlink_to(path)
+    _link_referenced_entries(directory, data_dir, writer)
     return directory
 
 
-def _holds_configuration(path: Path) -> bool:
-    """Return whether an entry of the data directory is an operator's directory of included files or certificates."""
-    if path.name in _DIRECTORIES:
-        return False
-    return path.suffix == ".d" or any(file.suffix in (".conf", ".crt", ".key", ".pem") for file in path.glob("*"))
+def _link_referenced_entries(directory: Path, data_dir: Path, writer: ConfigWriter) -> None:
+    """Make relative paths of includes and certificates valid, if they lead into a subdirectory or one level up."""
+    referenced: list[Path] = []
+
+    def record(path: Path) -> bool:
+        referenced.append(path)
+        return True
+
+    parameters = writer.cluster_config.parameters | writer.node_parameters
+    files = ConfigReader(data_dir, record).read(parameters, writer.render_hba().splitlines())
+    referenced += [data_dir / value for name, value in files.effective.items() if name.startswith("ssl_")]
+    needed = {entry for path in map(os.path.realpath, referenced) for entry in (Path(path), *Path(path).parents)}
+    for source, target in ((data_dir, directory), (data_dir.parent, directory.parent)):
+        for entry in source.glob("*"):
+            if Path(os.path.realpath(entry)) in needed and not os.path.lexists(target / entry.name):
+                (target / entry.name).symlink_to(entry)
 
 
 def _remove_directories(instance: Instance) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from holdfast.api.rehearsal.etcd import EtcdRehearsals
 from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -425,3 +426,24 @@ async def test_unreachable_endpoints_are_listed_in_error(etcd_client: MakeClient
     dcs = etcd_client(DcsSettings(endpoints=("http://127.0.0.1:1", "http://no-such-host.invalid:2379")))
     with pytest.raises(DcsUnavailableError, match=r"dcs\.endpoints.*127\.0\.0\.1:1.*no-such-host\.invalid"):
         await dcs.get("/holdfast/x")
+
+
+@pytest.mark.live
+async def test_rehearsal_finds_a_wrong_password_while_the_client_keeps_its_token(
+    auth_etcd: AuthenticatedEtcd, keys: DcsKeys, etcd_client: MakeClient
+) -> None:
+    balancer = auth_etcd.process.url.replace("127.0.0.1", "localhost")
+    settings = auth_etcd.settings().model_copy(update={"endpoints": (balancer,)})
+    dcs = etcd_client(settings)
+    rehearsals = EtcdRehearsals(dcs, settings, "n1")
+    for rehearsal in list(rehearsals.plan()):
+        await rehearsal.attempt(False)
+    (member,) = rehearsals.list_members()
+    _, direct, balanced = rehearsals.plan()
+    assert [(r.target, r.is_optional) for r in (direct, balanced)] == [(member.name, True), (balancer, False)]
+    auth_etcd.password_file.write_text("wrong\n")
+    with pytest.raises(DcsUnavailableError, match="invalid user ID or password"):
+        await direct.attempt(False)
+    assert await dcs.get(keys.cluster_state) is None
+    auth_etcd.password_file.write_text("right\n")
+    await direct.attempt(False)

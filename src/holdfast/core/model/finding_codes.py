@@ -194,7 +194,7 @@ GROUPS: Final = (
     CodeGroup(
         "config_rejected config_not_copied reload_failed settings_need_restart restart_needed setting_overridden "
         "parameter_raised hba_edited unreadable_file upkeep_failed zone_not_applied collation_version_mismatch "
-        "agent_token_invalid certificate_invalid certificate_expiring",
+        "agent_token_invalid certificate_expiring",
         Area.SETUP,
         "runbooks/findings.md",
         "Correct the configuration, then reload or restart the process.",

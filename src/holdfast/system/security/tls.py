@@ -106,16 +106,12 @@ def read_expiry(settings: TlsSettings | None) -> Mapping[str, float]:
 
 
 def check_certificates(settings: TlsSettings | None) -> list[Finding]:
-    """Return findings for certificates that expire soon, and for new files that cannot be used."""
+    """Return findings for certificates that expire soon."""
     if settings is None:
         return []
     findings = []
     for kind, expires_at_s in read_expiry(settings).items():
         findings += check_expiry(f"{'CA' if kind == 'ca' else 'TLS'} certificate", expires_at_s, _EXPIRY_HINTS[kind])
-    if (error := watch_credentials(settings).error) is not None:
-        message = "changed TLS files cannot be used, so the previous ones remain in effect"
-        hint = "Correct the files. Until then, this process cannot be restarted."
-        findings.append(Finding("certificate_invalid", Severity.WARNING, message, f"{error}.", hint))
     return findings
 
 

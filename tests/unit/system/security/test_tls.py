@@ -25,6 +25,7 @@ from holdfast.system.security.tls import (
     check_certificates,
     get_server_context,
     read_expiry,
+    verify_files,
     watch_credentials,
 )
 from holdfast.system.security.tokens import Tokens
@@ -141,7 +142,8 @@ def test_unusable_files_are_reported_and_not_used(tmp_path: Path) -> None:
     tls = write_credentials(tmp_path / "a", CA)
     before = watch_credentials(tls).get()
     write_atomically(tls.key_file, CA.issue("a", []).key_pem, None)
-    assert [finding.code for finding in check_certificates(tls)] == ["certificate_invalid"]
+    with pytest.raises(ConfigurationError, match=r"tls\.key_file"):
+        verify_files(tls, None)
     assert watch_credentials(tls).get() is before
     write_credentials(tmp_path / "a", CA, validity_days=200)
     assert check_certificates(tls) == []
