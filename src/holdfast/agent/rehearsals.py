@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -175,8 +174,9 @@ class RehearsalService:
             yield from server.plan(o, records.get(o.cluster_state.upstream_node or ""), self._read_postgres_settings)
 
     async def _read_postgres_settings(self) -> PostgresSettings | None:
+        assert self._server is not None
         try:
-            settings = await asyncio.to_thread(self._read_settings)
+            settings = await self._server.instance.disk.call("next settings", self._read_settings, None)
         except ConfigurationError:
             return None  # reported for the agent's own start
         return settings.postgres if isinstance(settings, NodeSettings) else None

@@ -84,6 +84,7 @@ class ServerInspector:
         self._try_start = try_start
         self._library_dir: tuple[Postmaster, Path] | None = None
         self._parsed: tuple[object, ServerFiles, dict[Path, object]] = None, ServerFiles(), {}
+        self._profile_lock = asyncio.Lock()
         self._tried_inputs: object = None
         self._trial_error: str | None = None
         self._retry_at_s = 0.0
@@ -131,7 +132,8 @@ class ServerInspector:
             libraries = [name.removesuffix(".so") for name in os.listdir(library_dir) if name.endswith(".so")]
             return build_profile(version, hba, files.ident, parameters, libraries, key)
 
-        return await asyncio.to_thread(read)
+        async with self._profile_lock:
+            return await instance.disk.call("profile", read, None)
 
     async def find_used_libraries(self, names: Collection[str]) -> list[str]:
         """Return those of the libraries ``names`` that implement a function in some database."""

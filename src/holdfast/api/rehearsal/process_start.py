@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -13,6 +13,7 @@ from holdfast.api.rehearsal.scheduler import Rehearsal
 from holdfast.core.config.settings import NodeSettings, ProxySettings, WitnessSettings
 from holdfast.core.model.rehearsal import RehearsalKind
 from holdfast.dcs.etcd_gateway import EtcdGateway
+from holdfast.system.disk import DiskExecutor
 from holdfast.system.security.file_cache import read_version
 from holdfast.system.security.tls import verify_files
 
@@ -32,12 +33,13 @@ class ProcessStart(Generic[SettingsT]):
         self._read_settings = read_settings
         self._load_files = load_files
         self._verified: object = None
+        disk = DiskExecutor()  # a stalled file system must not use up the shared threads
         self.rehearsal = Rehearsal(
             RehearsalKind.START,
             "",
             f"the {command} could not start again",
             f"Restore the file that the error names before you run `systemctl restart holdfast-{command}`.",
-            lambda is_thorough: asyncio.to_thread(self._check, is_thorough),
+            lambda is_thorough: disk.call("settings", partial(self._check, is_thorough), None),
         )
 
     def _check(self, is_thorough: bool) -> None:

@@ -25,6 +25,7 @@ _MAX_ERROR_LENGTH: Final = 600
 _BUSY: Final = re.compile(
     r"too many (clients|connections|requests)|connection slots are reserved|exceeds \"?max_wal_senders"
     r"|the database system is|PostgreSQL did not answer within|PostgreSQL is not accepting|trial start timed out"
+    r"|file system has not answered"
 )
 """Errors of a server that is full, slow, starting or stopping. libpq gives no SQLSTATE for a failed login."""
 
