@@ -55,7 +55,7 @@ async def test_latent_faults_are_reported_refuse_a_switchover_and_clear(cluster:
 
     rule = f"ip saddr {third.address} tcp dport {{ 2379, 2380, 5432, 8008 }} tcp flags == syn drop"
     second.run(f"echo 'table ip fault {{ chain i {{ type filter hook input priority 0; {rule}; }}; }}' | nft -f -")
-    third.run("cp -a /etc/holdfast /root/saved; sed -i 's/hostssl all all/hostssl all app/' /etc/holdfast/agent.toml")
+    third.run("cp -a /etc/holdfast /etc/holdfast.saved; sed -i 's/hostssl all all/hostssl all app/' /etc/holdfast/agent.toml")
     third.run("systemctl reload holdfast-agent")
     blocked = {(name, kind, "n2"): "timed out" for name in ("n3", "proxy n3") for kind in ("server", "agent", "dcs")}
     blocked["n3", "dcs_peer", "n2"] = "timed out"
@@ -66,7 +66,7 @@ async def test_latent_faults_are_reported_refuse_a_switchover_and_clear(cluster:
     assert "n3 is not ready. n3: after a promotion" in refusal
 
     second.run("nft delete table ip fault")
-    third.run("cp -a /root/saved/agent.toml /etc/holdfast; systemctl reload holdfast-agent")
+    third.run("cp -a /etc/holdfast.saved/agent.toml /etc/holdfast; systemctl reload holdfast-agent")
     await expect(cluster, {}, 20)
 
     files = "replication auth-token etcd-proxy proxy.key"
@@ -74,6 +74,7 @@ async def test_latent_faults_are_reported_refuse_a_switchover_and_clear(cluster:
     await cluster.sql("ALTER SYSTEM SET shared_preload_libraries = 'absent'", "n2")
     wrong = {
         ("n2", "start", ""): 'could not access file "absent"',
+        ("n2", "agreement", "n1"): "lacks preloaded library pg_stat_statements",
         ("n3", "agreement", "n1"): "postgres.replication_password_file",
         ("proxy n3", "start", ""): "proxy.key",
     }
@@ -84,6 +85,6 @@ async def test_latent_faults_are_reported_refuse_a_switchover_and_clear(cluster:
     wrong |= {("proxy n3", "dcs", member): "invalid user ID or password" for member in cluster.nodes}
     await expect(cluster, wrong, 60)
 
-    third.run(f"cd /root/saved; cp -a {files} /etc/holdfast")
+    third.run(f"cd /etc/holdfast.saved; cp -a {files} /etc/holdfast")
     await cluster.sql("ALTER SYSTEM RESET shared_preload_libraries", "n2")
     await expect(cluster, {}, 20)

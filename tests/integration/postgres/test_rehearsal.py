@@ -82,12 +82,12 @@ async def test_profiles_differ_only_in_what_clients_would_notice(lab: Lab) -> No
     instance.configuration.set_trial_parameters({"search_path": "canary"})
     assert await compare() == []
     instance.settings = instance.settings.model_copy(update={"hba": (f"{LDAP}other", common)})
-    (lab.data_dir("a") / "pg_ident.conf").write_text("people alice app\n")
+    (lab.data_dir("a") / "pg_ident.conf").write_text("staff alice app\n")
     await lab.execute("a", "ALTER SYSTEM SET shared_preload_libraries = plpgsql")
     await lab.execute("b", "ALTER SYSTEM SET default_transaction_read_only = on")
     assert await compare() == [
         'HBA rule "host all app all ldap ..." has other options',
-        "the standby's pg_ident.conf lacks lines of map people",
+        "the standby's pg_ident.conf lacks lines of map staff",
         "default_transaction_read_only is 'on' on the standby and 'off' on the primary",
         "the standby lacks preloaded library plpgsql",
     ]

@@ -48,6 +48,7 @@ RETURNS_DATA = {
     "/policy-copy",
     "/captures/file",
     "/config",
+    "/config/profile",
     "/job",
     "/inventory",
     "/inventory/unlogged",
