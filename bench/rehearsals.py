@@ -22,6 +22,8 @@ from holdfast_lab.drill.hosts.cluster import host_cluster
 
 TARGET_PERCENT = 0.5
 FACTOR = 10
+STARTUP_S = 55
+"""Additional time before the measurement, in which the primary's agent starts its process for the scheduled checks."""
 SITECUSTOMIZE = f"""
 import signal
 from holdfast.core.config.timeouts import RehearsalTimeouts
@@ -47,6 +49,7 @@ async def measure_rehearsals(seconds: float) -> dict[str, float]:
             for name, text in files.items():
                 host.run(f"mkdir -p {os.path.dirname(name)}; cat > {name} <<'END'\n{text}END\n")
         await cluster.install()
+        await asyncio.sleep(STARTUP_S)
         services = find_host_processes(cluster)
         fast = (await measure(services, seconds)).cpu_percent
         for process, component in services.items():

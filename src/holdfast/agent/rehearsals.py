@@ -16,7 +16,7 @@ from holdfast.agent.process_control import VoterSettings
 from holdfast.agent.witness import Witness
 from holdfast.api.rehearsal.agents import TokenUse, plan_agent
 from holdfast.api.rehearsal.etcd import EtcdRehearsals
-from holdfast.api.rehearsal.process_start import ProcessStart
+from holdfast.api.rehearsal.process_start import ProcessStart, list_files
 from holdfast.api.rehearsal.scheduler import Rehearsal, RehearsalScheduler
 from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.settings import NodeSettings, PostgresSettings
@@ -144,7 +144,7 @@ class RehearsalService:
         command = "witness" if server is None else "agent"
         self._read_settings = read_settings or (lambda: settings)
         self._start = ProcessStart(command, self._read_settings, _load_files)
-        self._scheduler = RehearsalScheduler(self._plan)
+        self._scheduler = RehearsalScheduler(self._plan, list_files(settings))
 
     async def run(self) -> None:
         await self._scheduler.run()
@@ -187,8 +187,7 @@ class RehearsalService:
         port = record.postgres_port
 
         async def attempt(is_thorough: bool) -> None:
-            replicates = is_thorough and self._server is not None
-            await log_in(host, port, self._password_file, self._ca_file, replicates=replicates)
+            await log_in(host, port, self._password_file, self._ca_file, replicates=self._server is not None)
 
         return Rehearsal(
             RehearsalKind.SERVER,
@@ -199,6 +198,7 @@ class RehearsalService:
             attempt,
             (host, port),
             state,
+            is_port_enough=True,
         )
 
 

@@ -56,6 +56,7 @@ class ProxyRehearsals:
                 partial(connect_without_login, host, port, routing.server_tls),
                 (host, port),
                 record,
+                is_port_enough=True,
             )
 
     def _list_token_uses(self) -> Iterator[TokenUse]:

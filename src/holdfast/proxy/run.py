@@ -21,6 +21,7 @@ from pydantic import JsonValue
 from holdfast import __version__
 from holdfast.api.monitoring.budget_ledger import BudgetLedger
 from holdfast.api.monitoring.tracing import create_span_writer
+from holdfast.api.rehearsal.process_start import list_files
 from holdfast.api.rehearsal.scheduler import RehearsalScheduler
 from holdfast.core.config.reload import merge_reloadable
 from holdfast.core.config.settings import ProxySettings
@@ -171,7 +172,7 @@ class Proxy:
         self._read_settings: Callable[[], ProxySettings] = read_settings or (lambda: self.settings)
         self._create_frontend(home, name)
         rehearsals = ProxyRehearsals(self.routing, dcs, lambda: self.settings, self._home._read_settings)
-        self._rehearsals = RehearsalScheduler(rehearsals.plan, self._address.publish_failures)
+        self._rehearsals = RehearsalScheduler(rehearsals.plan, list_files(settings), self._address.publish_failures)
         # One process of a service rehearses. A proxy without a configuration file is no service.
         self._rehearses: bool = home._rehearses if home else read_settings is not None and self.group.number <= 1
         self.admin_console = AdminConsole(self._build_view(), self.group.supervisor)

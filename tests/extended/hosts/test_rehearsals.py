@@ -55,7 +55,9 @@ async def test_latent_faults_are_reported_refuse_a_switchover_and_clear(cluster:
 
     rule = f"ip saddr {third.address} tcp dport {{ 2379, 2380, 5432, 8008 }} tcp flags == syn drop"
     second.run(f"echo 'table ip fault {{ chain i {{ type filter hook input priority 0; {rule}; }}; }}' | nft -f -")
-    third.run("cp -a /etc/holdfast /etc/holdfast.saved; sed -i 's/hostssl all all/hostssl all app/' /etc/holdfast/agent.toml")
+    third.run(
+        "cp -a /etc/holdfast /etc/holdfast.saved; sed -i 's/hostssl all all/hostssl all app/' /etc/holdfast/agent.toml"
+    )
     third.run("systemctl reload holdfast-agent")
     blocked = {(name, kind, "n2"): "timed out" for name in ("n3", "proxy n3") for kind in ("server", "agent", "dcs")}
     blocked["n3", "dcs_peer", "n2"] = "timed out"

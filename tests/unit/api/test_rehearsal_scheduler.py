@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -37,6 +38,16 @@ async def test_sound_path_is_tried_at_a_low_rate() -> None:
     async with running(target.scheduler.run()):
         assert await target.list_errors_after(600) == []
     assert target.attempts == 2 * [True, *11 * [False]]
+
+
+@in_simulated_time
+async def test_changed_secret_is_tried_within_seconds(tmp_path: Path) -> None:
+    target = Target()
+    async with running(RehearsalScheduler(lambda: target.plan, [tmp_path / "secret"]).run()):
+        await asyncio.sleep(31)
+        (tmp_path / "secret").touch()
+        await asyncio.sleep(5)
+    assert target.attempts == [True, False, True]
 
 
 @in_simulated_time

@@ -44,20 +44,21 @@ class ProcessStart(Generic[SettingsT]):
 
     def _check(self, is_thorough: bool) -> None:
         settings = self._read_settings()
-        inputs = settings, [read_version(path) for path in _list_files(settings)]
+        inputs = settings, [read_version(path) for path in list_files(settings)]
         if inputs == self._verified and not is_thorough:
             return
         if settings.tls is not None:
-            verify_files(settings.tls, None)
+            verify_files(settings.tls, None if isinstance(settings, ProxySettings) else settings.api.host)
         EtcdGateway(settings.dcs, settings.timeouts)  # reads its files, and connects only when it is used
         self._load_files(settings)
         self._verified = inputs
 
 
-def _list_files(section: BaseModel) -> Iterator[Path]:
+def list_files(section: BaseModel) -> Iterator[Path]:
+    """List the files that the settings name."""
     for name, value in section:
         for item in value.values() if isinstance(value, dict) else [value]:
             if isinstance(item, Path) and name.endswith("_file"):
                 yield item
             elif isinstance(item, BaseModel) and name != "timeouts":
-                yield from _list_files(item)
+                yield from list_files(item)

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 import aiohttp
@@ -17,6 +18,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.system import pacing
 from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.security.file_cache import read_version
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
@@ -44,6 +46,8 @@ class Rehearsal:
     """The host and port to which it connects. Without them, a timeout is no failure."""
     target_state: object = None
     """A value whose change makes earlier results obsolete."""
+    is_port_enough: bool = False
+    """True if a TCP connection replaces the attempts that are not thorough. A login costs about ten times as much."""
     is_optional: bool = False
     """True if the path need not exist, so that failures count only after a success."""
 
@@ -60,20 +64,27 @@ class _Progress:
     failure: RehearsalFailure | None = None
     task: asyncio.Task[None] | None = None
 
+    def repeat(self) -> None:
+        self.due_s = -math.inf
+        self.thorough_due_s = -math.inf
+
 
 class RehearsalScheduler:
     """Runner of the rehearsals that ``plan`` lists.
 
+    A change of one of ``files`` makes all rehearsals due, with their expensive steps.
     ``publish`` receives the current failures. Both functions are called often, and must not perform I/O.
     """
 
     def __init__(
         self,
         plan: Callable[[], Iterable[Rehearsal]],
+        files: Iterable[Path] = (),
         publish: Callable[[tuple[RehearsalFailure, ...]], None] = lambda failures: None,
     ) -> None:
         self._publish = publish
         self._plan = plan
+        self._versions = {path: read_version(path) for path in files}
         self._progress: dict[str, _Progress] = {}
 
     def list_failures(self) -> tuple[RehearsalFailure, ...]:
@@ -86,6 +97,7 @@ class RehearsalScheduler:
         async with asyncio.TaskGroup() as group:
             while True:
                 self._follow_plan()
+                self._follow_files()
                 self._publish(self.list_failures())
                 for progress in self._progress.values():
                     if progress.due_s <= _now_s() and (progress.task is None or progress.task.done()):
@@ -94,6 +106,13 @@ class RehearsalScheduler:
                     await asyncio.sleep(RehearsalTimeouts.retry_interval_ms / 1000)
                 else:
                     await pacing.tick(RehearsalTimeouts.plan_interval_ms)
+
+    def _follow_files(self) -> None:
+        versions = {path: read_version(path) for path in self._versions}
+        if versions != self._versions:
+            self._versions = versions
+            for progress in self._progress.values():
+                progress.repeat()
 
     def _follow_plan(self) -> None:
         previous = self._progress
@@ -119,6 +138,8 @@ async def _rehearse(progress: _Progress) -> None:
     rehearsal = progress.rehearsal
     started_s = _now_s()
     is_thorough = started_s >= progress.thorough_due_s
+    if is_thorough:
+        progress.thorough_due_s = started_s + RehearsalTimeouts.thorough_interval_ms / 1000
     progress.due_s = started_s + RehearsalTimeouts.interval_ms / 1000
     try:
         async with CpuAwareTimeout(RehearsalTimeouts.response_timeout_ms / 1000):
@@ -135,15 +156,15 @@ async def _rehearse(progress: _Progress) -> None:
     progress.failure = None
     progress.failing_since_s = math.inf
     progress.has_succeeded = True
-    if is_thorough and error is None:
-        progress.thorough_due_s = started_s + RehearsalTimeouts.thorough_interval_ms / 1000
+    if error is not None:  # a busy server has not checked the credentials
+        progress.thorough_due_s = -math.inf
 
 
 def _record_error(progress: _Progress, error: str, since_s: float) -> None:
     rehearsal = progress.rehearsal
     if rehearsal.is_optional and not progress.has_succeeded:
         return
-    progress.due_s = -math.inf
+    progress.repeat()
     progress.failing_since_s = min(progress.failing_since_s, since_s)
     if _now_s() - progress.failing_since_s < RehearsalTimeouts.report_delay_ms / 1000:
         return
@@ -155,6 +176,8 @@ def _record_error(progress: _Progress, error: str, since_s: float) -> None:
 
 
 async def _find_error(rehearsal: Rehearsal, is_thorough: bool) -> str | None:
+    if rehearsal.is_port_enough and rehearsal.address is not None and not is_thorough:
+        return await _find_port_error(*rehearsal.address)
     attempt = asyncio.ensure_future(rehearsal.attempt(is_thorough))
     try:
         await asyncio.wait([attempt], timeout=RehearsalTimeouts.slow_attempt_ms / 1000)
