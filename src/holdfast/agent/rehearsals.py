@@ -167,7 +167,8 @@ class RehearsalService:
             record = records[name]
             peer = o.peers.get(name, PeerState())
             state = record, peer.last_poll_succeeded
-            yield plan_agent(record, self._tls, self._token_uses, state)
+            # Unlike a proxy, the other voter presents its own token as soon as that changes.
+            yield replace(plan_agent(record, self._tls, self._token_uses, state), is_port_enough=True)
             if _accepts_logins(record, peer) and not is_isolated:
                 yield self._plan_login(record, state)
         if server is not None:

@@ -58,5 +58,4 @@ def plan_agent(record: NodeRecord, tls: TlsSettings | None, uses: Sequence[Token
         attempt,
         (host, port),
         state,
-        is_port_enough=True,
     )
