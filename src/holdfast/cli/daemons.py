@@ -209,4 +209,4 @@ def vip(config: Path, check: bool) -> None:
         run_async(check_host(settings))
         return
     with contextlib.suppress(TerminatedError):
-        run_async(run_vip(settings))
+        run_async(run_vip(partial(_load_settings, config, VipSettings)))

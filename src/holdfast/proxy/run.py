@@ -94,7 +94,7 @@ from holdfast.proxy.throttle.quarantine import Quarantine
 from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
 from holdfast.proxy.throttle.server_load import poll_activity, poll_load_during_ramp
 from holdfast.proxy.throttle.throttle import describe_throttling
-from holdfast.system import systemd
+from holdfast.system import systemd, virtual_address
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import PendingConnections, read_file_limit
@@ -824,7 +824,7 @@ class Proxy:
         findings += self.routing.list_findings()
         findings += check_login_certificate(self.settings.proxy.server_tls_cert_file)
         findings += check_frontend_certificates(self.tls, self.settings.tls.cert_file if self.settings.tls else None)
-        return {
+        status: ProxyStatus = {
             "version": __version__,
             "cluster": self.settings.cluster.name,
             "open_files": {
@@ -865,6 +865,9 @@ class Proxy:
             "transaction_replay": self.endpoints[EndpointKind.WRITE].replays.status(),
             "admission": {kind.value: endpoint.admission.status() for kind, endpoint in self.endpoints.items()},
         }
+        if (address := virtual_address.read_status(self._home.settings.proxy.virtual_ip_address)) is not None:
+            status["virtual_address"] = address
+        return status
 
     def metrics(self) -> bytes:
         return render_proxy_metrics(self.status(), self.routing.policy, self.settings.tls)

@@ -7,7 +7,9 @@ import json
 import shutil
 import signal
 import socket
+import ssl
 import time
+import urllib.request
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from ipaddress import IPv4Address
@@ -17,6 +19,7 @@ import psycopg
 import pytest
 
 from holdfast.core.config.connection_strings import build_connection_strings
+from holdfast.core.model.proxy_status import VirtualAddressStatus
 from holdfast.deploy.vip.network import run_program
 from holdfast.deploy.vip.rules import ESTABLISHED_PRIORITY, identify_router
 from holdfast.postgres.session import ClosableConnection
@@ -263,3 +266,59 @@ async def test_idle_transaction_survives_lost_keepalives_but_not_the_loss_of_the
             await connection.execute(f"SET LOCAL lock_timeout = '{TIMEOUT_S}s'")
             assert await (await connection.execute("SELECT i FROM locked FOR UPDATE")).fetchall() == [(1,)]
         print(f"the lock was released after {time.monotonic() - started_s:.1f} s")
+
+
+def read_state(cluster: HostCluster, host: Host) -> VirtualAddressStatus:
+    tls = ssl.create_default_context(cafile=cluster.directory / "operator/ca.crt")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
+    with opener.open(f"https://{host.address}:8009/v1/status", timeout=TIMEOUT_S) as response:
+        state: VirtualAddressStatus = json.load(response)["virtual_address"]
+    return state
+
+
+async def wait_for_problem(cluster: HostCluster, host: Host, text: str) -> None:
+    await wait_for(lambda: text in (read_state(cluster, host)["problem"] or ""))
+
+
+async def wait_until_sound(cluster: HostCluster) -> None:
+    def is_sound() -> bool:
+        states = [read_state(cluster, host) for host in cluster.hosts.values()]
+        return sum(state["is_holder"] for state in states) == 1 and not any(state["problem"] for state in states)
+
+    await wait_for(is_sound)
+
+
+async def test_faults_of_the_service_are_reported_and_repaired() -> None:
+    freeze_keepalived = "kill -STOP $(cat /run/holdfast-vip/vrrp.pid)"
+    async with vip_cluster() as cluster:
+        await wait_until_sound(cluster)
+        holder = await get_holder(cluster)
+        first, second = (host for host in cluster.hosts.values() if host is not holder)
+        async with surviving_transaction(cluster):
+            holder.run("nft flush table netdev holdfast_vip")
+            holder.run("cd /etc/holdfast-vip; cp ca.crt saved; cp /etc/holdfast/tls.crt ca.crt")
+            first.run(freeze_keepalived)
+            second.run("systemctl stop holdfast-vip")
+            await wait_for_problem(cluster, first, "does not process advertisements")
+            await wait_for_problem(cluster, second, "is not running")
+            await wait_for_problem(cluster, holder, "could not verify the proxy")
+            assert "@lease" in holder.run("nft list ruleset")
+            holder.run("cd /etc/holdfast-vip; mv saved ca.crt")
+            second.run("systemctl start holdfast-vip")
+            await wait_until_sound(cluster)
+
+            rule = f"type filter hook input priority 0; ip saddr {second.address} ip protocol 112 drop;"
+            first.run(f"nft 'table ip fault {{ chain input {{ {rule} }}; }}'")
+            await wait_for_problem(cluster, first, f"from {second.address} do not reach {first.address}")
+            first.run("nft delete table ip fault")
+            await wait_until_sound(cluster)
+
+        holder.run(freeze_keepalived)
+        await wait_for_problem(cluster, holder, "does not advertise")
+        await wait_until_sound(cluster)
+        (await get_holder(cluster)).run(f"ip address flush to {cluster.vip}/32")
+        await wait_until_sound(cluster)
+        for host in cluster.hosts.values():
+            host.recreate_interface()
+        await wait_until_sound(cluster)
+        assert await fetch(cluster.write_dsns[0], "SELECT 1") == [(1,)]

@@ -747,8 +747,19 @@ class VipTimeouts:
     poll_interval_s: float = 1.0
     confirmation_s: float = 0.9
     """Time after which a second poll confirms the first."""
-    filter_check_polls: int = 30
-    """Polls between checks that the packet filter exists. The holder checks at every poll."""
+    filter_check_polls: int = 5
+    """Polls between a working backup's readings of the packet filter. Any other host reads it at every poll."""
+    fault_s: float = 5.0
+    """Time for which checks must fail before a report and a repair. Waiting for a CPU does not count."""
+    recovery_s: float = 3.5
+    """Time for which they must then succeed. A host that keeps claiming the address seems to work in between."""
+    repair_interval_s: float = 30.0
+    """Minimum time between restarts of keepalived that do not help."""
+    state_max_age_s: float = 30.0
+    """Time without a check after which the proxy reports the service as hung."""
+    probe_max_age_s: float = 5.0
+    blocked_path_s: float = 15.0
+    """Time for which probes must be missing. A stopped host stays listed for up to twice ``probe_max_age_s``."""
     service_interval_s: float = 5.0
     unhealthy_s: float = 30.0
     """Timeout of the proxy's health check, and the time for which it must then keep failing."""

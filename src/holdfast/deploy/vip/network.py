@@ -10,7 +10,7 @@ import subprocess
 from ipaddress import IPv4Address, IPv4Interface
 
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast.deploy.vip.rules import TABLE, Interface
+from holdfast.deploy.vip.rules import TABLE, FilterState, Interface, parse_filter
 from holdfast.system.sockets import IP_FREEBIND
 
 
@@ -36,12 +36,6 @@ async def list_interfaces() -> list[Interface]:
     ]
 
 
-def has_address(vip: IPv4Address) -> bool:
-    """Return whether this host has the address. Nothing is sent, and ``ip_nonlocal_bind`` has no effect."""
-    with socket.socket(type=socket.SOCK_DGRAM) as sock:
-        return sock.connect_ex((str(vip), 1)) == 0 and sock.getsockname()[0] == str(vip)
-
-
 def is_listening(vip: IPv4Address, port: int) -> bool:
     """Return whether a socket listens on the port. The kernel answers, so the speed of its process does not matter."""
     with socket.socket() as sock:
@@ -65,6 +59,6 @@ async def abort_connections(vip: IPv4Address) -> None:
     await run_program("ss", "--kill", "-Htn", "state", "connected", "src", str(vip))
 
 
-async def is_fenced() -> bool:
-    """Return whether the filter drops this host's advertisements. Raises `HostEnvironmentError` if it is missing."""
-    return "elements" in await run_program("nft", "list", "set", "netdev", TABLE, "fenced")
+async def read_filter() -> FilterState:
+    """Return the flags and rules of the packet filter. Raises `HostEnvironmentError` if it is missing."""
+    return parse_filter(await run_program("nft", "list", "table", "netdev", TABLE))

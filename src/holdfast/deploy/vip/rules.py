@@ -6,7 +6,8 @@ docs/internals/decisions/2026-12-29-virtual-address.md gives the reasons.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+import re
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface
 
@@ -56,7 +57,7 @@ def identify_router(vip: IPv4Address) -> tuple[str, int]:
     return f"224.0.0.{151 + block % 100}", offset + 1
 
 
-def render_keepalived(vip: IPv4Address, interface: Interface, priority_file: str) -> str:
+def render_keepalived(vip: IPv4Address, interface: Interface, priority_file: str, state_fifo: str) -> str:
     """Return keepalived.conf. keepalived adds the number in ``priority_file`` to its priority, and runs no script."""
     group, router_id = identify_router(vip)
     return f"""\
@@ -68,6 +69,7 @@ global_defs {{
     # The default of 10 ms would end keepalived when a hypervisor withholds the CPU.
     vrrp_rlimit_rttime 10000000
     max_auto_priority -1
+    vrrp_notify_fifo {state_fifo}
 }}
 track_file priority {{
     file {priority_file}
@@ -93,7 +95,7 @@ vrrp_instance holdfast {{
 """
 
 
-def render_filter(vip: IPv4Address, interface: Interface) -> str:
+def render_filter(vip: IPv4Address, interface: Interface, *, is_suspect: bool = False) -> str:
     """Return the nftables script with which the kernel fences a former holder, even if no process runs.
 
     Each set is a flag that expires. ``lease``: this host advertises the address, and may send from it.
@@ -102,18 +104,21 @@ def render_filter(vip: IPv4Address, interface: Interface) -> str:
 
     A serving host marks its advertisements. A holder that keeps receiving such
     advertisements is not being heard, and has lost its clients, so it yields whatever its priority is.
+
+    A host that ``is_suspect`` begins without any flag, so that a repair does not lift its fencing.
     """
     advertisement = _match_advertisement(vip)
     foreign = f"{advertisement} ip saddr != {interface.address.ip}"
     keeps_serving = f"ip id {_SERVING_ID} limit rate over 1/second burst 2 packets"
     flag = "type mark; size 64; flags dynamic, timeout; timeout"
     key = _FLAG_KEY
+    initial = "" if is_suspect else "elements = { 0 };"
     return f"""\
 add table netdev {TABLE}
 delete table netdev {TABLE}
 table netdev {TABLE} {{
-    set lease {{ {flag} {_TIMEOUTS.takeover_ms}ms; elements = {{ 0 }}; }}
-    set connected {{ {flag} {_TIMEOUTS.isolation_ms}ms; elements = {{ 0 }}; }}
+    set lease {{ {flag} {_TIMEOUTS.takeover_ms}ms; {initial} }}
+    set connected {{ {flag} {_TIMEOUTS.isolation_ms}ms; {initial} }}
     set serving {{ {flag} {_TIMEOUTS.isolation_ms}ms; }}
     set fenced {{ {flag} {_TIMEOUTS.fence_ms}ms; }}
     chain incoming {{
@@ -146,6 +151,52 @@ def _match_advertisement(vip: IPv4Address) -> str:
     group, router_id = identify_router(vip)
     # The router ID and the priority are the second and third byte of VRRP (RFC 5798, section 5.1).
     return f"ip protocol 112 ip daddr {group} ip ttl 255 @nh,168,8 {router_id}"
+
+
+@dataclass(frozen=True, slots=True)
+class FilterState:
+    """The names of the flags of `render_filter` that are set, and the text of its chains."""
+
+    flags: frozenset[str] = frozenset()
+    chains: str = ""
+
+
+def parse_filter(listing: str) -> FilterState:
+    """Parse the output of ``nft list table``."""
+    sets, _, chains = listing.partition("chain ")
+    return FilterState(frozenset(re.findall(r"set (\w+) \{[^}]*elements", sets)), chains)
+
+
+def find_fault(
+    state: str, flags: Collection[str], *, has_address: bool, has_run: bool, is_eligible: bool
+) -> str | None:
+    """Return why the host neither holds the address nor could take it over, given keepalived's VRRP ``state``.
+
+    A host that has the address and advertises it never has a fault, so a repair cannot disconnect a client.
+    """
+    if has_address and "lease" in flags:
+        return None
+    if has_address:
+        return "the host has the address, but does not advertise it"
+    if not is_eligible:
+        return None
+    if state != "BACKUP":
+        return f"keepalived is in state {state}, and the host does not have the address"
+    if not has_run:
+        return "keepalived does not process advertisements"
+    if "fenced" not in flags:
+        return "the host receives no advertisements, but does not take the address"
+    return None
+
+
+def find_blocked_path(own: IPv4Address, heard: Mapping[IPv4Address, Collection[IPv4Address]]) -> str | None:
+    """Describe a blocked path to or from this host. ``heard`` has the hosts that it hears, and those that they hear."""
+    paths = [(sender, own) for senders in heard.values() for sender in senders if sender != own and sender not in heard]
+    paths += [(own, receiver) for receiver, senders in heard.items() if own not in senders]
+    if not paths:
+        return None
+    sender, receiver = min(paths)
+    return f"VRRP packets (IP protocol 112) from {sender} do not reach {receiver}"
 
 
 def compute_priority(rank: int, *, is_preferred: bool) -> int:

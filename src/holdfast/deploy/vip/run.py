@@ -1,4 +1,4 @@
-"""The process that runs keepalived, and tells it whether this host may hold the virtual address.
+"""The process that runs keepalived, tells it whether this host may hold the virtual address, and checks the outcome.
 
 A takeover does not depend on this process, and the last priority stays in effect while it is slow.
 """
@@ -9,8 +9,10 @@ import asyncio
 import contextlib
 import itertools
 import math
+import socket
 import ssl
 import time
+from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
 
@@ -21,12 +23,15 @@ from holdfast.core.config.settings import VipSettings
 from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.deploy.vip import network, rules
+from holdfast.deploy.vip.keepalived import Keepalived, run_keepalived, write_priority
+from holdfast.deploy.vip.probes import PathProbes
+from holdfast.system.cpu_wait import CpuAwareDeadline
+from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.virtual_address import RUNTIME_DIR, has_address, write_state
 
 log = structlog.get_logger(__name__)
 
-_RUNTIME_DIR = Path("/run/holdfast-vip")
-_PRIORITY_FILE = _RUNTIME_DIR / "priority"
 _TIMEOUTS = VipTimeouts()
 
 
@@ -43,54 +48,52 @@ async def check_host(settings: VipSettings) -> rules.Interface:
     return interface
 
 
-async def run_vip(settings: VipSettings) -> None:
-    """Run until cancelled, and then release the address. Raises `HoldfastError`, also if keepalived exits."""
-    interface = await check_host(settings)
-    monitor = Monitor(settings, interface)
-    await _remove_address(settings, interface)  # a killed keepalived leaves it behind
-    await monitor.load_filter()
-    _write_priority(rules.INELIGIBLE)
-    config = _RUNTIME_DIR / "keepalived.conf"
-    config.write_text(rules.render_keepalived(settings.address, interface, str(_PRIORITY_FILE)))
-    keepalived = await asyncio.create_subprocess_exec(
-        *("keepalived", "--vrrp", "--dont-fork", "--dont-respawn", "--log-console", "--no-syslog"),
-        *(f"--use-file={config}", f"--pid={_RUNTIME_DIR}/main.pid", f"--vrrp_pid={_RUNTIME_DIR}/vrrp.pid"),
-    )
-    tasks = [asyncio.create_task(job) for job in (keepalived.wait(), monitor.watch_host(), monitor.watch_services())]
+async def run_vip(read_settings: Callable[[], VipSettings]) -> None:
+    """Run until cancelled, and then release the address. Raises `HoldfastError` if the service cannot start."""
+    RUNTIME_DIR.chmod(0o755)  # the unit of an earlier version excludes the proxy
+    settings = read_settings()
+    await check_host(settings)
+    monitor = Monitor(settings, read_settings)
+    tasks = [asyncio.create_task(job) for job in (monitor.supervise_keepalived(), monitor.watch_services())]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        raise HostEnvironmentError(f"keepalived exited with status {done.pop().result()}: see its messages above")
+        done.pop().result()
     finally:
         await cancel_and_wait(*tasks)
-        with contextlib.suppress(ProcessLookupError):
-            keepalived.terminate()
-        await keepalived.wait()
-        await _remove_address(settings, interface)
-        await network.run_program("nft", "delete", "table", "netdev", rules.TABLE)
+        await _remove_address(settings)
+        with contextlib.suppress(HostEnvironmentError):  # a firewall has deleted it
+            await network.run_program("nft", "delete", "table", "netdev", rules.TABLE)
 
 
-async def _remove_address(settings: VipSettings, interface: rules.Interface) -> None:
-    await network.run_program("ip", "-4", "address", "flush", "dev", interface.name, "to", f"{settings.address}/32")
+async def _remove_address(settings: VipSettings) -> None:
+    await network.run_program("ip", "-4", "address", "flush", "to", f"{settings.address}/32")
     await network.abort_connections(settings.address)
 
 
-def _write_priority(priority: int) -> None:
-    staged = _PRIORITY_FILE.with_suffix(".new")
-    staged.write_text(f"{priority}\n")
-    staged.replace(_PRIORITY_FILE)
+def _load_ca(path: Path) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(path)
+    except OSError as error:
+        raise ConfigurationError(f"could not read {path} ({error}): copy ca.crt there") from error
+    return context
 
 
 class Monitor:
-    """The observations that determine this host's priority. Raises `ConfigurationError` without a CA certificate."""
+    """The observations that determine this host's priority and state. Raises `ConfigurationError` without a CA."""
 
-    def __init__(self, settings: VipSettings, interface: rules.Interface) -> None:
+    def __init__(self, settings: VipSettings, read_settings: Callable[[], VipSettings]) -> None:
         self._settings = settings
-        self._interface = interface
-        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        try:
-            self._tls.load_verify_locations(settings.ca_file)
-        except OSError as error:
-            raise ConfigurationError(f"could not read {settings.ca_file} ({error}): copy ca.crt there") from error
+        self._read_settings = read_settings
+        self._tls = _load_ca(settings.ca_file)
+        self._log_limit = LogRateLimiter(lines=1)
+        self._filter = rules.FilterState()
+        self._fault: str | None = None
+        """The last confirmed fault, until the host has recovered."""
+        self._fault_deadline: CpuAwareDeadline | None = None
+        self._working = rules.SustainedCondition(_TIMEOUTS.recovery_s)
+        self._repaired_at_s = -math.inf
+        self._file_problem: str | None = None
         self._is_preferred = False
         self._has_proxy_failed = False
         self._should_resign = False
@@ -103,46 +106,119 @@ class Monitor:
         self._holding = rules.SustainedCondition(_TIMEOUTS.isolation_ms / 1000)
         self._fenced = rules.SustainedCondition(_TIMEOUTS.confirmation_s)
 
-    async def load_filter(self) -> None:
-        script = rules.render_filter(self._settings.address, self._interface)
+    async def supervise_keepalived(self) -> None:
+        """Run keepalived and the packet filter, and set both up again whenever they fail. Ends only if cancelled."""
+        address = self._settings.address
+        self._publish()
+        while True:
+            try:
+                await _remove_address(self._settings)  # a killed keepalived leaves it behind
+                interface = rules.choose_interface(address, await network.list_interfaces())
+                await self._load_filter(interface, is_suspect=self._fault is not None)
+                with contextlib.closing(PathProbes(address, interface)) as probes:
+                    async with run_keepalived(address, interface) as keepalived:
+                        self._fault = await self._watch_host(interface, keepalived, probes)
+                log.warning("vip.restarting", reason=self._fault)
+            except (HostEnvironmentError, OSError) as error:
+                self._fault = str(error)
+                self._log_limit.write(log.warning, "vip.start_failed", error=self._fault)
+            self._fault_deadline = None
+            self._working.observe(False, time.monotonic())
+            self._publish()
+            await asyncio.sleep(_TIMEOUTS.poll_interval_s)
+
+    def _publish(self, problem: str | None = None) -> None:
+        try:
+            write_state(self._settings.address, problem or self._fault or self._file_problem)
+        except OSError as error:
+            self._log_limit.write(log.warning, "vip.check_failed", error=str(error))
+
+    async def _load_filter(self, interface: rules.Interface, *, is_suspect: bool) -> None:
+        script = rules.render_filter(self._settings.address, interface, is_suspect=is_suspect)
         await network.run_program("nft", "--file=-", stdin=script)
         try:
             await network.run_program("nft", "--file=-", stdin=rules.render_marking(self._settings.address) + "\n")
         except HostEnvironmentError as error:
             log.warning("vip.marking_unavailable", error=str(error))
+        self._filter = await network.read_filter()
 
-    async def watch_host(self) -> None:
-        """Keep the priority file up to date."""
+    async def _refresh_filter(self, interface: rules.Interface) -> None:
+        """Read the flags, and restore the filter if it was deleted or changed, as by reloading a firewall."""
+        with contextlib.suppress(HostEnvironmentError):
+            current = await network.read_filter()
+            if current.chains == self._filter.chains:
+                self._filter = current
+                return
+        log.warning("vip.filter_missing")
+        await self._load_filter(interface, is_suspect=not has_address(self._settings.address))
+
+    async def _watch_host(self, interface: rules.Interface, keepalived: Keepalived, probes: PathProbes) -> str:
+        """Keep the priority and the published state up to date. Return the reason when keepalived needs a restart."""
+        link = (socket.if_nametoindex(interface.name), interface.name)
         written = None
-        for count in itertools.count():
+        polls = itertools.cycle(range(_TIMEOUTS.filter_check_polls))
+        while keepalived.process.returncode is None:
             try:
-                reason = await self._find_reason_to_release(checks_filter=count % _TIMEOUTS.filter_check_polls == 0)
-                priority = rules.compute_priority(self._settings.rank, is_preferred=self._is_preferred)
-                if self._is_established:
-                    priority = rules.ESTABLISHED_PRIORITY
-                if reason is not None:
-                    priority = rules.INELIGIBLE
+                if link not in socket.if_nameindex():
+                    return f"the interface {interface.name} was removed"
+                is_holder = has_address(self._settings.address)
+                if next(polls) == 0 or is_holder or self._fault_deadline is not None:
+                    await self._refresh_filter(interface)
+                reason = await self._find_reason_to_release(is_holder=is_holder)
+                priority = self._choose_priority() if reason is None else rules.INELIGIBLE
                 if priority != written:
-                    _write_priority(priority)
+                    write_priority(priority)
                     written = priority
                     log.info("vip.priority_changed", priority=priority, reason=reason)
                 await self._abort_stale_connections()
+                fault = self._confirm_fault(keepalived, is_holder=is_holder, is_eligible=reason is None)
+                if fault is not None and time.monotonic() >= self._repaired_at_s + _TIMEOUTS.repair_interval_s:
+                    self._repaired_at_s = time.monotonic()
+                    return fault
+                self._publish(probes.exchange() or (reason if self._has_proxy_failed else None))
             except (HostEnvironmentError, OSError) as error:
-                log.warning("vip.check_failed", error=str(error))  # exiting would move the address
+                log.warning("vip.check_failed", error=str(error))  # a restart would move the address
             await asyncio.sleep(_TIMEOUTS.poll_interval_s)
+        return f"keepalived exited with status {keepalived.process.returncode}"
+
+    def _choose_priority(self) -> int:
+        if self._is_established:
+            return rules.ESTABLISHED_PRIORITY
+        return rules.compute_priority(self._settings.rank, is_preferred=self._is_preferred)
+
+    def _confirm_fault(self, keepalived: Keepalived, *, is_holder: bool, is_eligible: bool) -> str | None:
+        """Return the present fault if the checks have failed for long enough."""
+        fault = rules.find_fault(
+            keepalived.read_state(),
+            self._filter.flags,
+            has_address=is_holder,
+            has_run=keepalived.has_run(),
+            is_eligible=is_eligible,
+        )
+        if self._working.observe(fault is None, time.monotonic()):
+            self._fault = None
+            self._fault_deadline = None
+            self._repaired_at_s = -math.inf
+        if fault is None:
+            return None
+        if self._fault_deadline is None:
+            self._fault_deadline = CpuAwareDeadline(_TIMEOUTS.fault_s, keepalived.list_pids)
+        if not self._fault_deadline.has_passed():
+            return None
+        self._fault = fault
+        return fault
 
     async def _abort_stale_connections(self) -> None:
         """End the sessions whose clients now reach another host, because their transactions would keep their locks."""
-        is_holder = network.has_address(self._settings.address)
+        is_holder = has_address(self._settings.address)
         self._has_held |= is_holder
         if self._released.observe(self._has_held and not is_holder, time.monotonic()):
             await network.abort_connections(self._settings.address)
             self._has_held = False
 
-    async def _find_reason_to_release(self, *, checks_filter: bool) -> str | None:
+    async def _find_reason_to_release(self, *, is_holder: bool) -> str | None:
         address = self._settings.address
-        is_holder = network.has_address(address)
-        is_fenced = (is_holder or checks_filter) and await self._is_fenced()
+        is_fenced = "fenced" in self._filter.flags
         self._is_established = self._holding.observe(is_holder and not is_fenced, time.monotonic())
         if self._fenced.observe(is_holder and is_fenced, time.monotonic()):
             return "another host holds the address, or this one receives nothing"
@@ -159,14 +235,6 @@ class Monitor:
                 return "this host runs the primary, and the address has no clients"
         return None
 
-    async def _is_fenced(self) -> bool:
-        try:
-            return await network.is_fenced()
-        except HostEnvironmentError as error:  # reloading a firewall deletes all tables
-            log.warning("vip.filter_missing", error=str(error))
-            await self.load_filter()
-            return False
-
     async def watch_services(self) -> None:
         """Follow the health of the proxy and the role of the node."""
         settings = self._settings
@@ -175,7 +243,7 @@ class Monitor:
         while True:
             with contextlib.suppress(OSError):
                 self._tls.load_verify_locations(settings.ca_file)  # a new CA must not require a restart
-            status, body = await self._get(f"{settings.proxy_url}/health", _TIMEOUTS.unhealthy_s)
+            status, body = await self._check_proxy()
             is_healthy = status == HTTPStatus.OK
             is_failing = not is_healthy and b'"stopping"' not in body
             self._has_proxy_failed = failed.observe(is_failing and await self._has_healthy_peer(), time.monotonic())
@@ -184,12 +252,26 @@ class Monitor:
             self._should_resign = misplaced.observe(is_primary and await self._can_resign(), time.monotonic())
             await asyncio.sleep(_TIMEOUTS.service_interval_s)
 
+    async def _check_proxy(self) -> tuple[int | None, bytes]:
+        """Request the proxy's health like `_get`, but first with the files that a restarted service would read."""
+        url = f"{self._settings.proxy_url}/health"
+        try:
+            response = await _request(url, _TIMEOUTS.unhealthy_s, _load_ca(self._read_settings().ca_file))
+        except ConfigurationError as error:
+            self._file_problem = f"holdfast-vip.service could not start again: {error}"
+        except aiohttp.ClientSSLError as error:
+            self._file_problem = f"could not verify the proxy with {self._settings.ca_file}: {error}"
+        else:
+            self._file_problem = None
+            return response
+        return await self._get(url, _TIMEOUTS.unhealthy_s)
+
     async def _can_resign(self) -> bool:
         address = self._settings.address
         if time.monotonic() < self._resigned_at_s + _TIMEOUTS.resign_interval_s:
             return False
         try:
-            if not network.has_address(address) or await network.has_clients(address):
+            if not has_address(address) or await network.has_clients(address):
                 return False
         except (HostEnvironmentError, OSError) as error:
             log.warning("vip.check_failed", error=str(error))
@@ -204,14 +286,22 @@ class Monitor:
         return status == HTTPStatus.OK
 
     async def _get(self, url: str, timeout_s: float) -> tuple[int | None, bytes]:
-        """Return the status, which is None without a response, and the beginning of the body."""
         try:
-            async with (
-                aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout_s), auto_decompress=False) as session,
-                session.get(url, ssl=self._tls, allow_redirects=False) as response,
-            ):
-                return response.status, await response.content.read(1024)
-        except (aiohttp.ClientError, OSError) as error:
-            if isinstance(error, aiohttp.ClientSSLError):
-                log.warning("vip.check_failed", error=str(error))
+            return await _request(url, timeout_s, self._tls)
+        except aiohttp.ClientSSLError as error:
+            log.warning("vip.check_failed", error=str(error))
             return None, b""
+
+
+async def _request(url: str, timeout_s: float, tls: ssl.SSLContext) -> tuple[int | None, bytes]:
+    """Return the status, which is None without a response, and the start of the body. Raises `ClientSSLError`."""
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout_s), auto_decompress=False) as session,
+            session.get(url, ssl=tls, allow_redirects=False) as response,
+        ):
+            return response.status, await response.content.read(1024)
+    except aiohttp.ClientSSLError:
+        raise
+    except (aiohttp.ClientError, OSError):
+        return None, b""

@@ -31,6 +31,7 @@ def _add_canary_counts(lists: list[Any]) -> list[list[Any]]:
 _RULES: Final[Mapping[str, _Merge]] = {
     "epoch": max,
     "open_files": _take_first,
+    "virtual_address": _take_first,
     "latency.bounds_s": _take_first,
     "latency.ports.*.*.counts": lambda lists: [sum(counts) for counts in zip(*lists, strict=True)],
     "client_errors.errors.age_s": max,

@@ -42,3 +42,29 @@ def test_one_contrary_observation_restarts_a_condition() -> None:
     condition = rules.SustainedCondition(2)
     observations = enumerate([True, True, False, True, True, True])
     assert [now_s for now_s, is_true in observations if condition.observe(is_true, now_s)] == [5]
+
+
+@pytest.mark.parametrize(
+    ("state", "flags", "has_address", "has_run", "fault"),
+    [
+        ("MASTER", {"lease"}, True, False, None),
+        ("BACKUP", {"fenced"}, False, True, None),
+        ("MASTER", {"fenced"}, True, True, "does not advertise"),
+        ("MASTER", {"lease"}, False, True, "state MASTER"),
+        ("FAULT", {"fenced"}, False, True, "state FAULT"),
+        ("BACKUP", {"fenced"}, False, False, "does not process"),
+        ("BACKUP", set(), False, True, "receives no"),
+    ],
+)
+def test_only_an_advertising_holder_and_a_listening_backup_have_no_fault(
+    state: str, flags: set[str], has_address: bool, has_run: bool, fault: str | None
+) -> None:
+    found = rules.find_fault(state, flags, has_address=has_address, has_run=has_run, is_eligible=True)
+    assert found is None if fault is None else fault in str(found)
+
+
+def test_blocked_path_is_found_by_its_two_ends_only() -> None:
+    a, b, c = (IPv4Address(f"10.0.0.{number}") for number in (1, 2, 3))
+    assert rules.find_blocked_path(a, {b: {a}, c: {a}}) is None
+    assert f"from {c} do not reach {b}" in str(rules.find_blocked_path(b, {a: {b, c}}))
+    assert f"from {c} do not reach {b}" in str(rules.find_blocked_path(c, {a: {b, c}, b: {a}}))

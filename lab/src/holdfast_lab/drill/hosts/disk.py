@@ -80,6 +80,8 @@ def create_disk(disk: Path, programs: Iterable[Path], environment: Mapping[str, 
         _write(disk / "etc/tmpfiles.d/provision.conf", "d /root 0755\n")
         for service in ("proxy", "vip", "witness"):
             write_drop_in(disk, service, "programs", "[Service]\nProtectHome=read-only\n")
+    if any("tmp" in path.parts[1:3] for path in programs):
+        write_drop_in(disk, "vip", "temporary", "[Service]\nPrivateTmp=no\n")
 
 
 def copy_disk(disk: Path, system: Path) -> None:

@@ -147,6 +147,14 @@ class NamespaceHost:
 
     def _attach_network(self) -> None:
         self._namespace = _new_network_namespace()
+        self._create_interface()
+
+    def recreate_interface(self) -> None:
+        """Replace the interface by one with the same name and addresses, as a restart of the network does to a VLAN."""
+        _run("ip", "link", "del", self._port)
+        self._create_interface()
+
+    def _create_interface(self) -> None:
         if self._uses_tap:
             inner = f"inner-{self._number}"
             self.tap_link = TapLink(host=open_tap(inner), switch=open_tap(self._port))

@@ -1,0 +1,61 @@
+"""The file through which ``holdfast run vip`` reports its state to the proxy on the same host."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import time
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Final
+
+from holdfast.core.config.timeouts import VipTimeouts
+from holdfast.core.model.proxy_status import VirtualAddressStatus
+from holdfast.system.files import write_atomically
+
+CONFIG_FILE: Final = Path("/etc/holdfast-vip/vip.toml")
+RUNTIME_DIR: Final = Path("/run/holdfast-vip")
+"""systemd removes this directory when the service stops."""
+_STATE_FILE: Final = "state.json"
+_TIMEOUTS: Final = VipTimeouts()
+
+
+def has_address(vip: IPv4Address) -> bool:
+    """Return whether this host has the address. Nothing is sent, and ``ip_nonlocal_bind`` has no effect."""
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        return sock.connect_ex((str(vip), 1)) == 0 and sock.getsockname()[0] == str(vip)
+
+
+def write_state(vip: IPv4Address, problem: str | None, runtime_dir: Path = RUNTIME_DIR) -> None:
+    """Publish the result of a check. Raises `OSError`."""
+    state = {"address": str(vip), "problem": problem, "checked_at_s": time.monotonic()}
+    write_atomically(runtime_dir / _STATE_FILE, json.dumps(state), None, 0o644)
+
+
+def read_status(
+    vip: str | None, config_file: Path = CONFIG_FILE, runtime_dir: Path = RUNTIME_DIR
+) -> VirtualAddressStatus | None:
+    """Return the state of the service, or None if Holdfast does not manage the address on this host."""
+    if vip is None or not any(map(os.path.exists, (config_file, config_file.with_name("ca.crt"), runtime_dir))):
+        return None
+    try:
+        return {"is_holder": has_address(IPv4Address(vip)), "problem": _read_problem(vip, runtime_dir)}
+    except (OSError, ValueError, KeyError) as error:
+        return {"is_holder": False, "problem": f"could not read the state of holdfast-vip.service ({error})"}
+
+
+def _read_problem(vip: str, runtime_dir: Path) -> str | None:
+    # A restart moves the address, so a service of an earlier version, which publishes nothing, can outlast an upgrade.
+    try:
+        state = json.loads((runtime_dir / _STATE_FILE).read_bytes())
+    except PermissionError:
+        return None
+    except FileNotFoundError:
+        return None if os.path.exists(runtime_dir / "priority") else "holdfast-vip.service is not running"
+    if state["address"] != vip:
+        return f"holdfast-vip.service manages {state['address']}, but proxy.virtual_address is {vip}"
+    if time.monotonic() - state["checked_at_s"] > _TIMEOUTS.state_max_age_s:
+        return f"holdfast-vip.service has not checked the address for over {_TIMEOUTS.state_max_age_s:.0f} s"
+    problem: str | None = state["problem"]
+    return problem
