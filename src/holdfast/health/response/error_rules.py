@@ -19,7 +19,12 @@ from holdfast.core.model.client_errors import (
 from holdfast.core.model.findings import Finding, Severity
 
 FAILURES_MIN: Final = 10
+OUTAGE_FAILURES_MIN: Final = 50
+"""Failures in `LONG_WINDOW_S` below which even a share of 100 % may be one user's mistakes on an idle cluster."""
+OUTAGE_SHARE_MIN: Final = 0.1
 FINDINGS_MAX: Final = 10
+_SERVER_FAULTS: Final = ("53100", "53200", "58", "F0", "XX")
+"""Errors that are not the application's, and are serious at any share."""
 _STATISTICS_DELAY_S: Final = 10
 """Time for which a backend may keep its row counts to itself."""
 _AFTER_WRITING: Final = ("23503", "23505", "23P01")
@@ -127,10 +132,11 @@ def _judge(errors: ErrorCount, transactions: TransactionCount, written_rows: int
     if errors.recent < 2 or errors.recent + errors.earlier < FAILURES_MIN:
         return None
     is_frequent = errors.recent >= FAILURES_MIN
+    is_sustained = is_frequent and errors.recent + errors.earlier >= OUTAGE_FAILURES_MIN
     evidence = [f"{errors.recent + errors.earlier:,} failed in the last {LONG_WINDOW_S // 60} minutes."]
     if errors.is_login:
         # Any host that reaches the port can fail to log in, so an unknown client must not make the cluster unhealthy.
-        return _describe(errors, evidence, is_serious=is_frequent and bool(errors.example))
+        return _describe(errors, evidence, is_serious=is_sustained and bool(errors.example))
 
     total = max(transactions.recent, errors.recent)
     share = errors.recent / total
@@ -147,8 +153,10 @@ def _judge(errors: ErrorCount, transactions: TransactionCount, written_rows: int
         evidence.append(f"About {share:.0%} of the writes failed.")
     if share < tolerated:
         return None
-    is_minor = errors.sqlstate.startswith(_INTERRUPTIONS) and share < 0.5
-    return _describe(errors, evidence, is_serious=is_frequent and not is_minor)
+    if errors.sqlstate.startswith(_SERVER_FAULTS):
+        return _describe(errors, evidence, is_serious=is_frequent)
+    outage_share = 0.5 if errors.sqlstate.startswith(_INTERRUPTIONS) else OUTAGE_SHARE_MIN
+    return _describe(errors, evidence, is_serious=is_sustained and share >= outage_share)
 
 
 def _estimate_write_share(errors: ErrorCount, written_rows: int | None) -> float:

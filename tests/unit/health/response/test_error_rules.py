@@ -39,8 +39,8 @@ def diagnose(worker: Worker, written_rows: int = 10**9) -> list[Finding]:
 
 @pytest.mark.parametrize("sqlstate", ["25006", "42501", "23502", "23505", "22001", "40001", "57014", "P0001", "ZZ123"])
 def test_failing_writes_among_reads_are_found_without_a_baseline_and_clear(sqlstate: str) -> None:
-    worker = Worker().run(20, 100_000, 5, sqlstate)
-    (finding,) = diagnose(worker, written_rows=20 if sqlstate == "23505" else 0)
+    worker = Worker().run(50, 100_000, 5, sqlstate)
+    (finding,) = diagnose(worker, written_rows=50 if sqlstate == "23505" else 0)
     assert (finding.subject, finding.database, finding.severity) == (f"SQLSTATE {sqlstate}", "app", Severity.ERROR)
     assert not diagnose(worker.run(60, 100_000), written_rows=0)
 
@@ -82,7 +82,7 @@ def test_infrequent_but_lasting_failures_are_a_warning() -> None:
 def test_failing_logins_are_serious_only_for_known_clients(host: str, severity: Severity) -> None:
     worker = Worker().run(60, 100_000)
     worker.counter.record_login(LoginSource("192.0.2.1", "shop", "app"))
-    for _ in range(10):
+    for _ in range(50):
         worker.counter.record_unauthenticated(LoginSource(host, "shop", "app"), "28P01")
     assert [(finding.code, finding.severity) for finding in diagnose(worker)] == [("logins_failing", severity)]
 
@@ -108,3 +108,28 @@ def test_unknown_clients_neither_displace_nor_downgrade_the_failures_of_an_appli
         worker.counter.record_unauthenticated(sources[0], "28P01")
     assert len(worker.counter.status()["errors"]) == 2
     assert [(f.database, f.severity) for f in diagnose(worker)] == [("db0", Severity.ERROR), (None, Severity.WARNING)]
+
+
+@pytest.mark.parametrize("sqlstate", ["42P01", "42601", "42501", "23505", "22012", "25006", "57014"])
+@pytest.mark.parametrize("transactions", [5, 100], ids=["idle", "busy"])
+def test_a_few_errors_are_not_serious(sqlstate: str, transactions: int) -> None:
+    assert not any(f.is_serious for f in diagnose(Worker().run(30, transactions, 5, sqlstate), written_rows=0))
+
+
+def test_a_few_wrong_passwords_of_a_known_client_are_a_warning() -> None:
+    worker = Worker()
+    source = LoginSource("192.0.2.1", "shop", "app")
+    worker.counter.record_login(source)
+    for _ in range(20):
+        worker.counter.record_unauthenticated(source, "28P01")
+    assert [finding.severity for finding in diagnose(worker)] == [Severity.WARNING]
+
+
+@pytest.mark.parametrize(
+    ("transactions", "sqlstate", "severity"),
+    [(1, "42P01", Severity.ERROR), (100, "42P01", Severity.WARNING), (100, "XX001", Severity.ERROR)],
+)
+def test_lasting_errors_are_serious_by_their_share_unless_the_server_is_at_fault(
+    transactions: int, sqlstate: str, severity: Severity
+) -> None:
+    assert [finding.severity for finding in diagnose(Worker().run(300, transactions, 1, sqlstate))] == [severity]
