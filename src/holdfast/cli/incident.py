@@ -299,11 +299,12 @@ def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
     for phase in selected.phases:
         echo(f"  {phase.name:8}  {format_duration(phase.ms):>9}  {phase.description}")
     _print_classes(selected, objectives)
-    echo("\nProbable causes")
-    for cause in selected.causes:
-        echo(indent(format_finding(cause), "  "))
-    if not selected.causes:
-        echo("  The event log shows no probable cause.")
+    if selected.has_failure:
+        echo("\nProbable causes")
+        for cause in selected.causes:
+            echo(indent(format_finding(cause), "  "))
+        if not selected.causes:
+            echo("  The event log shows no probable cause.")
     echo("\nRecent configuration changes")
     for change in selected.changes:
         author = f", by {change.author}" if change.author else ""

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 WIDTH = 32
 """Width of the timeline in characters."""
-_STATE_SYMBOLS = {"WAITING": "·", "RUNNING": "▸", "DONE": "✓", "NOT_DONE": "✗"}
+_STATE_SYMBOLS = {"WAITING": "·", "RUNNING": "▸", "DONE": "✓", "NOT_NEEDED": "–", "NOT_DONE": "✗"}
 
 
 def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:

@@ -95,6 +95,11 @@ class Incident:
         return self.outage.ms
 
     @property
+    def has_failure(self) -> bool:
+        """False for a clean switchover, whose reports have no section on causes."""
+        return not self.history.switchover or any(cause.is_serious for cause in self.causes)
+
+    @property
     def summary(self) -> tuple[str, ...]:
         """Five lines: change of primary, duration, client impact, data loss and rejoin."""
         return (
@@ -134,7 +139,7 @@ def build_incidents(
             incident.losses.nothing_lost,
             incident.losses.transactions,
             end_ms,
-            is_superseded=n + 1 < len(failovers) or incident_events[-1].kind in DEMOTION_KINDS,
+            is_superseded=n + 1 < len(failovers) or any(e.kind in DEMOTION_KINDS for e in incident_events),
         )
         changes = list_recent_changes(history, events, config_history)
         result.append(replace(incident, steps=evaluate_playbook(context), changes=changes))
@@ -272,7 +277,7 @@ def _summarize_change(history: FailoverHistory) -> str:
         return (
             f"{change} from region {history.former_region} to {history.new_primary or 'a standby (not completed yet)'}."
         )
-    if history.new_primary is None and history.entries[-1].kind == "region.fenced":
+    if history.new_primary is None and history.was_region_fenced:
         return f"{history.old_primary or 'The primary'} failed, and the other region took over."
     old = history.old_primary or "the primary"
     if history.switchover:
@@ -285,7 +290,7 @@ def _summarize_change(history: FailoverHistory) -> str:
 
 
 def _summarize_duration(incident: Incident) -> str:
-    if incident.outage is None and incident.history.entries[-1].kind == "region.fenced":
+    if incident.outage is None and incident.history.was_region_fenced:
         return "The region was fenced before it had a new primary; see the incidents of the other region."
     if incident.outage is None:
         return "The incident is ongoing: no primary accepts writes yet."

@@ -108,19 +108,26 @@ _DEGRADED_STATUSES = {HealthState.OVERLOADED.value, HealthState.REPLICATION_STAL
 def find_causes(
     history: FailoverHistory, incident_events: Sequence[Event], earlier_events: Sequence[Event]
 ) -> tuple[Finding, ...]:
-    """Return the possible causes, most likely first. The cause of a game day is known, so it is the only one."""
+    """Return the possible causes, most likely first.
+
+    The cause of a game day is known, so it is the only one. A switchover has none, unless the primary failed in it.
+    """
     if history.game_day:
         return (_GAME_DAY_CAUSE,)
     if history.former_region is not None:
+        if history.switchover:
+            return ()
         evidence = tuple(f"{e.source} {e.message}" for e in history.entries if e.kind == "region.promoted")
-        cause = "a region switchover was requested" if history.switchover else "an operator promoted this region"
+        cause = "an operator promoted this region"
         hint = f"See `holdfast incident events` in region {history.former_region}."
         return (Finding("region_promoted", Severity.NOTICE, cause, "\n".join(evidence), hint),)
     opened = [e for e in incident_events if e.kind == "epoch.opened"]
     health_events = [e for e in incident_events if e.kind == "health_status.changed" and e.time_ms <= opened[0].time_ms]
+    failures = tuple(_find_health_causes(history, health_events))
+    if history.switchover and (not failures or _was_shut_down_cleanly(history, incident_events)):
+        return ()
     return (
-        *_find_switchover_cause(history, incident_events),
-        *_find_health_causes(history, health_events),
+        *failures,
         *_find_symptom_causes(history, (*earlier_events, *incident_events)),
         *_find_load_causes(health_events),
         *_find_prior_degradation(history, (*earlier_events, *incident_events), health_events),
@@ -128,11 +135,11 @@ def find_causes(
     )
 
 
-def _find_switchover_cause(history: FailoverHistory, incident_events: Sequence[Event]) -> Iterator[Finding]:
-    if history.switchover:
-        begun = next(e for e in incident_events if e.kind == "switchover.started")
-        evidence = f"{begun.source} was asked to switch over to {begun.detail.get('target')}"
-        yield Finding("switchover_requested", Severity.NOTICE, "a switchover was requested", evidence)
+def _was_shut_down_cleanly(history: FailoverHistory, incident_events: Sequence[Event]) -> bool:
+    """Return whether the old primary's agent stopped it in good order, which other voters can take for a failure."""
+    serving_at_ms = history.began_at_ms + (history.serving_ms or RECENT_MS)
+    stops = (e for e in incident_events if e.kind == "postgres.stopped" and e.source == history.old_primary)
+    return any(e.time_ms <= serving_at_ms and not e.detail.get("immediate") for e in stops)
 
 
 def _find_health_causes(history: FailoverHistory, health_events: Sequence[Event]) -> Iterator[Finding]:

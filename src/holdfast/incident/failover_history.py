@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from bisect import insort
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -19,6 +20,11 @@ MAX_ONSET_LOOKBACK_MS = 600_000
 """Maximum time by which a health status change or switchover request may precede the election that it caused."""
 
 _COUNTED_NOUN = re.compile(r"\{(\w+)\} (?:statement|transaction|file|row|byte|client)s\b")
+_FAILURE_MARGIN_MS = 30_000
+"""Time before and after a failover in which waits and errors of clients count as its effects."""
+_SWITCHOVER_MARGIN_MS = 2000
+"""The same after a switchover. It is shorter, because the old primary has closed all its connections."""
+_IMPACT_KINDS = ("clients.held", "outcomes.unknown")
 _OPENING_KINDS = ("epoch.opened", "region.promoted")
 DEMOTION_KINDS = ("region.demoted", "region.fenced")
 _HEALTHY = {HealthState.HEALTHY.value, HealthState.UNKNOWN.value}
@@ -58,6 +64,10 @@ class FailoverHistory:
     former_region: str | None = None
     """The region that had the old primary, if this region was promoted. Its events are in its own event log."""
 
+    @property
+    def was_region_fenced(self) -> bool:
+        return any(entry.kind == "region.fenced" for entry in self.entries)
+
 
 def find_last_failover(events: Sequence[Event]) -> FailoverHistory | None:
     failovers = find_failovers(events)
@@ -70,17 +80,69 @@ def find_failovers(events: Sequence[Event]) -> tuple[FailoverHistory, ...]:
 
 
 def split_by_failover(events: Sequence[Event]) -> tuple[tuple[FailoverHistory, tuple[Event, ...]], ...]:
-    """Return each failover with all events from its start until the start of the next one, or the region's demotion."""
+    """Return each failover with all events from its start until the start of the next one, or the region's demotion.
+
+    The proxies' reports of client impact are the exception: each goes to the failover that caused it, if any.
+    """
     ordered = sort_causally(events)
     starts = list(_find_failover_starts(ordered))
     ends = [*(onset for _, _, onset in starts[1:]), len(ordered)][: len(starts)]
-    result = []
+    histories = []
+    indexes = []
     for (previous_serving, opened, onset), next_onset in zip(starts, ends, strict=True):
         end = next((i + 1 for i in range(opened, next_onset) if ordered[i].kind in DEMOTION_KINDS), next_onset)
-        relevant = [e for i, e in enumerate(ordered[onset:end], onset) if _is_relevant(e, before_election=i < opened)]
-        history = replace(_build_history(relevant, previous_serving), game_day=_is_game_day_running(ordered, opened))
-        result.append((history, tuple(ordered[onset:end])))
+        own = [i for i in range(onset, end) if ordered[i].kind not in _IMPACT_KINDS]
+        relevant = [ordered[i] for i in own if _is_relevant(ordered[i], before_election=i < opened)]
+        history = _build_history(relevant, previous_serving)
+        histories.append(replace(history, game_day=_is_game_day_running(ordered, opened)))
+        indexes.append(own)
+    for index, number in _assign_impact_reports(ordered, histories):
+        insort(indexes[number], index)
+    result = []
+    for history, own, (_, opened, _) in zip(histories, indexes, starts, strict=True):
+        relevant = [ordered[i] for i in own if _is_relevant(ordered[i], before_election=i < opened)]
+        entries = tuple(_build_entry(event, history.began_at_ms) for event in relevant)
+        result.append((replace(history, entries=entries), tuple(ordered[i] for i in own)))
     return tuple(result)
+
+
+def _assign_impact_reports(ordered: Sequence[Event], histories: Sequence[FailoverHistory]) -> Iterator[tuple[int, int]]:
+    """Yield the index of each report of client impact that a failover explains, and the index of that failover."""
+    last_counts: dict[str, Event] = {}
+    for index, event in enumerate(ordered):
+        if event.kind not in _IMPACT_KINDS:
+            continue
+        if event.kind == "clients.held":
+            last_counts[event.source] = event
+        # A list of interrupted transactions follows the report that counts them.
+        number = _find_cause_of_impact(last_counts.get(event.source, event), histories)
+        if number is not None:
+            yield index, number
+
+
+def _find_cause_of_impact(report: Event, histories: Sequence[FailoverHistory]) -> int | None:
+    for number, history in enumerate(histories):
+        if history.epoch == report.detail.get("resumed_epoch"):
+            return number
+    following = sum(history.began_at_ms <= report.time_ms for history in histories)
+    delay_ms = _measure_impact_delay_ms(report, histories[following - 1]) if following else math.inf
+    follows_switchover = following > 0 and histories[following - 1].switchover
+    if delay_ms > 0 and following < len(histories) and not histories[following].switchover:
+        # Clients notice a crash before the agents record it.
+        lead_ms = histories[following].began_at_ms - report.time_ms
+        if lead_ms <= _FAILURE_MARGIN_MS and (follows_switchover or lead_ms < delay_ms):
+            return following
+    margin_ms = _SWITCHOVER_MARGIN_MS if follows_switchover else _FAILURE_MARGIN_MS
+    return following - 1 if delay_ms <= margin_ms else None
+
+
+def _measure_impact_delay_ms(report: Event, history: FailoverHistory) -> float:
+    """Return the time from the end of a failover until the reported impact began; at most 0 if they overlap."""
+    if history.serving_ms is None or report.epoch < history.epoch:
+        return 0
+    duration_ms = report.detail.get("duration_ms", report.detail.get("longest_ms"))
+    began_at_ms = report.time_ms - (duration_ms if isinstance(duration_ms, int) else 0)
+    return began_at_ms - history.began_at_ms - history.serving_ms
 
 
 def _is_game_day_running(ordered: Sequence[Event], index: int) -> bool:
@@ -174,7 +236,6 @@ def _build_history(events: Sequence[Event], previous_serving: Event | None) -> F
         promoted_ms=offset("primary.promoted"),
         serving_ms=None if served is None else _compute_offset_ms(served, began_at_ms),
         rejoined_ms=offset("node.rejoined", old_primary) if old_primary is not None else None,
-        entries=tuple(_build_entry(e, began_at_ms) for e in events),
         former_region=None if promotion is None else str(promotion.detail.get("peer")),
     )
 

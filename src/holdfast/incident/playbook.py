@@ -6,7 +6,7 @@ The letters of the steps spell FAILOVER. Each step ends with evidence or with th
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from pydantic import JsonValue
@@ -63,6 +63,7 @@ class StepState(StrEnum):
     WAITING = "waiting"
     RUNNING = "running"
     DONE = "done"
+    NOT_NEEDED = "not needed"
     NOT_DONE = "not done"
 
 
@@ -250,7 +251,7 @@ class StepStatus:
 
     @property
     def is_finished(self) -> bool:
-        return self.state in (StepState.DONE, StepState.NOT_DONE)
+        return self.state in (StepState.DONE, StepState.NOT_NEEDED, StepState.NOT_DONE)
 
     @property
     def message(self) -> str:
@@ -302,14 +303,25 @@ def evaluate_playbook(context: PlaybookContext) -> tuple[StepStatus, ...]:
     for step in STEPS:
         waits_for = tuple(letter for letter in step.depends_on if not statuses[letter].is_finished)
         if context.history.former_region is not None and step.letter in "IOV":
-            statuses[step.letter] = StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.OTHER_REGION)
-            continue
-        status = _EVALUATORS[step.letter](context, step, waits_for, statuses)
+            status = StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.OTHER_REGION)
+        else:
+            status = _EVALUATORS[step.letter](context, step, waits_for, statuses)
         if context.is_superseded and not status.is_finished:
             note = "see `holdfast incident lost show`" if step.letter == "V" else ""
             status = StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.SUPERSEDED, note=note)
+        if status.state is StepState.NOT_DONE and _is_optional(status, context):
+            status = replace(status, state=StepState.NOT_NEEDED)
         statuses[step.letter] = status
     return tuple(statuses.values())
+
+
+def _is_optional(status: StepStatus, context: PlaybookContext) -> bool:
+    """Return whether the omission of a step is normal, because no node has failed."""
+    if not context.history.switchover or context.history.serving_ms is None:
+        return False
+    if status.step.letter == "V" and not context.nothing_lost:
+        return False
+    return status.skip_reason not in (SkipReason.FAILED, SkipReason.NO_RAMP_END)
 
 
 StepStatuses = dict[str, StepStatus]
@@ -330,14 +342,15 @@ def _evaluate_hold(
     context: PlaybookContext, step: PlaybookStep, waits_for: tuple[str, ...], statuses: StepStatuses
 ) -> StepStatus:
     began_ms = context.history.opened_ms
-    held_events = context.find_events("clients.held")
+    held_events = [event for event in context.incident_events if event.kind == "clients.held"]
     if held_events:
         failed = sum(_get_int_detail(e, name) for e in held_events for name in ("refused", "unknown", "rolled_back"))
         longest_ms = max(_get_int_detail(e, "longest_ms") for e in held_events)
         evidence = HoldEvidence(
             _list_sources(held_events), sum(_get_int_detail(e, "held") for e in held_events), failed, longest_ms
         )
-        return StepStatus(step, StepState.DONE, began_ms, context.get_offset_ms(held_events[-1]), evidence)
+        ended_ms = max(began_ms or 0, context.get_offset_ms(held_events[-1]))
+        return StepStatus(step, StepState.DONE, began_ms, ended_ms, evidence)
     if context.is_settled:
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_PROXY_REPORT)
     return StepStatus(step, StepState.RUNNING, began_ms)
@@ -465,7 +478,7 @@ def _evaluate_ramp(
 ) -> StepStatus:
     if waits_for:
         return StepStatus(step, StepState.WAITING, waits_for=waits_for)
-    if statuses["L"].state is StepState.NOT_DONE:
+    if statuses["L"].state is not StepState.DONE:
         return StepStatus(step, StepState.NOT_DONE, skip_reason=SkipReason.NO_RAMP)
     begun = context.find_events("ramp.started")
     ended = context.find_events("ramp.ended")

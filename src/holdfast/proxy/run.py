@@ -35,7 +35,6 @@ from holdfast.core.model.latency import LATENCY_BOUNDS_S
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.core.model.proxy_status import HistogramStatus, LatencyStatus, ProxyStatus
 from holdfast.core.model.ramp import RampAction, RampRequest
-from holdfast.core.model.traffic_series import TrafficSeries
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.dcs.event_log import EventLog
@@ -52,7 +51,7 @@ from holdfast.proxy.endpoint.client_trust import check_login_certificate
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.error_counter import ErrorCounter
-from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactCounters, ImpactMonitor
+from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactMonitor
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
@@ -545,7 +544,7 @@ class Proxy:
         self.breakers.on_dcs_change(cluster_state.committed.epoch if cluster_state is not None else 0)
         if (state := self.routing.primary_state) is not None and state.phase is EpochPhase.SERVING:
             self.endpoints[EndpointKind.WRITE].admission.on_primary_serving(state.epoch, state is not cluster_state)
-            self._impact.commit_gap.on_primary_serving(state.epoch)
+            self._impact.on_primary_serving(state.epoch)
 
     def _replay_ramp_request(self, change: WatchResync) -> None:
         """Apply the last ramp request, which may have been missed while the DCS was unreachable."""
@@ -587,12 +586,8 @@ class Proxy:
                 session.close_unused_server()
             await asyncio.sleep(ProxyTimeouts.release_interval_ms / 1000)
 
-    def _record_impact(
-        self, counters: ImpactCounters, max_wait_ms: Mapping[str, int], traffic_series: TrafficSeries | None
-    ) -> None:
-        self._event_log.record(
-            "clients.held", self.routing.epoch, None, timestamp=None, **counters.to_detail(max_wait_ms, traffic_series)
-        )
+    def _record_impact(self, detail: dict[str, JsonValue]) -> None:
+        self._event_log.record("clients.held", self.routing.epoch, None, timestamp=None, **detail)
         interrupted = self.endpoints[EndpointKind.WRITE].interrupted_transactions.pop_detail()
         if interrupted is not None:
             self._event_log.record("outcomes.unknown", self.routing.epoch, None, timestamp=None, **interrupted)

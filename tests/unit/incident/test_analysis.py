@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
 from pydantic import JsonValue
 
+from holdfast.cli.incident import _print_incident
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.event import Event
@@ -151,11 +153,11 @@ def test_only_recent_policy_change_is_a_cause() -> None:
     assert not any("policy" in c.message for c in old.causes)
 
 
-def test_switchover_has_request_as_cause_and_no_recommendations() -> None:
+def test_switchover_has_no_causes_and_no_recommendations() -> None:
     started = event(0, "n1", "switchover.started", 1, None, target="n2")
     rest = [e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"]
     incident = build_incident([*BEFORE, started, *rest])
-    assert [c.message for c in incident.causes] == ["a switchover was requested"]
+    assert incident.causes == ()
     assert incident.recommendations == ()
     assert incident.summary[0] == "Switchover from n1 to n2."
 
@@ -227,3 +229,41 @@ def test_event_text_uses_the_singular_for_one() -> None:
     text = format_event(held(0, "p1", 2, held=1, rolled_back=11))
     assert "held 1 statement for" in text
     assert "11 transactions" in text
+
+
+SWITCHOVER = [
+    *BEFORE,
+    event(0, "n1", "switchover.started", 1, None, target="n2"),
+    *(e for e in failover(500, "n1", "n2", 2) if e.kind != "health_status.changed"),
+]
+
+
+def test_clean_switchover_is_shown_without_causes_or_omitted_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    changed = event(-100, "n1", "policy.changed", 1, None, changes={"paused": False})
+    (incident,) = build_incidents([*SWITCHOVER, changed], now_ms=changed.time_ms + 600_000)
+    _print_incident(incident, ServiceObjectives())
+    text = capsys.readouterr().out
+    assert "not needed" in text
+    assert "not done" not in text
+    assert "causes" not in text
+
+
+def test_primary_that_fails_during_a_switchover_has_a_cause() -> None:
+    started = event(0, "n1", "switchover.started", 1, None, target="n2")
+    assert build_incident([*BEFORE, started, *failover(500, "n1", "n2", 2)]).has_failure
+
+
+@pytest.mark.parametrize("switchover_reported_at", [1700, 5010])
+@pytest.mark.parametrize("error_reported_at", [2000, 4900, 6000])
+def test_error_in_a_crash_is_not_counted_for_the_switchover_before_it(
+    switchover_reported_at: int, error_reported_at: int
+) -> None:
+    waits = held(switchover_reported_at, "proxy-a", 2, held=7, resumed_epoch=2)
+    error = held(error_reported_at, "proxy-b", 2, rolled_back=1, duration_ms=1000)
+    incidents = build_incidents([*SWITCHOVER, waits, error, *failover(5000, "n2", "n3", 3)])
+    assert [i.impact and (i.impact.held, i.impact.rolled_back) for i in incidents] == [(7, 0), (0, 1)]
+
+
+def test_later_error_is_counted_for_no_incident() -> None:
+    assert build_incident([*SWITCHOVER, held(6000, "proxy-a", 2, rolled_back=1)]).impact is None
+    assert build_incident([*PLAIN, held(600_000, "proxy-a", 2, refused=1)]).impact is None

@@ -180,7 +180,7 @@ GROUPS: Final = (
         "Make the component reachable, and run `holdfast check` again.",
     ),
     CodeGroup(
-        "game_day switchover_requested region_promoted primary_degraded policy_changed",
+        "game_day region_promoted primary_degraded policy_changed",
         Area.NOW,
         "runbooks/findings.md",
         "See `holdfast incident events` for that time.",

@@ -90,8 +90,12 @@ def _sum_counters(all_counters: Iterable[ImpactCounters]) -> ImpactCounters:
     return total
 
 
-RecordImpact = Callable[[ImpactCounters, Mapping[str, int], TrafficSeries | None], None]
-"""Callback that receives the counters, the longest wait in milliseconds by traffic class, and the traffic series."""
+RecordImpact = Callable[[dict[str, JsonValue]], None]
+"""Callback that receives the detail of a ``clients.held`` event.
+
+Besides `ImpactCounters.to_detail`, it has ``duration_ms``, the time since the impact began, and ``resumed_epoch`` if a
+new primary began to serve in that time.
+"""
 
 
 class CommitGapMonitor:
@@ -148,6 +152,20 @@ class ImpactMonitor:
         self._reported = ImpactCounters()
         self._latest = ImpactCounters()
         self._samples: deque[TrafficSample] = deque(maxlen=SAMPLES_MAX)
+        self._began_s: float | None = None
+        self._serving_epoch = 0
+        self._resumed_epoch: int | None = None
+        self._has_recovered = False
+
+    def on_primary_serving(self, epoch: int) -> None:
+        """Note the current primary's epoch. Call this before any statement is sent to it."""
+        self.commit_gap.on_primary_serving(epoch)
+        if self._serving_epoch not in (0, epoch):
+            if self._has_recovered:
+                self._report(lead_in_samples=1)
+            if ImpactCounters.from_endpoints(self._endpoints) != self._reported:
+                self._resumed_epoch = epoch
+        self._serving_epoch = epoch
 
     async def run(self) -> None:
         quiet_samples = 0
@@ -161,17 +179,27 @@ class ImpactMonitor:
 
     def sample(self) -> bool:
         """Take a sample. Return whether the counters are unchanged and no statement is held."""
-        previous = self._latest
-        self._latest = ImpactCounters.from_endpoints(self._endpoints)
+        current = ImpactCounters.from_endpoints(self._endpoints)
+        has_changed = current != self._latest
+        if has_changed and self._has_recovered:
+            self._report(lead_in_samples=1)  # the new impact may have another cause than the change of primary
+        if has_changed and self._began_s is None:
+            self._began_s = time.monotonic()
+        self._latest = current
         held = sum(endpoint.held_count for endpoint in self._endpoints)
         done = sum(endpoint.admission.limiter.completed for endpoint in self._endpoints)
         self._samples.append(TrafficSample(time.time() * 1000, done, self._latest.failed, held))
-        return self._latest == previous and not held
+        is_quiet = not has_changed and not held
+        self._has_recovered = is_quiet and self._resumed_epoch is not None
+        return is_quiet
 
     def flush(self) -> None:
         """Report the impact since the last report, even if the outage continues."""
         self.sample()
-        if self._latest == self._reported:
+        self._report(lead_in_samples=QUIET_SAMPLES)
+
+    def _report(self, *, lead_in_samples: int) -> None:
+        if self._began_s is None:
             return
         counters = self._latest.subtract(self._reported)
         self._reported = self._latest
@@ -180,6 +208,13 @@ class ImpactMonitor:
             for name, waited_ms in endpoint.counters.pop_max_wait_ms().items():
                 max_wait_ms[name] = max(waited_ms, max_wait_ms.get(name, 0))
         if counters.failed or max(max_wait_ms.values(), default=0) >= MIN_REPORTED_WAIT_MS:
-            self._record_impact(counters, max_wait_ms, build_traffic_series(self._samples))
+            detail = counters.to_detail(max_wait_ms, build_traffic_series(self._samples))
+            detail["duration_ms"] = round(1000 * (time.monotonic() - self._began_s))
+            if self._resumed_epoch is not None:
+                detail["resumed_epoch"] = self._resumed_epoch
+            self._record_impact(detail)
+        self._began_s = None
+        self._resumed_epoch = None
+        self._has_recovered = False
         # Keep the quiet samples as the lead-in of the next series.
-        self._samples = deque(list(self._samples)[-QUIET_SAMPLES:], SAMPLES_MAX)
+        self._samples = deque(list(self._samples)[-lead_in_samples:], SAMPLES_MAX)
