@@ -78,6 +78,10 @@ SCHEDULED_CHECKS_INTERVAL_S = 3600.0
 SCHEDULED_CHECKS_TIMEOUT_S = 1800.0
 SCHEDULED_CHECKS_WAIT_S = 20.0
 """Time for which `holdfast check` waits for new results of those checks before it shows the earlier ones."""
+RELATION_NAMES_TIMEOUT_MS = 500
+"""Time for looking up the tables of lock waits. It is short, because the catalog itself may be locked."""
+RELATION_NAMES_TTL_S = 60.0
+"""Time for which those names are reused, so that a lasting lock queue causes few logins."""
 ADVICE_UNPACED_S = 10.0
 """Time for which the scheduled tuning checks examine databases without a pause."""
 BUDGET_SAVE_INTERVAL_S = 60

@@ -12,6 +12,7 @@ from holdfast.core.model.lock_graph import find_root_blockers
 
 _BLOCKED_MS: Final = 1000
 _MAX_QUEUES: Final = 3
+_MAX_RELATIONS: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +26,8 @@ class SessionSample:
     transaction_ms: int = 0
     blocked_by: tuple[int, ...] = ()
     blocked_ms: int = 0
+    blocked_on: str = ""
+    """The relation of the awaited lock, such as ``table public.orders``, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +57,11 @@ def check_locks(samples: Sequence[SessionSample], *, is_failing: bool = False) -
     sessions = {session.pid: session for session in samples}
     waits_for = {s.pid: s.blocked_by for s in samples if s.blocked_by}
     queues: dict[int, list[int]] = {}
+    relations: dict[int, set[str]] = {}
     for pid in waits_for:
         for root in find_root_blockers(pid, waits_for):
             queues.setdefault(root, []).append(sessions[pid].blocked_ms)
+            relations.setdefault(root, set()).add(sessions[pid].blocked_on)
     lasting = [
         (pid, waits_ms)
         for pid, waits_ms in queues.items()
@@ -72,6 +77,8 @@ def check_locks(samples: Sequence[SessionSample], *, is_failing: bool = False) -
             holder = "a prepared transaction"
             hint = "Commit or roll back the transaction; see pg_prepared_xacts."
         message = f"{pluralize(len(waits_ms), 'session')} waited up to {format_duration(max(waits_ms))} for {holder}"
+        if names := sorted(relations[pid] - {""}):
+            message += f", on {', '.join(names[:_MAX_RELATIONS])}"
         # One waiter is often intended, such as a concurrent index build or a spare worker on an advisory lock.
         yield Finding("lock_holder", Severity.ERROR if len(waits_ms) > 1 else Severity.WARNING, message, hint=hint)
 

@@ -11,6 +11,7 @@ from holdfast.health.tuning.statements.queries import TEXT_LENGTH_MAX
 from holdfast.incident.activity.types import StopAction
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import SuperuserSession
 
@@ -39,7 +40,9 @@ _LOCKS_QUERY: Final = f"""
 WITH locks AS MATERIALIZED (
   SELECT *,
          (locktype, database, relation, page, tuple, virtualxid, transactionid, classid, objid, objsubid)::text AS tag
-    FROM pg_locks WHERE NOT granted OR pid IS NULL
+    FROM pg_locks WHERE NOT granted OR pid IS NULL OR locktype = 'tuple'
+), awaited AS (
+  SELECT pid, {AWAITED_RELATION} AS relation_oid FROM locks GROUP BY pid
 ), waiting AS (
   SELECT *, row_number() OVER queue AS place, first_value(pid) OVER queue AS first_pid
     FROM locks WHERE NOT granted WINDOW queue AS (PARTITION BY tag ORDER BY waitstart)
@@ -52,11 +55,12 @@ WITH locks AS MATERIALIZED (
 )
 SELECT pid, mode,
        CASE locktype WHEN 'transactionid' THEN 'transaction ' || transactionid WHEN 'advisory' THEN 'an advisory key'
-                     WHEN 'tuple' THEN 'a row of relation ' || relation ELSE concat_ws(' ', locktype, relation) END,
+                     ELSE locktype END,
+       relation_oid,
        greatest(0, 1000 * date_part('epoch', clock_timestamp() - waitstart))::bigint,
        CASE WHEN is_examined THEN pg_blocking_pids(pid) WHEN place > 1 THEN ARRAY[first_pid] ELSE '{{}}' END,
        CASE WHEN is_examined THEN holders END
-  FROM ranked LEFT JOIN prepared USING (tag)
+  FROM ranked JOIN awaited USING (pid) LEFT JOIN prepared USING (tag)
 """
 _PREPARED_QUERY: Final = f"""
 SELECT -transaction::text::bigint, concat(transaction, ' ', prepared), '{PREPARED}', coalesce(owner, ''),
@@ -81,12 +85,18 @@ async def list_backends(instance: Instance, pids: Iterable[int] = ()) -> dict[in
     return {row[0]: BackendRow(*row) for row in rows}
 
 
-async def list_lock_waits(instance: Instance) -> tuple[dict[int, BackendRow], dict[int, LockWait]]:
+async def list_lock_waits(
+    instance: Instance, names: RelationNames
+) -> tuple[dict[int, BackendRow], dict[int, LockWait]]:
     """Return the backends together with all blockers, which may be idle or prepared, and the waits; both by PID."""
     waits = {}
-    for pid, mode, target, waiting_ms, pids, holders in await _get_session(instance).fetch(_LOCKS_QUERY):
+    on_relations = {}
+    for pid, mode, target, oid, waiting_ms, pids, holders in await _get_session(instance).fetch(_LOCKS_QUERY):
         prepared = (-int(xid) for xid, held in holders or () if modes_conflict(mode, held))
         waits[pid] = LockWait(f"{mode} on {target}", waiting_ms, (*filter(None, pids), *prepared))
+        if oid is not None:
+            part = "a row" if target.startswith(("tuple", "transaction")) else "a page"
+            on_relations[pid] = f"{mode} on" if target in ("relation", "extend") else f"{mode} on {part} of", oid
     blockers = {pid for wait in waits.values() for pid in wait.blockers}
     rows = await list_backends(instance, (pid for pid in blockers if pid > 0))
     if any(pid < 0 for pid in blockers):
@@ -94,7 +104,12 @@ async def list_lock_waits(instance: Instance) -> tuple[dict[int, BackendRow], di
             row = BackendRow(*columns)
             rows[row.pid] = row._replace(query=f"PREPARE TRANSACTION {quote_literal(row.query)}")
     # A waiter that has proceeded between the two queries may already run another statement.
-    return rows, {pid: wait for pid, wait in waits.items() if pid in rows and rows[pid].wait.startswith("Lock:")}
+    waits = {pid: wait for pid, wait in waits.items() if pid in rows and rows[pid].wait.startswith("Lock:")}
+    tables = await names.describe((rows[pid].database, oid) for pid, (_, oid) in on_relations.items() if pid in waits)
+    for pid in waits.keys() & on_relations.keys():
+        lock, oid = on_relations[pid]
+        waits[pid] = waits[pid]._replace(lock=f"{lock} {tables[rows[pid].database, oid]}")
+    return rows, waits
 
 
 async def signal_backend(instance: Instance, row: BackendRow, action: StopAction) -> bool:

@@ -28,6 +28,7 @@ from holdfast.incident.activity.types import (
 from holdfast.incident.forensics.redaction import redact_text
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.relation_names import RelationNames
 from holdfast.postgres.session import APPLICATION_NAME
 
 NEW_TEXT_LENGTH_MAX: Final = 2000
@@ -53,6 +54,7 @@ class ActivitySampler:
         self._node = instance.node
         self._texts: dict[object, str] = {}
         self._locks_sampled_s = 0
+        self._relation_names = RelationNames(instance)
 
     async def sample(self, now_s: int, weight_s: int) -> ActivityInterval:
         """Take a sample that stands for ``weight_s`` seconds."""
@@ -118,7 +120,7 @@ class ActivitySampler:
         return rules.build_session(self._node, row, _get_text(row))
 
     async def _read_queues(self, now_s: int) -> tuple[LockQueue, ...]:
-        rows, waits = await queries.list_lock_waits(self._instance)
+        rows, waits = await queries.list_lock_waits(self._instance, self._relation_names)
         return rules.build_queues(self._node, now_s, rows, waits, lambda pid: _get_text(rows[pid]))
 
 

@@ -26,6 +26,7 @@ from holdfast.postgres.health import sample_health
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import read_child_titles
+from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
 from holdfast.system.cgroups import count_cpus, read_memory_budget
 
@@ -47,7 +48,7 @@ SELECT (SELECT coalesce(sum(size), 0) FROM wal)::bigint,
   FROM server
 """
 # pg_blocking_pids locks the whole lock table, so it is called only in the last sample.
-_SESSIONS_QUERY: Final = """
+_SESSIONS_QUERY: Final = f"""
 SELECT pid, backend_type, coalesce(usename, ''), coalesce(datname, ''), application_name, coalesce(query, ''),
        CASE WHEN state LIKE 'idle%%' THEN 'client' WHEN wait_event IS NULL THEN 'cpu'
             WHEN wait_event_type = 'Lock' THEN 'lock' WHEN lower(wait_event) = 'syncrep' THEN 'standby'
@@ -55,9 +56,10 @@ SELECT pid, backend_type, coalesce(usename, ''), coalesce(datname, ''), applicat
             WHEN wait_event_type = 'IO' OR wait_event ~* '^BufferIO' THEN 'io' ELSE 'other' END,
        greatest(0, 1000 * extract(epoch FROM clock_timestamp() - xact_start))::bigint,
        CASE WHEN %s AND wait_event_type = 'Lock' THEN pg_blocking_pids(pid) END,
-       greatest(0, 1000 * extract(epoch FROM clock_timestamp() - waitstart))::bigint
+       greatest(0, 1000 * extract(epoch FROM clock_timestamp() - waitstart))::bigint, relation
   FROM pg_stat_activity
-  LEFT JOIN (SELECT pid, min(waitstart) AS waitstart FROM pg_locks WHERE %s AND NOT granted GROUP BY pid) l USING (pid)
+  LEFT JOIN (SELECT pid, min(waitstart) AS waitstart, {AWAITED_RELATION} AS relation
+               FROM pg_locks WHERE %s AND (NOT granted OR locktype = 'tuple') GROUP BY pid) l USING (pid)
  WHERE backend_type = 'checkpointer' AND wait_event_type = 'IO'
     OR backend_type IN ('client backend', 'parallel worker', 'autovacuum worker') AND state <> 'idle'
        AND NOT (application_name = %s AND usename = session_user)
@@ -123,13 +125,16 @@ async def sample_server(instance: Instance, temp_bytes: int, usage: UsageHistory
     try:
         for remaining in reversed(range(_SAMPLES)):
             rows = await session.fetch(_SESSIONS_QUERY, (not remaining, not remaining, APPLICATION_NAME))
+            relations = [(database, oid) for _, _, _, database, *_, oid in rows if oid is not None]
+            tables = await RelationNames(instance).describe(relations)
             sessions = []
-            for pid, kind, user, database, application, query, wait, age_ms, blocked_by, blocked_ms in rows:
+            for pid, kind, user, database, application, query, wait, age_ms, blocked_by, blocked_ms, oid in rows:
                 if kind == "checkpointer":
                     checkpoint_samples += 1
                     continue
                 label = describe_session(user or kind, database, application, query)
-                sessions.append(SessionSample(pid, label, wait, age_ms, tuple(blocked_by or ()), blocked_ms))
+                table = tables.get((database, oid), "")
+                sessions.append(SessionSample(pid, label, wait, age_ms, tuple(blocked_by or ()), blocked_ms, table))
                 waits[wait][label] += 1 / _SAMPLES
             await asyncio.sleep(Timeouts.evidence_sample_interval_ms / 1000 if remaining else 0)
         connections = await session.fetch(_CONNECTIONS_QUERY)

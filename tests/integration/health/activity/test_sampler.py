@@ -10,11 +10,15 @@ import psycopg
 import pytest
 
 from holdfast.core.model.cluster_state import Member, Quorum
+from holdfast.core.model.server_rules import check_locks
 from holdfast.health.activity import queries, rules, service
 from holdfast.health.activity.sampler import ActivitySampler, StopRefusedError
+from holdfast.health.response.queries import sample_server
+from holdfast.health.response.usage import UsageHistory
 from holdfast.incident.activity.store import ActivityStore, decode_slots
 from holdfast.incident.activity.types import StopAction, StopRequest
 from holdfast.postgres.instance import Instance
+from holdfast.postgres.relation_names import RelationNames
 from tests.support.postgres.lab import PARAMETERS, Lab, new_incarnation
 
 pytestmark = pytest.mark.live
@@ -141,3 +145,24 @@ async def test_recorder_outlasts_a_failing_disk_and_a_stopped_server(lab: Lab, m
     assert not recorder.problem
     restarted = service.ActivityRecorder(primary.instance)
     assert [(i.start_s, i.observed_s) for i in decode_slots(await restarted.read(range(0, 200, 10)))] == [(100, 2)]
+
+
+async def test_locks_name_their_table_in_another_database(lab: Lab) -> None:
+    instance = (await lab.primary("a")).instance
+    holder = await lab.connect("a", dbname="template1")
+    await holder.execute("CREATE TABLE orders (); CREATE TABLE stock AS SELECT 1 AS n")
+    await holder.execute("BEGIN; LOCK orders; UPDATE stock SET n = 2")
+    reader, reading = await start_waiting(lab, "TABLE orders", dbname="template1")
+    writer, writing = await start_waiting(lab, "UPDATE stock SET n = 3", dbname="template1")
+
+    _, waits = await queries.list_lock_waits(instance, RelationNames(instance))
+    assert waits[reader].lock == "AccessShareLock on table public.orders"
+    assert waits[writer].lock == "ShareLock on a row of table public.stock"
+    (finding,) = check_locks((await sample_server(instance, 0, UsageHistory())).sessions, is_failing=True)
+    assert finding.message.endswith("on table public.orders, table public.stock")
+
+    await holder.execute("LOCK pg_class")
+    _, waits = await queries.list_lock_waits(instance, RelationNames(instance))
+    assert waits[reader].lock.startswith("AccessShareLock on relation ")
+    await holder.execute("ROLLBACK")
+    await asyncio.gather(reading, writing)
