@@ -1,4 +1,4 @@
-"""Hatchling hook that compiles the proxy into the wheel, and falls back to pure Python without a C compiler."""
+"""Hatchling hook that adds the manual to the wheel, and the compiled proxy if there is a C compiler."""
 
 from __future__ import annotations
 
@@ -25,6 +25,9 @@ class CompileHook(BuildHookInterface):  # type: ignore[misc]
         self._scratch = tempfile.TemporaryDirectory()
         if version == "editable":
             return
+        docs = Path(self.root, "docs")
+        for page in docs.rglob("*.md"):  # for `holdfast manual`
+            build_data["force_include"][str(page)] = f"holdfast/manual/{page.relative_to(docs)}"
         try:
             root = self._provide_extensions()
         except CompileError as error:

@@ -45,7 +45,7 @@ def require_compiled(wheel: Path) -> None:
 
 
 def _copy_sources(target: Path, version: str | None) -> None:
-    for name in ("src", "tools"):
+    for name in ("src", "tools", "docs"):
         shutil.copytree(ROOT / name, target / name, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
     for name in (".gitignore", "LICENSE", "README.md", "pyproject.toml"):
         shutil.copy(ROOT / name, target)

@@ -26,6 +26,7 @@ _SUMMARIES = {
         "check": "Find problems in the service, the setup, tuning or failover.",
         "traffic": "Show load, locks and top queries; cancel, ramp or quarantine.",
         "incident": "Examine failovers, the audit log and lost transactions.",
+        "manual": "Print a runbook or another page of the manual.",
     },
     "Operate": {
         "switchover": "Move the primary role to a standby, as planned work.",
@@ -79,6 +80,7 @@ _COMMANDS = {
     "incident outcome": ".outcome:outcome",
     "init": ".init:init",
     "kubernetes": ".kubernetes:kubernetes",
+    "manual": ".manual:manual",
     "migrate": ".migrate:migrate",
     "node": ".node:node",
     "pause": ".policy:pause",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-INSTALL_HINT = "Use `./holdfast` in a clone of the repository, or see docs/admin/installation.md#the-lab"
+INSTALL_HINT = "Use `./holdfast` in a clone of the repository, or see `holdfast manual admin/installation#the-lab`"
 
 
 class CommandTable(NamedTuple):

@@ -61,7 +61,7 @@ def monitoring() -> None:
     "--runbook-url",
     metavar="URL",
     callback=_require(r"[^\s#{}]+", "the address of a page, without an anchor"),
-    help="Address of your copy of the alert runbook.  [default: docs/runbooks/alerts.md]",
+    help="Address of your copy of the alert runbook, to which the alerts then link.",
 )
 @click.option(
     "--alertmanager",

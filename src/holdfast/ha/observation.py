@@ -64,7 +64,7 @@ _HINTS = {
     ClusterStateProblem.UNREADABLE: "run the same version of Holdfast everywhere; if the value is damaged or has an "
     "earlier format, run `holdfast cluster dcs rebuild`",
     ClusterStateProblem.POLICY_UNREADABLE: "upgrade Holdfast on this host, or reset the setting that the agent's log "
-    "names; if the value is damaged, see docs/runbooks/dcs-loss.md",
+    "names; if the value is damaged, see `holdfast manual runbooks/dcs-loss`",
     ClusterStateProblem.POLICY_OUTDATED: _STALE_DCS_HINT,
     ClusterStateProblem.POLICY_COPY_UNREADABLE: "if `holdfast config policy show` is correct, remove policy.json from "
     "node.state_dir and restart the agent; otherwise run `holdfast cluster dcs rebuild`",

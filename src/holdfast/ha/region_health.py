@@ -48,7 +48,7 @@ _TEXTS: Final = {
     ),
     _C.PROMOTION_PENDING: (
         "this region has stopped for a switchover, but region {peer} is not known to have a primary",
-        "Run `holdfast status` in region {peer}, and see docs/runbooks/disaster-recovery.md.",
+        "Run `holdfast status` in region {peer}, and see `holdfast manual runbooks/disaster-recovery`.",
     ),
     _C.UNPAIRED: (
         "region {peer} no longer names this cluster as its other region",
@@ -61,7 +61,7 @@ _TEXTS: Final = {
     _C.NOT_STREAMING: (
         "the standby region does not stream from the primary region",
         "Run `holdfast status` in both regions, and check the relay's server log and the primary region's proxies. "
-        "If the primary region is lost, follow docs/runbooks/disaster-recovery.md.",
+        "If the primary region is lost, follow `holdfast manual runbooks/disaster-recovery`.",
     ),
     _C.LAG: (
         "the lag of the standby region exceeds timeouts.max_region_lag_ms",

@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: "So many requests fail that the availability budget will be spent within days."
           action: "Run `holdfast check now` for the cause, and `holdfast status slo` for the remaining budget."
-          runbook_url: "docs/runbooks/alerts.md#holdfastavailabilitybudgetburn"
+          runbook: "holdfast manual runbooks/alerts#holdfastavailabilitybudgetburn"
       - alert: HoldfastAvailabilityBudgetBurn
         expr: |
           max without (window) (
@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: "More requests fail than the availability objective allows."
           action: "Run `holdfast status slo` for the remaining budget, and find the affected class on the dashboard."
-          runbook_url: "docs/runbooks/alerts.md#holdfastavailabilitybudgetburn"
+          runbook: "holdfast manual runbooks/alerts#holdfastavailabilitybudgetburn"
       - alert: HoldfastLatencyBudgetBurn
         expr: |
           max without (window) (
@@ -113,7 +113,7 @@ groups:
         annotations:
           summary: "So many requests are slow that the latency budget will be spent within days."
           action: "Run `holdfast check now` for the cause, and `holdfast status slo` for the remaining budget."
-          runbook_url: "docs/runbooks/alerts.md#holdfastlatencybudgetburn"
+          runbook: "holdfast manual runbooks/alerts#holdfastlatencybudgetburn"
       - alert: HoldfastLatencyBudgetBurn
         expr: |
           max without (window) (
@@ -127,7 +127,7 @@ groups:
         annotations:
           summary: "More requests are slow than the latency objective allows."
           action: "Run `holdfast status slo` for the remaining budget, and find the affected class on the dashboard."
-          runbook_url: "docs/runbooks/alerts.md#holdfastlatencybudgetburn"
+          runbook: "holdfast manual runbooks/alerts#holdfastlatencybudgetburn"
 
   - name: holdfast-service
     interval: 10s
@@ -156,7 +156,7 @@ groups:
         annotations:
           summary: "No primary accepts writes."
           action: "Run `holdfast status`: its BLOCKED line says why no standby is promoted."
-          runbook_url: "docs/runbooks/alerts.md#holdfastnoprimary"
+          runbook: "holdfast manual runbooks/alerts#holdfastnoprimary"
       # Never sent. It inhibits the consequences of an outage, which end later than the outage itself.
       - alert: HoldfastRecentOutage
         expr: |
@@ -166,7 +166,7 @@ groups:
         annotations:
           summary: "The cluster has recently had no primary."
           action: "None. This alert only inhibits others."
-          runbook_url: "docs/runbooks/alerts.md#holdfastrecentoutage"
+          runbook: "holdfast manual runbooks/alerts#holdfastrecentoutage"
       - alert: HoldfastRecentOutage
         expr: |
           max by (cluster) (max_over_time(ALERTS{alertname="HoldfastNoPrimary", alertstate="firing"}[7m]))
@@ -175,7 +175,7 @@ groups:
         annotations:
           summary: "The cluster has recently had no primary."
           action: "None. This alert only inhibits others."
-          runbook_url: "docs/runbooks/alerts.md#holdfastrecentoutage"
+          runbook: "holdfast manual runbooks/alerts#holdfastrecentoutage"
       - alert: HoldfastPrimaryChanged
         expr: |
           holdfast_node_primary == 1
@@ -187,7 +187,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has become the primary."
           action: "Unless this was planned, run `holdfast incident show`."
-          runbook_url: "docs/runbooks/alerts.md#holdfastprimarychanged"
+          runbook: "holdfast manual runbooks/alerts#holdfastprimarychanged"
       - alert: HoldfastTwoPrimaryRegions
         expr: |
           max by (cluster, peer) (holdfast_node_region_primary and on (cluster, instance) holdfast_node_primary == 1)
@@ -199,7 +199,7 @@ groups:
         annotations:
           summary: "This region and region {{ $labels.peer }} both accept writes."
           action: "Stop the servers of the region that was not promoted last, and see `holdfast region status`."
-          runbook_url: "docs/runbooks/alerts.md#holdfasttwoprimaryregions"
+          runbook: "holdfast manual runbooks/alerts#holdfasttwoprimaryregions"
       - alert: HoldfastRegionFenced
         expr: |
           max by (cluster) (holdfast_node_findings{code="region_fenced"}) > 0
@@ -208,7 +208,7 @@ groups:
         annotations:
           summary: "The region is fenced and runs no server."
           action: "Check that the other region accepts writes, and run `holdfast region rejoin`."
-          runbook_url: "docs/runbooks/alerts.md#holdfastregionfenced"
+          runbook: "holdfast manual runbooks/alerts#holdfastregionfenced"
       - alert: HoldfastNoStandby
         expr: |
           max by (cluster) (holdfast_node_primary) == 1 unless on (cluster) holdfast_node_streaming == 1
@@ -217,7 +217,7 @@ groups:
         annotations:
           summary: "No standby streams: a failover is impossible, and commits may wait."
           action: "Run `holdfast status`, and restore a standby."
-          runbook_url: "docs/runbooks/alerts.md#holdfastnostandby"
+          runbook: "holdfast manual runbooks/alerts#holdfastnostandby"
       - alert: HoldfastProcessDown
         expr: |
           up{job="holdfast"} == 0
@@ -226,7 +226,7 @@ groups:
         annotations:
           summary: "The {{ $labels.process }} {{ $labels.instance }} does not respond."
           action: "Check its host, its process and its log."
-          runbook_url: "docs/runbooks/alerts.md#holdfastprocessdown"
+          runbook: "holdfast manual runbooks/alerts#holdfastprocessdown"
       - alert: HoldfastOperatorActionRequired
         expr: |
           holdfast_node_alarm == 1
@@ -235,7 +235,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has stopped acting."
           action: "Run `holdfast status` for the cause and the fix."
-          runbook_url: "docs/runbooks/alerts.md#holdfastoperatoractionrequired"
+          runbook: "holdfast manual runbooks/alerts#holdfastoperatoractionrequired"
       # HoldfastProcessDown, HoldfastCertificateExpiring and HoldfastRegionFenced report what is left out here.
       - alert: HoldfastHealthAlarm
         expr: |
@@ -249,7 +249,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports the alarm {{ $labels.code }}."
           action: "Run `holdfast status` for the cause and the fix."
-          runbook_url: "docs/runbooks/alerts.md#holdfasthealthalarm"
+          runbook: "holdfast manual runbooks/alerts#holdfasthealthalarm"
       - alert: HoldfastHealthWarning
         expr: |
           holdfast_node_findings{severity="warning", code!~"certificate_expiring|region_.*|backup_overdue|backup_job_failed|backup_verification_failed|backup_restore_too_slow"} > 0
@@ -258,7 +258,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports the warning {{ $labels.code }}."
           action: "Run `holdfast status` for the cause and the fix."
-          runbook_url: "docs/runbooks/alerts.md#holdfasthealthwarning"
+          runbook: "holdfast manual runbooks/alerts#holdfasthealthwarning"
       - alert: HoldfastHostLossNotTolerated
         expr: |
           min by (cluster) (holdfast_cluster_loss_tolerated{scope="host"}) == 0
@@ -267,7 +267,7 @@ groups:
         annotations:
           summary: "Clients could not write after the loss of one more host."
           action: "Run `holdfast status`, and repair what it reports before any maintenance."
-          runbook_url: "docs/runbooks/alerts.md#holdfasthostlossnottolerated"
+          runbook: "holdfast manual runbooks/alerts#holdfasthostlossnottolerated"
       - alert: HoldfastComponentFailing
         expr: |
           max by (cluster) (holdfast_cluster_findings{code=~"component_missing|proxy_unavailable|rehearsal_failed"}) > 0
@@ -276,7 +276,7 @@ groups:
         annotations:
           summary: "A component or a connection that a failover needs does not work."
           action: "Run `holdfast status` for the host, the error and the fix."
-          runbook_url: "docs/runbooks/alerts.md#holdfastcomponentfailing"
+          runbook: "holdfast manual runbooks/alerts#holdfastcomponentfailing"
       # The findings of `holdfast check` that have no other alert. They are collected once a minute.
       - alert: HoldfastCheckError
         expr: |
@@ -286,7 +286,7 @@ groups:
         annotations:
           summary: "Clients are affected, or soon will be: {{ $labels.code }}."
           action: "Run `holdfast check` for the cause and the fix."
-          runbook_url: "docs/runbooks/alerts.md#holdfastcheckerror"
+          runbook: "holdfast manual runbooks/alerts#holdfastcheckerror"
       - alert: HoldfastCheckWarning
         expr: |
           max by (cluster, code) (
@@ -299,7 +299,7 @@ groups:
         annotations:
           summary: "A check reports a problem, or cannot be made: {{ $labels.code }}."
           action: "Run `holdfast check` for the cause and the fix."
-          runbook_url: "docs/runbooks/alerts.md#holdfastcheckwarning"
+          runbook: "holdfast manual runbooks/alerts#holdfastcheckwarning"
       - alert: HoldfastProxyWithoutPrimary
         expr: |
           holdfast_proxy_serving == 0 unless on (cluster) holdfast:standby_region
@@ -308,7 +308,7 @@ groups:
         annotations:
           summary: "The proxy {{ $labels.instance }} has no primary and holds writes."
           action: "Check its log and its access to etcd and to the primary. Direct clients to another proxy."
-          runbook_url: "docs/runbooks/alerts.md#holdfastproxywithoutprimary"
+          runbook: "holdfast manual runbooks/alerts#holdfastproxywithoutprimary"
       - alert: HoldfastProxyWithoutEtcd
         expr: |
           holdfast_proxy_dcs_connected == 0
@@ -317,7 +317,7 @@ groups:
         annotations:
           summary: "The proxy {{ $labels.instance }} cannot reach etcd and would not learn of a failover."
           action: "Check etcd, and the proxy's log and network."
-          runbook_url: "docs/runbooks/alerts.md#holdfastproxywithoutetcd"
+          runbook: "holdfast manual runbooks/alerts#holdfastproxywithoutetcd"
       - alert: HoldfastCriticalStatementsRejected
         expr: |
           increase(holdfast_proxy_statements_rejected_total{class="critical"}[5m]) > 0
@@ -326,7 +326,7 @@ groups:
         annotations:
           summary: "The proxy {{ $labels.instance }} has rejected critical statements."
           action: "Run `holdfast status` to tell overload from an outage or a quarantine."
-          runbook_url: "docs/runbooks/alerts.md#holdfastcriticalstatementsrejected"
+          runbook: "holdfast manual runbooks/alerts#holdfastcriticalstatementsrejected"
       - alert: HoldfastPoolNearlyFull
         expr: |
           holdfast_proxy_pools_nearly_full > 0
@@ -335,7 +335,7 @@ groups:
         annotations:
           summary: "70 % of the pool of {{ $labels.user }} in {{ $labels.database }} is in use on {{ $labels.instance }}."
           action: "Shorten transactions, or raise proxy.default_pool_size."
-          runbook_url: "docs/runbooks/alerts.md#holdfastpoolnearlyfull"
+          runbook: "holdfast manual runbooks/alerts#holdfastpoolnearlyfull"
       - alert: HoldfastQueryQuarantined
         expr: |
           max by (cluster) (holdfast_proxy_quarantined_queries{state="refused"}) > 0
@@ -344,7 +344,7 @@ groups:
         annotations:
           summary: "A query is rejected because it may have crashed a server, or an operator banned it."
           action: "Run `holdfast traffic quarantine list`."
-          runbook_url: "docs/runbooks/alerts.md#holdfastqueryquarantined"
+          runbook: "holdfast manual runbooks/alerts#holdfastqueryquarantined"
       - alert: HoldfastRampOnHold
         expr: |
           max by (cluster) (holdfast_proxy_ramp_held) == 1
@@ -353,7 +353,7 @@ groups:
         annotations:
           summary: "The admission ramp has been on hold for 30 minutes."
           action: "Run `holdfast traffic ramp resume`."
-          runbook_url: "docs/runbooks/alerts.md#holdfastramponhold"
+          runbook: "holdfast manual runbooks/alerts#holdfastramponhold"
 
   - name: holdfast-replication
     interval: 30s
@@ -367,7 +367,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} neither accepts writes nor streams."
           action: "Run `holdfast status` for the reason."
-          runbook_url: "docs/runbooks/alerts.md#holdfaststandbynotstreaming"
+          runbook: "holdfast manual runbooks/alerts#holdfaststandbynotstreaming"
       - alert: HoldfastStandbyNotReadable
         expr: |
           holdfast_proxy_standby_readable == 0
@@ -376,7 +376,7 @@ groups:
         annotations:
           summary: "The proxy {{ $labels.instance }} sends no reads to {{ $labels.node }}."
           action: "Check the standby's replay and the proxy's access to it."
-          runbook_url: "docs/runbooks/alerts.md#holdfaststandbynotreadable"
+          runbook: "holdfast manual runbooks/alerts#holdfaststandbynotreadable"
       - alert: HoldfastReplicationLagGrowing
         expr: |
           holdfast_node_standby_lag_seconds > 10 and deriv(holdfast_node_standby_lag_seconds[5m]) > 0.02
@@ -385,7 +385,7 @@ groups:
         annotations:
           summary: "The replay lag of {{ $labels.node }} keeps growing."
           action: "Run `holdfast check now` for the cause."
-          runbook_url: "docs/runbooks/alerts.md#holdfastreplicationlaggrowing"
+          runbook: "holdfast manual runbooks/alerts#holdfastreplicationlaggrowing"
       - alert: HoldfastRegionDegraded
         expr: |
           max by (cluster, code) (holdfast_node_findings{severity="warning", code=~"region_.*"}) > 0
@@ -394,7 +394,7 @@ groups:
         annotations:
           summary: "Replication between the regions is impaired: {{ $labels.code }}."
           action: "Run `holdfast status` in both regions for the cause and the fix."
-          runbook_url: "docs/runbooks/alerts.md#holdfastregiondegraded"
+          runbook: "holdfast manual runbooks/alerts#holdfastregiondegraded"
       - alert: HoldfastRegionRpoHigh
         expr: |
           count by (cluster) (holdfast_node_region_primary) unless on (cluster) holdfast_node_region_rpo_seconds <= 60
@@ -404,7 +404,7 @@ groups:
         annotations:
           summary: "The loss of the primary region would lose more than a minute of commits, or an unknown amount."
           action: "Run `holdfast region status` for the RPO, and restore the replication between the regions."
-          runbook_url: "docs/runbooks/alerts.md#holdfastregionrpohigh"
+          runbook: "holdfast manual runbooks/alerts#holdfastregionrpohigh"
       # The slots of a standby are copies, which are always inactive.
       - alert: HoldfastSlotRetainsWal
         expr: |
@@ -414,7 +414,7 @@ groups:
         annotations:
           summary: "The inactive slot {{ $labels.slot }} retains more than 1 GiB of WAL."
           action: "Restart its consumer, or drop the slot if it is abandoned."
-          runbook_url: "docs/runbooks/alerts.md#holdfastslotretainswal"
+          runbook: "holdfast manual runbooks/alerts#holdfastslotretainswal"
       - alert: HoldfastBackupFailing
         expr: |
           max by (cluster, code) (holdfast_node_findings{code=~"backup_overdue|backup_job_failed|backup_verification_failed|backup_restore_too_slow"}) > 0
@@ -423,7 +423,7 @@ groups:
         annotations:
           summary: "Backups are late or failing: {{ $labels.code }}."
           action: "Run `holdfast status` for the error, and `holdfast backup list`."
-          runbook_url: "docs/runbooks/alerts.md#holdfastbackupfailing"
+          runbook: "holdfast manual runbooks/alerts#holdfastbackupfailing"
 
   - name: holdfast-resources
     interval: 1m
@@ -439,7 +439,7 @@ groups:
         annotations:
           summary: "The {{ $labels.volume }} volume of {{ $labels.instance }} has less than 3 % free, or will be full within 4 hours."
           action: "Run `holdfast check now`, then free space or enlarge the volume. Do not remove files from pg_wal."
-          runbook_url: "docs/runbooks/alerts.md#holdfastdiskfilling"
+          runbook: "holdfast manual runbooks/alerts#holdfastdiskfilling"
       - alert: HoldfastDiskFilling
         expr: |
           holdfast_node_disk_free_bytes / holdfast_node_disk_size_bytes < 0.1
@@ -450,7 +450,7 @@ groups:
         annotations:
           summary: "The {{ $labels.volume }} volume of {{ $labels.instance }} has less than 10 % free, or will be full within 48 hours."
           action: "Run `holdfast check now`, then free space or enlarge the volume. Do not remove files from pg_wal."
-          runbook_url: "docs/runbooks/alerts.md#holdfastdiskfilling"
+          runbook: "holdfast manual runbooks/alerts#holdfastdiskfilling"
       - alert: HoldfastInodesLow
         expr: |
           holdfast_node_disk_free_inodes / holdfast_node_disk_inodes < 0.03
@@ -459,7 +459,7 @@ groups:
         annotations:
           summary: "The {{ $labels.volume }} volume of {{ $labels.instance }} has less than 3 % of its inodes free."
           action: "Find the directory with `du --inodes`, and remove unneeded files outside the data directory."
-          runbook_url: "docs/runbooks/alerts.md#holdfastinodeslow"
+          runbook: "holdfast manual runbooks/alerts#holdfastinodeslow"
       - alert: HoldfastInodesLow
         expr: |
           holdfast_node_disk_free_inodes / holdfast_node_disk_inodes < 0.1
@@ -468,7 +468,7 @@ groups:
         annotations:
           summary: "The {{ $labels.volume }} volume of {{ $labels.instance }} has less than 10 % of its inodes free."
           action: "Find the directory with `du --inodes`, and remove unneeded files outside the data directory."
-          runbook_url: "docs/runbooks/alerts.md#holdfastinodeslow"
+          runbook: "holdfast manual runbooks/alerts#holdfastinodeslow"
       - alert: HoldfastWraparoundApproaching
         expr: |
           max by (cluster) (holdfast_node_xid_age) > 1.5e9 or max by (cluster) (holdfast_node_multixact_age) > 1.5e9
@@ -477,7 +477,7 @@ groups:
         annotations:
           summary: "The oldest unfrozen transaction or multixact ID is over 1.5 billion old. Writes stop near 2 billion."
           action: "Run `holdfast check tuning`, end the oldest transaction, and vacuum the oldest tables."
-          runbook_url: "docs/runbooks/alerts.md#holdfastwraparoundapproaching"
+          runbook: "holdfast manual runbooks/alerts#holdfastwraparoundapproaching"
       - alert: HoldfastWraparoundApproaching
         expr: |
           max by (cluster) (holdfast_node_xid_age) > 1e9 or max by (cluster) (holdfast_node_multixact_age) > 1e9
@@ -486,7 +486,7 @@ groups:
         annotations:
           summary: "The oldest unfrozen transaction or multixact ID is over 1 billion old. Writes stop near 2 billion."
           action: "Run `holdfast check tuning`, end the oldest transaction, and vacuum the oldest tables."
-          runbook_url: "docs/runbooks/alerts.md#holdfastwraparoundapproaching"
+          runbook: "holdfast manual runbooks/alerts#holdfastwraparoundapproaching"
       # Swap space in use is harmless. Continuous paging is not.
       - alert: HoldfastSwapping
         expr: |
@@ -496,7 +496,7 @@ groups:
         annotations:
           summary: "The host of {{ $labels.instance }} keeps swapping."
           action: "Run `holdfast check now`, and reduce work_mem or the number of connections."
-          runbook_url: "docs/runbooks/alerts.md#holdfastswapping"
+          runbook: "holdfast manual runbooks/alerts#holdfastswapping"
       - alert: HoldfastMemoryLow
         expr: |
           holdfast_node_memory_available_bytes / holdfast_node_memory_total_bytes < 0.05
@@ -505,7 +505,7 @@ groups:
         annotations:
           summary: "The host of {{ $labels.instance }} has less than 5 % of its memory available."
           action: "Run `holdfast check now`, and reduce work_mem or the number of connections."
-          runbook_url: "docs/runbooks/alerts.md#holdfastmemorylow"
+          runbook: "holdfast manual runbooks/alerts#holdfastmemorylow"
       - alert: HoldfastConnectionsNearlyExhausted
         expr: |
           holdfast_node_sessions / holdfast_node_max_sessions > 0.9
@@ -514,7 +514,7 @@ groups:
         annotations:
           summary: "90 % of the connection slots of {{ $labels.instance }} are in use."
           action: "Run `holdfast check now`, and reduce the pools or the connections that bypass the proxy."
-          runbook_url: "docs/runbooks/alerts.md#holdfastconnectionsnearlyexhausted"
+          runbook: "holdfast manual runbooks/alerts#holdfastconnectionsnearlyexhausted"
       - alert: HoldfastCertificateExpiring
         expr: |
           holdfast_certificate_expiry_timestamp_seconds - time() < 7 * 86400
@@ -523,7 +523,7 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 7 days."
           action: "Renew it with `holdfast cluster certificates`."
-          runbook_url: "docs/runbooks/alerts.md#holdfastcertificateexpiring"
+          runbook: "holdfast manual runbooks/alerts#holdfastcertificateexpiring"
       - alert: HoldfastCertificateExpiring
         expr: |
           holdfast_certificate_expiry_timestamp_seconds - time() < 30 * 86400
@@ -532,4 +532,4 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 30 days."
           action: "Renew it with `holdfast cluster certificates`."
-          runbook_url: "docs/runbooks/alerts.md#holdfastcertificateexpiring"
+          runbook: "holdfast manual runbooks/alerts#holdfastcertificateexpiring"

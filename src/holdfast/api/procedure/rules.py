@@ -27,7 +27,7 @@ LEFT_BY_FORGETTING: Final = {
     ),
     ProcedureKind.UPGRADE: (
         "Slots that retain WAL, and the objects named holdfast_upgrade that block schema changes, may remain. "
-        "See docs/admin/major-upgrade.md to remove them."
+        "See `holdfast manual admin/major-upgrade` to remove them."
     ),
     ProcedureKind.CANARY: (
         "The standby's agent rolls the change back. Pending values that the canary withdrew are not restored: "

@@ -95,7 +95,7 @@ async def _compare_nodes(
         for setting in (setting for setting, digest in expected.digests.items() if check.digests[setting] != digest):
             yield f"{setting} of {subject} differs from that of {home.name}: copy the file, and restart the services"
         for problem in check.problems:
-            yield f"{subject} cannot open a replication connection to {problem}: see docs/admin/regions.md"
+            yield f"{subject} cannot open a replication connection to {problem}: see `holdfast manual admin/regions`"
     agents = {f"{name} of {standby.name}": standby.agent_client(name) for name in standby.nodes}
     for reason in await check_new_nodes(home.agent_client(primary), agents):
         yield reason

@@ -144,7 +144,7 @@ def _flatten_parameters(table: dict[str, Any], prefix: str) -> Iterator[tuple[st
 def _format_error(error: Any) -> str:
     key = ".".join(str(part) for part in error["loc"] if part != "[key]")
     if error["type"] == "extra_forbidden":
-        hint = "use password_file" if key.endswith(".password") else "see docs/admin/apply.md"
+        hint = "use password_file" if key.endswith(".password") else "see `holdfast manual admin/apply`"
         return f"{key}: the key is not known: {hint}"
     kind = {"model_type": "dict_type", "path_type": "string_type"}.get(error["type"], error["type"])
     return f"{key}: {format_validation_error(kind, error['msg'], error.get('ctx'))}"

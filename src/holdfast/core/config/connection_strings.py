@@ -45,7 +45,7 @@ def build_connection_strings(addresses: Sequence[str], ca_file: str | None, data
         "loginTimeout": _TIMEOUTS.connect_s + connect_timeout_s * (len(addresses) - 1),
         "tcpKeepAlive": "true",
     }
-    notes = ['JDBC takes its TCP timeouts from the kernel: see "Connection strings" in the manual.']
+    notes = ["JDBC takes its TCP timeouts from the kernel: see `holdfast manual client/connection-strings`."]
     if has_alternatives:
         # A virtual address does not need this, because its next holder resets the connection.
         libpq["tcp_user_timeout"] = _TIMEOUTS.unacknowledged_s * 1000

@@ -9,7 +9,7 @@ from typing import Any, Final, get_args
 from pydantic import BaseModel, ConfigDict, ValidationInfo, field_validator
 from pydantic_core import PydanticCustomError
 
-SETTINGS_PAGE: Final = "docs/reference/settings.md"
+SETTINGS_PAGE: Final = "`holdfast manual reference/settings`"
 CLUSTER_NAME_PATTERN: Final = r"\A[a-z][a-z0-9-]{0,31}\z"
 CLASS_NAME_PATTERN: Final = r"\A[a-z][a-z0-9-]{0,30}\z"
 ZONE_PATTERN: Final = r"\A[a-z0-9-]{0,31}\z"

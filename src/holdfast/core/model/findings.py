@@ -69,6 +69,10 @@ class Finding:
         return f"docs/{get_group(self.code).page}"
 
     @property
+    def runbook_command(self) -> str:
+        return f"holdfast manual {get_group(self.code).page.removesuffix('.md')}"
+
+    @property
     def remedy(self) -> str:
         """The hint, or else the general remedy for the code."""
         return "" if self.severity is Severity.PASSED else self.hint or get_group(self.code).remedy
@@ -79,7 +83,12 @@ class Finding:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the form that ``--json`` and the console use."""
-        return asdict(self) | {"hint": self.remedy, "area": self.area, "runbook": self.runbook}
+        return asdict(self) | {
+            "hint": self.remedy,
+            "area": self.area,
+            "runbook": self.runbook,
+            "runbook_command": self.runbook_command,
+        }
 
     def __str__(self) -> str:
         detail = f" DETAIL: {self.detail}" if self.detail else ""
@@ -113,7 +122,7 @@ def render_finding(finding: Finding, expand: Callable[[str], str] = str) -> Iter
         yield f"    -- on {finding.sql_node}"
     yield from (f"    {statement};" for statement in finding.sql)
     yield from ("    " + expand(f"`{command}`").strip("`") for command in finding.commands)
-    yield f"  RUNBOOK: {finding.runbook}"
+    yield "  RUNBOOK: " + expand(f"`{finding.runbook_command}`").strip("`")
 
 
 @dataclass(frozen=True, slots=True)

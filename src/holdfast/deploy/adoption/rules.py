@@ -91,7 +91,7 @@ def check_against_record(facts: ServerFacts, node: str, nodes: Sequence[str], re
     if facts.is_standby == (node == primary):
         return [
             f"{primary} was adopted as the primary, but {node} is {'a standby' if facts.is_standby else 'a primary'}: "
-            "make this server a standby, or start over as described in docs/admin/adoption.md"
+            "make this server a standby, or start over as described in `holdfast manual admin/adoption`"
         ]
     shares_history = facts.history == record.history[: len(facts.history)]
     if not shares_history or not is_on_history(position, record.timeline, record.history):

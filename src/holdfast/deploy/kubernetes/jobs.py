@@ -213,7 +213,7 @@ class ReleaseJobs:
         if state is None or state.database == "created":
             if cluster_state is not None:
                 return None
-            return 'the cluster state, which etcd has lost: see "Loss of etcd" in the manual'
+            return "the cluster state, which etcd has lost: see `holdfast manual admin/kubernetes#loss-of-etcd`"
         for pod in pods:
             if pod.is_outdated:  # no primary has served yet, possibly because of the former values
                 await self.api.delete(f"pods/{pod.name}", preconditions={"uid": pod.uid})

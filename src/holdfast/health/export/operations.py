@@ -91,7 +91,7 @@ def export_monitoring(
     if files[ALERTMANAGER_FILE] in (FileState.WRITTEN, FileState.UNCHANGED):
         warnings += _check_receivers(options)
     if "://" not in options.runbook_url:
-        warnings.append(f"alerts link to {options.runbook_url} in the sources: pass its address with --runbook-url")
+        warnings.append("alerts name their runbook only as a command: for links, pass an address with --runbook-url")
     return ExportResult(label, targets, files, warnings)
 
 

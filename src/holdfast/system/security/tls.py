@@ -24,7 +24,7 @@ PROXY_NAME: Final = "proxy.holdfast.invalid"
 _DAY_S: Final = 86_400
 _EXPIRY_HINTS: Final = {
     "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast cluster certificates renew`.",
-    "ca": "Replace the CA as described in docs/admin/security.md.",
+    "ca": "Replace the CA as described in `holdfast manual admin/security`.",
 }
 
 

@@ -129,7 +129,7 @@ async def test_primary_outage_produces_one_grouped_notification(cluster: LocalCl
         (page,) = monitoring.webhook.notifications
         assert (page["receiver"], page["groupLabels"]) == ("holdfast-page", {"cluster": cluster.name})
         assert name_alerts(page["alerts"]) == expected
-        assert all(alert["annotations"]["runbook_url"] for alert in page["alerts"])
+        assert all(alert["annotations"]["runbook"] for alert in page["alerts"])
         await run_json(cluster, "failover", "approve")
 
     # The remaining notifications only report that these alerts are resolved.

@@ -11,6 +11,7 @@ import yaml
 from click.testing import CliRunner
 
 from holdfast.cli import main
+from holdfast.cli.manual import read_page
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.health.export.operations import MANIFEST_FILE, FileState, export_monitoring
 from holdfast.system.security.pki import CertificateAuthority
@@ -102,11 +103,11 @@ def test_every_alert_has_a_summary_an_action_and_a_runbook_section(tmp_path: Pat
     export(tmp_path)
     linked = set()
     for alert in read_alerts(tmp_path):
-        assert alert["annotations"].keys() == {"summary", "action", "runbook_url"}
-        page, _, anchor = alert["annotations"]["runbook_url"].partition("#")
-        assert anchor == alert["alert"].lower()
+        assert alert["annotations"].keys() == {"summary", "action", "runbook"}
+        section = read_page(alert["annotations"]["runbook"].removeprefix("holdfast manual "))
+        assert re.findall(r"^## (.*)", section, re.MULTILINE) == [alert["alert"]]
         linked.add(alert["alert"])
-    assert linked == set(re.findall(r"^## (Holdfast\w+)$", (ROOT / page).read_text(), re.MULTILINE))
+    assert linked == set(re.findall(r"^## (Holdfast\w+)$", read_page("runbooks/alerts"), re.MULTILINE))
     assert set(re.findall(r'alertname="(\w+)"', (tmp_path / "alertmanager.yml").read_text())) <= linked
 
 

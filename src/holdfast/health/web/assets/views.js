@@ -60,7 +60,7 @@ function renderFinding(f) {
   return el("li", { "data-code": f.code }, badge(...(SEVERITIES[f.severity] ?? SEVERITIES.warning)),
     el("div", subject && el("b", `${subject}: `), sentence(f.message),
       soft([...f.detail.split("\n"), f.action && `Automatic action: ${f.action}`, f.hint].map(sentence)),
-      remedy.map((line) => el("p", el("code", line))), soft(el("code", f.code), " · Runbook: ", el("code", f.runbook))));
+      remedy.map((line) => el("p", el("code", line))), soft(el("code", f.code), " · Runbook: ", el("code", f.runbook_command))));
 }
 
 export function renderFindings(report, client) {

@@ -1,0 +1,37 @@
+"""Messages name commands and pages that exist on an installed host."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache
+
+from holdfast.cli.manual import read_page
+from holdfast.core.model.finding_codes import CODES
+from holdfast.core.model.findings import Finding, Severity
+from holdfast.health.export.rendering import ExportOptions
+from tests.support.project_files import ROOT
+
+
+@cache
+def list_strings() -> list[str]:
+    """Return the package's string constants, other than docstrings."""
+    strings = []
+    for path in (ROOT / "src/holdfast").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        constants = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+        strings += [value for value in constants if isinstance(value, str)]
+    return strings
+
+
+def test_no_message_refers_to_a_path_in_the_sources() -> None:
+    paths = [text for text in list_strings() if re.search(r"docs/\S+\.md|in the manual", text)]
+    assert paths == [ExportOptions().runbook_url]  # a stored default, which is not shown
+
+
+def test_references_to_the_manual_can_be_printed() -> None:
+    runbooks = {Finding(code, Severity.WARNING, "").runbook_command for code in CODES}
+    references = set(re.findall(r"holdfast manual ([\w/#-]+)", "\n".join((*list_strings(), *runbooks))))
+    assert {"reference/settings", "runbooks/findings"} <= references
+    assert all(read_page(reference).startswith("#") for reference in references)
