@@ -55,7 +55,10 @@ def activity(
         print_json({**asdict(report), "current": current and asdict(current)})
     else:
         fold = str if full else fold_statement
-        echo("\n".join([*format_report(report, fold), *(format_current(current, fold) if current else ())]))
+        echo(
+            "\n".join([*format_report(report, fold), *(format_current(current, fold) if current else ())]),
+            wrap=not full,
+        )
         if current and (current.queues or current.oldest):
             echo(expand_commands("\nTo stop a session, run `holdfast traffic cancel SESSION`."))
             echo("SESSION is the whole ID, with its colons. Add --terminate if the session is idle or has written.")

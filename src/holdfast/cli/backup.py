@@ -12,6 +12,7 @@ import click
 
 from holdfast.cli.cluster_lookup import read_node_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED, run_async
+from holdfast.cli.layout import format_table
 from holdfast.cli.output import (
     StepPrinter,
     cluster_options,
@@ -209,7 +210,7 @@ def fetch(label: str, directory: Path, cluster_id: str | None, repo: int, as_jso
         return
     for path in paths:
         echo(f"wrote {path}")
-    echo("Load the roles with psql --file globals.sql, and then each database with pg_restore --create.")
+    echo("Load the roles with `psql --file globals.sql`, and then each database with `pg_restore --create`.")
 
 
 class _ProgressPrinter:
@@ -271,8 +272,7 @@ def _format_listing(listing: BackupListing) -> Iterator[str]:
             record = entry.backup
             sizes = format_bytes(record.size_bytes), format_bytes(record.stored_bytes)
             rows.append((record.label, record.kind, format_timestamp(record.finished_ms), *sizes, _format_state(entry)))
-        widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-        yield from ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+        yield from format_table(rows)
     yield from (f"incomplete  {label} (running or interrupted)" for label in listing.incomplete)
     yield from (f"recoverable {_format_window(window)}" for window in listing.windows)
     if listing.problem is not None or (not listing.windows and any(entry.is_physical for entry in listing.backups)):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from holdfast.cli.output import json_option, print_json
+from holdfast.cli.output import echo, json_option, print_json
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system.file_status import path_exists
 
@@ -42,7 +42,7 @@ def create_ca(directory: Path, name: str, as_json: bool) -> None:
     if as_json:
         print_json({"ca_file": str(directory / "ca.crt"), "key_file": str(directory / "ca.key")})
     else:
-        click.echo(f"Created {directory / 'ca.crt'}. Keep {directory / 'ca.key'} off the cluster's hosts.")
+        echo(f"Created {directory / 'ca.crt'}. Keep {directory / 'ca.key'} off the cluster's hosts.")
 
 
 @certificates.command()
@@ -89,7 +89,7 @@ def _write(files: Sequence[CertificateFile], ca_dir: Path, days: int | None, *, 
     for file in files:
         file.write(authority, days)
         if not as_json:
-            click.echo(f"Wrote {file.path} and {file.key_path} for {file.common_name}, valid for {days} days.")
+            echo(f"Wrote {file.path} and {file.key_path} for {file.common_name}, valid for {days} days.")
     if as_json:
         print_json(
             [

@@ -120,9 +120,9 @@ def _print_findings(findings: Sequence[Finding], *, as_json: bool, show_passed: 
         return
     for finding in findings:
         if finding.severity is not Severity.PASSED:
-            echo(f"{format_finding(finding)}\n")
+            echo(f"{format_finding(finding)}\n", wrap=False)
         elif show_passed:
-            echo(format_finding(finding))
+            echo(format_finding(finding), wrap=False)
     echo(f"total: {format_counts(findings)}" if findings else "no problem was found")
 
 

@@ -57,9 +57,9 @@ def show(as_json: bool) -> None:
         return
     echo(f"version {current.version}{'' if snapshot.revision is not None else ' (from the agents; etcd is down)'}")
     for name, value in current.parameters.items():
-        echo(f"  {name} = '{value}'")
+        echo(f"  {name} = '{value}'", wrap=False)
     for rule in current.hba:
-        echo(f"  HBA rule: {rule}")
+        echo(f"  HBA rule: {rule}", wrap=False)
     if not current.parameters and not current.hba:
         echo("  no cluster-wide parameters or HBA rules are set")
     _print_nodes(snapshot.nodes, current.version)

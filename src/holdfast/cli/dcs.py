@@ -11,7 +11,7 @@ import click
 
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
 from holdfast.cli.exit_status import TerminatedError, run_async
-from holdfast.cli.output import StepPrinter, cluster_options, expand_commands, json_option, print_json
+from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.core.model.errors import HostEnvironmentError
 
 if TYPE_CHECKING:
@@ -90,11 +90,11 @@ def member(config: Path) -> None:
 
 def _print_proposal(proposal: RebuildProposal) -> None:
     for line in (*([proposal.parse_error] if proposal.parse_error else []), *proposal.recovery.reasons):
-        click.echo(f"  {line}")
+        echo(f"  {line}")
     for risk in proposal.recovery.risks:
-        click.echo(expand_commands(f"  RISK {risk}"))
+        echo(expand_commands(f"  RISK {risk}"))
     if proposal.policy is None:
-        click.echo(expand_commands("  the policy currently in the DCS will apply (see `holdfast config policy show`)"))
+        echo(expand_commands("  the policy currently in the DCS will apply (see `holdfast config policy show`)"))
 
 
 def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> None:
@@ -109,4 +109,4 @@ def _print_result(proposal: RebuildProposal, as_json: bool, *, done: bool) -> No
     if as_json:
         print_json(result)
     elif not done:
-        click.echo("Nothing was written: omit --dry-run to apply the plan.")
+        echo("Nothing was written: omit --dry-run to apply the plan.")

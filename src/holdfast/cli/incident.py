@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from textwrap import indent
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.layout import format_table
 from holdfast.cli.lost import print_clients
 from holdfast.cli.output import (
     cluster_options,
@@ -302,7 +302,7 @@ def _print_incident(selected: Incident, objectives: ServiceObjectives) -> None:
     if selected.has_failure:
         echo("\nProbable causes")
         for cause in selected.causes:
-            echo(indent(format_finding(cause), "  "))
+            echo(format_finding(cause, "  "), wrap=False)
         if not selected.causes:
             echo("  The event log shows no probable cause.")
     echo("\nRecent configuration changes")
@@ -341,11 +341,8 @@ def _print_classes(selected: Incident, objectives: ServiceObjectives) -> None:
     if not class_impacts:
         return
     rows = [CLASS_TABLE_HEADER, *build_class_rows(class_impacts, compute_incident_slo_impact(objectives, selected))]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     echo("\nClient impact by class")
-    for first, *rest in rows:
-        cells = (f"{cell:>{width}}" for cell, width in zip(rest, widths[1:], strict=True))
-        echo(f"  {first:{widths[0]}}  {'  '.join(cells)}")
+    echo("\n".join(format_table(rows, right=range(1, len(CLASS_TABLE_HEADER)), indent="  ")))
 
 
 def _print_timeline(lines: Sequence[HistoryEntry]) -> None:

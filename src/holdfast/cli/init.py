@@ -191,7 +191,7 @@ def _print_next_steps(
     command = f"{'node add NAME' if adds_voter else 'status'} --config {directory / OPERATOR / 'holdfast.toml'}"
     if plan.is_new and (home := plan.inventory.standby_of):
         command = f"region add --standby {directory / OPERATOR / 'holdfast.toml'}, with the configuration of {home}"
-    echo(f"Then: holdfast {'adopt --dry-run, on the primary' if is_adoption else command}")
+    echo(f"Then: holdfast {'adopt --dry-run, on the primary' if is_adoption else command}", wrap=False)
     if len(plan.inventory.list_names("node")) == 2:
         echo(
             "With two nodes, writes wait after either fails, "

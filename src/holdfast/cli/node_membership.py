@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import StepPrinter, cluster_options, json_option, print_json
+from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
 
 _HELP = {
     "add": """Add the node or witness NAME, whose agent is already running, and wait until it streams.
@@ -49,7 +49,7 @@ def _build_command(operation: str) -> click.Command:
             if as_json:
                 print_json({"ok": True, "dry_run": dry_run, "message": message})
             else:
-                click.echo(message)
+                echo(message)
             return
         kind = NodeOperation(operation)
         if dry_run:
@@ -57,7 +57,7 @@ def _build_command(operation: str) -> click.Command:
             if as_json:
                 print_json({"ok": True, "dry_run": True, "message": summary, "steps": steps})
             else:
-                click.echo("\n".join((summary, *(f"  {number}. {step}" for number, step in enumerate(steps, 1)))))
+                echo("\n".join((summary, *(f"  {number}. {step}" for number, step in enumerate(steps, 1)))))
             return
         progress = StepPrinter(quiet=as_json)
         message = run_with_cluster(lambda cluster: change_node(cluster, kind, name, progress, wait=not no_wait))

@@ -16,7 +16,8 @@ import click
 from click.core import ParameterSource
 
 from holdfast.cli.extension import has_local_clusters
-from holdfast.core.model.findings import Finding, render_finding
+from holdfast.cli.layout import get_width, wrap_text
+from holdfast.core.model.findings import VERBATIM_PREFIXES, Finding, render_finding
 from holdfast.core.model.quoting import escape_for_terminal
 
 if TYPE_CHECKING:
@@ -72,9 +73,13 @@ def get_command_name() -> str:
     return os.environ.get(COMMAND_ENV_VAR) or "holdfast"
 
 
-def echo(text: str = "", *, err: bool = False) -> None:
-    """Print a line. Control characters are escaped, because names and statements in it come from database users."""
-    click.echo(escape_for_terminal(text), err=err)
+def echo(text: str = "", *, err: bool = False, wrap: bool = True) -> None:
+    """Print text, fitted to the terminal. Pass ``wrap=False`` for SQL, and for commands that are not backquoted.
+
+    Control characters are escaped, because names and statements in it come from database users.
+    """
+    text = escape_for_terminal(text)
+    click.echo(wrap_text(text, get_width(err=err)) if wrap else text, err=err)
 
 
 def expand_commands(text: str) -> str:
@@ -82,8 +87,13 @@ def expand_commands(text: str) -> str:
     return _COMMAND.sub(lambda match: f"`{get_command_name()} {match[1]}{_format_cluster_option(match[1])}`", text)
 
 
-def format_finding(finding: Finding) -> str:
-    return "\n".join(render_finding(finding, expand_commands))
+def format_finding(finding: Finding, indent: str = "") -> str:
+    """Return the text, escaped and fitted to the terminal. Wrapping it again would divide its SQL and commands."""
+    lines = []
+    for line in render_finding(finding, expand_commands):
+        text = indent + escape_for_terminal(line)
+        lines.append(text if line.startswith(VERBATIM_PREFIXES) else wrap_text(text, get_width()))
+    return "\n".join(lines)
 
 
 _COMMAND = re.compile(r"`holdfast ([^`]+)`")

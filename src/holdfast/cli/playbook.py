@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from holdfast.cli.layout import get_width
 from holdfast.core.model.formatting import format_duration
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ _STATE_SYMBOLS = {"WAITING": "·", "RUNNING": "▸", "DONE": "✓", "NOT_NEEDED"
 
 
 def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:
-    """Yield one line per step. Like the steps' times, ``now_ms`` is relative to the start of the incident."""
+    """Yield the lines of each step. Like the steps' times, ``now_ms`` is relative to the start of the incident."""
     from holdfast.incident.playbook import StepState
 
     times_ms = [ms for s in steps if s.step.letter != "R" for ms in (s.began_ms, s.ended_ms) if ms is not None]
@@ -27,7 +28,12 @@ def render_steps(steps: Sequence[StepStatus], now_ms: float) -> Iterator[str]:
         bar = _render_bar(s, total_ms, now_ms)
         elapsed = "" if s.ended_ms is None or s.began_ms is None else format_duration(s.ended_ms - s.began_ms)
         message = f"{s.state.value}: {s.message}" if s.message else s.state.value
-        yield f"{_STATE_SYMBOLS[s.state.name]} {s.step.letter} {s.step.name:17} {bar} {elapsed:>9}  {message}"
+        timing = f"{_STATE_SYMBOLS[s.state.name]} {s.step.letter} {s.step.name:17} {bar} {elapsed:>9}"
+        if get_width() >= 2 * len(timing):
+            yield f"{timing}  {message}"
+        else:
+            yield timing.rstrip()
+            yield f"    {message}"
 
 
 def _render_bar(s: StepStatus, total_ms: int, now_ms: float) -> str:

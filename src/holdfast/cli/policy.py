@@ -30,14 +30,14 @@ def show(as_json: bool) -> None:
         return
     for name, field in Policy.model_fields.items():
         if name not in ("nodes", "classes", "format"):
-            click.echo(f"{name:30} {_format_value(getattr(current, name)):14} {field.description}")
+            echo(f"{name:30} {_format_value(getattr(current, name)):14} {field.description}")
     for node, tags in sorted(current.nodes.items()):
         for name, field in type(tags).model_fields.items():
-            click.echo(f"{node + '.' + name:30} {_format_value(getattr(tags, name)):14} {field.description}")
+            echo(f"{node + '.' + name:30} {_format_value(getattr(tags, name)):14} {field.description}")
     for name, traffic_class in current.get_traffic_classes().items():
         values = traffic_class.model_dump(mode="json")
         summary = "  ".join(f"{key}={json.dumps(value)}" for key, value in values.items() if value != [])
-        click.echo(f"classes.{name:22} {summary}".rstrip())
+        echo(f"classes.{name:22} {summary}".rstrip())
 
 
 @policy.command("set")

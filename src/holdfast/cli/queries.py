@@ -40,7 +40,7 @@ def queries(ctx: click.Context, sort: str, limit: int, full: bool, as_json: bool
         print_json(asdict(report))
     else:
         if report.top or not report.problems:
-            echo("\n".join(_format_report(report, str if full else fold_statement)))
+            echo("\n".join(_format_report(report, str if full else fold_statement)), wrap=not full)
         for problem in dict.fromkeys(report.problems.values()):
             nodes = ", ".join(node for node, other in report.problems.items() if other == problem)
             echo(expand_commands(f"Error: no statistics from {nodes}: {problem}"), err=True)

@@ -45,7 +45,7 @@ def show(ctx: click.Context, as_json: bool) -> None:
         for name, ports in admission.items():
             echo(f"proxy {name}")
             for port, state in ports.items():
-                click.echo("\n".join(f"  {line}" for line in _format_port(port, state)))
+                echo("\n".join(f"  {line}" for line in _format_port(port, state)))
         for name, problem in problems.items():
             echo(f"proxy {name} {problem}", err=True)
     ctx.exit(EXIT_FAILED if problems else 0)

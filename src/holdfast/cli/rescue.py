@@ -92,7 +92,8 @@ def _print_result(result: RescueResult) -> None:
 
 def _print_section(title: str, lines: Iterable[str | None]) -> None:
     if present := [f"  {line}" for line in lines if line is not None]:
-        echo("\n".join(("", title, *present)))
+        echo(f"\n{title}")
+        echo("\n".join(present), wrap=False)
 
 
 def _describe(event: TableEvent) -> str:

@@ -329,7 +329,7 @@ async def _serve_capture(options: _Options, directory: Path) -> None:
                 )
             else:
                 echo(f"The server has the state of {capture.node} at its end of WAL, {end_lsn}. Connect with:")
-                echo(f"  psql {shlex.quote(dsn)}")
+                echo(f"  psql {shlex.quote(dsn)}", wrap=False)
                 echo("Press Ctrl-C to stop the server and remove its files. The capture is not changed.")
             assert server.postmaster is not None
             await server.postmaster.exited.wait()

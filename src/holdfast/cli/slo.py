@@ -6,12 +6,14 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.layout import format_table
 from holdfast.cli.output import (
     StepPrinter,
     cluster_options,
@@ -62,7 +64,7 @@ def format_slo_report(report: SloReport) -> Iterator[str]:
         ]
         for o in report.objectives
     ]
-    yield from _format_table(rows)
+    yield from format_table(rows)
     window = pluralize(report.window_days, "day")
     covered = format_period(report.covered_s)
     yield ""
@@ -78,11 +80,6 @@ def format_slo_report(report: SloReport) -> Iterator[str]:
 def _format_percent(percent: float | None, digits: int) -> str:
     """Round down, so that 100 % means all."""
     return "no data" if percent is None else f"{math.floor(round(percent * 10**digits, 6)) / 10**digits:.{digits}f} %"
-
-
-def _format_table(rows: Sequence[Sequence[str]]) -> list[str]:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
 @click.group("game-day")
@@ -166,7 +163,7 @@ def _print_game_days(days: Sequence[GameDay]) -> None:
             figures[1] = f"at most {format_duration(day.max_rpo_ms)}"
         started = format_timestamp(day.started_at_ms)
         rows.append([started, day.fault, day.trigger, day.result, change, *figures, str(day.incident or "-")])
-    for line, reason in zip(_format_table(rows), ("", *(day.reason for day in days)), strict=True):
+    for line, reason in zip_longest(format_table(rows), ("", *(day.reason for day in days)), fillvalue=""):
         echo(line)
         if reason:
             echo(f"    {expand_commands(reason)}")

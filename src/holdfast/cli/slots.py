@@ -10,6 +10,7 @@ import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.layout import format_table
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ def slots(ctx: click.Context, gap: str | None, as_json: bool) -> None:
     if gap is not None:
         run_with_cluster(lambda cluster: clear_gap(cluster, gap))
         message = f'the gap of slot "{gap}" is cleared'
-        echo(json.dumps({"ok": True, "message": message}) if as_json else message)
+        echo(json.dumps({"ok": True, "message": message}) if as_json else message, wrap=not as_json)
         return
     report = run_with_cluster(read_slots)
     if as_json:
@@ -51,9 +52,8 @@ def _format_report(report: SlotsReport) -> Iterator[str]:
         (s.name, s.database, s.plugin, s.state, f"{s.lag_bytes:,}", f"{s.retained_bytes:,}", ", ".join(s.ready_on))
         for s in report.slots
     ]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     if report.slots:
-        yield from ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+        yield from format_table(rows)
     else:
         yield f"{report.primary} has no logical slots"
     if not report.is_logical:

@@ -7,6 +7,7 @@ import json
 import time
 from collections.abc import Iterator
 from datetime import datetime
+from itertools import cycle
 from typing import TYPE_CHECKING
 
 import click
@@ -17,6 +18,7 @@ from holdfast.cli.backup import format_backup_status
 from holdfast.cli.check import format_counts, format_coverage
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.layout import format_table, get_width, wrap_text
 from holdfast.cli.output import cluster_options, expand_commands, format_finding, json_option, print_json
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Severity
@@ -76,32 +78,41 @@ def _show(snapshot: ClusterStatus, report: HealthReport, as_json: bool) -> None:
     Console(highlight=False).print(_render_status(snapshot, report), soft_wrap=True)
 
 
-def _render_nodes(snapshot: ClusterStatus) -> Iterator[RenderableType]:
-    """Yield the table of nodes as plain lines, because a `rich` table shortens its cells to fit the terminal."""
+def _render_nodes(snapshot: ClusterStatus) -> RenderableType:
+    from rich.console import Group
     from rich.text import Text
 
-    headings = ("node", "role", "epoch", "position", "lag", "streaming", "in quorum", "agent", "port")
-    rows = [[Text(heading, style="bold") for heading in headings]]
+    rows = [("node", "role", "epoch", "position", "lag", "streaming", "in quorum", "agent", "port")]
+    styles = ["bold"]
     for node in snapshot.nodes:
         is_primary = node.name == snapshot.primary
         in_quorum = None if snapshot.epoch is None else node.in_quorum
-        cells: tuple[str | Text, ...] = (
+        cells = (
             node.name,
-            Text(_format_role(node), style="bold green" if is_primary else "" if node.streaming else "yellow"),
+            _format_role(node),
             "-" if node.epoch is None else str(node.epoch),
             node.position or "-",
             "-" if node.lag_bytes is None else f"{node.lag_bytes:,} B",
             "" if is_primary else _ANSWERS[node.streaming],
             "leader" if is_primary else "relay" if node.name == snapshot.relay else _ANSWERS[in_quorum],
-            "alive" if node.agent_alive else Text("no response", style="red"),
+            "alive" if node.agent_alive else "no response",
             str(node.postgres_port or "-"),
         )
-        rows.append([Text.assemble(cell) for cell in cells])
-    for heading, *column in zip(headings, *rows, strict=True):
-        width = max(map(len, column))
-        for cell in column:
-            cell.align("right" if heading in ("epoch", "lag", "port") else "left", width)
-    yield from map(Text("  ").join, rows)
+        rows.append(cells)
+        style = "green" if is_primary else "" if node.streaming else "yellow"
+        styles.append(style if node.agent_alive else "red")
+    right = [rows[0].index(heading) for heading in ("epoch", "lag", "port")]
+    return Group(*map(Text, format_table(rows, right=right), cycle(styles)))
+
+
+def _fit_lines(*parts: RenderableType) -> RenderableType:
+    """Wrap the strings and texts. Groups are already fitted."""
+    from rich.console import Group
+    from rich.text import Text
+
+    width = get_width()
+    texts = (Text(part) if isinstance(part, str) else part for part in parts)
+    return Group(*(Text(wrap_text(t.plain, width), t.style) if isinstance(t, Text) else t for t in texts))
 
 
 def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableType:
@@ -109,10 +120,10 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
     from rich.text import Text
 
     counts = f" ({format_counts(report.findings)})" if report.findings else ""
-    return Group(
+    return _fit_lines(
         f"{snapshot.location}: {_format_state(snapshot)}",
-        *_render_nodes(snapshot),
-        *(Text(escape_for_terminal(format_finding(f)), style=_STYLES.get(f.severity, "")) for f in report.findings),
+        _render_nodes(snapshot),
+        Group(*(Text(format_finding(f), style=_STYLES.get(f.severity, "")) for f in report.findings)),
         *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
         Text(f"health      ok{counts}") if report.healthy else Text(f"health      NOT OK{counts}", style="bold red"),
         *map(Text, _format_section("", list(format_coverage(report)))),

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
-from holdfast.cli.output import StepPrinter, cluster_options, json_option, print_json
+from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
 
 
 @click.command()
@@ -50,7 +50,7 @@ def switchover(
         if as_json:
             print_json({"ok": True, "dry_run": True, "message": lines[0], "steps": lines[1:]})
         else:
-            click.echo("\n".join(lines))
+            echo("\n".join(lines))
     else:
         _switch_over(target, force, lose_slots, as_json)
 
@@ -73,4 +73,4 @@ def _print_result(as_json: bool, message: str, **extra: str) -> None:
     if as_json:
         print_json({"ok": True, "message": message, **extra})
     else:
-        click.echo("; ".join((message, *extra.values())))
+        echo("; ".join((message, *extra.values())))

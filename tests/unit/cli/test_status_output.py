@@ -15,6 +15,7 @@ from holdfast.cli.output import cluster_options, expand_commands
 from holdfast.cli.policy import parse_changes
 from holdfast.cli.status import _render_status, _show
 from holdfast.cluster.ops.status import ClusterStatus, NodeStatus
+from holdfast.core.config.connection_strings import build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.components import LossForecast
 from holdfast.core.model.findings import Finding, Severity
@@ -209,5 +210,29 @@ def test_narrow_terminal_shortens_no_cell(
     _show(
         replace(STATUS, primary=name, nodes=(replace(PRIMARY, name=name), CLONING)), HealthReport(True), as_json=False
     )
-    row = capsys.readouterr().out.splitlines()[2]
-    assert row.split() == [name, "primary", "3", "3:0/5000000", "-", "leader", "alive", "5001"]
+    rows = [line.split()[1:] for line in capsys.readouterr().out.splitlines() if line.startswith(name)]
+    assert [cell for row in rows for cell in row] == ["primary", "3", "3:0/5000000", "-", "leader", "alive", "5001"]
+
+
+@pytest.mark.parametrize("width", [60, 80, 100])
+def test_status_fits_the_terminal_except_for_what_is_copied(
+    width: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    primary = replace(PRIMARY, name="pg-prod-01", position="12:1A3F/5C0012A8")
+    standby = replace(CLONING, name="pg-prod-02", lag_bytes=123_456_789, agent_alive=False)
+    strings = build_connection_strings(["pg-prod-01.example.com:6432"], "/etc/holdfast/ca.crt")
+    status = replace(STATUS, nodes=(primary, standby), connection_strings=strings, tolerates="a few words " * 20)
+    command = "`holdfast restart --rolling --pending`"
+    sql = f"ROLLBACK PREPARED '{'two words ' * 12}'"
+    finding = Finding("lock_holder", Severity.ALARM, "a long message " * 20, hint=f"Run {command}. " * 5, sql=(sql,))
+    report = HealthReport(False, (finding,))
+
+    monkeypatch.setenv("COLUMNS", str(width))
+    _show(status, report, as_json=False)
+    text = capsys.readouterr().out
+    assert [line for line in text.splitlines() if len(line) > width] == [f"    {sql};", *strings.format_lines()[:2]]
+    assert text.count(command) == 5
+
+    monkeypatch.delenv("COLUMNS")
+    _show(status, report, as_json=False)
+    assert finding.message in capsys.readouterr().out

@@ -14,6 +14,8 @@ UNLOGGED_TABLES = "unlogged_tables"
 """Code of the only durability finding that also means data loss in a switchover."""
 WEAKENING_CODES = frozenset({"durability_setting", "durability_opt_out", "impostor_standby", UNLOGGED_TABLES})
 """Findings under which a commit may be acknowledged before it is safe."""
+VERBATIM_PREFIXES = ("    ", "  RUNBOOK: ")
+"""Beginnings of the lines of `render_finding` that consist of SQL or a command."""
 LOW_MEMORY_PERCENT = 5.0
 """Available memory, as a percentage of the total, below which a host counts as out of memory."""
 
