@@ -10,6 +10,7 @@ from holdfast.cli.manual import read_page
 from holdfast.core.model.finding_codes import CODES
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.health.export.rendering import ExportOptions
+from tests.lint.test_manual_commands import find_command_lines, find_unknown_words
 from tests.support.project_files import ROOT
 
 
@@ -35,3 +36,21 @@ def test_references_to_the_manual_can_be_printed() -> None:
     references = set(re.findall(r"holdfast manual ([\w/#-]+)", "\n".join((*list_strings(), *runbooks))))
     assert {"reference/settings", "runbooks/findings"} <= references
     assert all(read_page(reference).startswith("#") for reference in references)
+
+
+def test_every_finding_names_a_command_with_or_without_a_hint() -> None:
+    for code in (*CODES, "of_another_version"):
+        for hint in ("", "Check the network."):
+            remedy = Finding(code, Severity.ALARM, "", hint=hint).remedy
+            assert re.search(r"`\w+ [^`]+`", remedy), f"{code}: {remedy}"
+
+
+def test_commands_in_messages_exist() -> None:
+    lines = {line for text in list_strings() for line in find_command_lines(text)}
+    assert "check failover" in lines
+    assert not [line for line in lines if find_unknown_words(line)]
+
+
+def test_no_hint_is_empty_advice() -> None:
+    vague = re.compile(r"(?i:(correct|remove|fix) the (cause|problem))|^(See|Check) (the|its) [\w' ]*logs?\b[^`]*$")
+    assert not [text for text in list_strings() if vague.search(text)]

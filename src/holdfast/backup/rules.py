@@ -211,7 +211,7 @@ def list_findings(view: ScheduleInput, *, is_scheduled: bool) -> Iterator[Findin
     for kind, attempts in summary.attempts.items():
         if attempts.error is not None:
             detail = f"On {attempts.node}: {attempts.error.rstrip('.')}."
-            hint = f"Correct the cause, and run `holdfast backup {_COMMANDS[kind]}`."
+            hint = f"Run `holdfast backup {_COMMANDS[kind]}` to try again."
             yield Finding("backup_job_failed", Severity.WARNING, f"the last {kind} did not finish", detail, hint)
     for entry in (summary.last_tested, summary.newest_logical):
         if entry is not None and entry.verification is not None and entry.verification.error is not None:

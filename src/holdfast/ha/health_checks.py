@@ -9,10 +9,12 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from enum import StrEnum
 
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.finding_codes import SERVER_LOG_COMMAND
 from holdfast.core.model.findings import ArchiverState, Finding, RecoveryState, ServerSample, Severity
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport
@@ -62,17 +64,17 @@ _TEXTS = {
     ),
     _C.HA_LOOP_STALLED: (
         "the agent's HA loop is stalled",
-        "Check the agent's log and the node's storage, and restart the agent if the condition persists.",
+        "Check the storage and `journalctl -u holdfast-agent`. If it persists, run `systemctl restart holdfast-agent`.",
     ),
     _C.AGENT_UNREACHABLE: (
         "the agent does not answer",
-        "Check its process and its log; restart it if it hangs. After a start, it waits for etcd.",
+        "On its host, run `systemctl status holdfast-agent` (or holdfast-witness). After a start, it waits for etcd.",
     ),
     _C.PEER_UNREACHABLE: ("the agent cannot reach all voters", "Check their agents and the network path to api.port."),
-    _C.PROXY_UNAVAILABLE: ("the proxy is not fully available", "Check its process, its log and its access to etcd."),
+    _C.PROXY_UNAVAILABLE: ("the proxy is not fully available", "On its host, run `systemctl status holdfast-proxy`."),
     _C.WAL_RECEIVE_STALLED: (
         "the standby receives no WAL",
-        "Check its server log, its walreceiver process, the walsender process on the primary and the network.",
+        "Check its walreceiver process, the walsender process on the primary and the network.",
     ),
     _C.WAL_RECEIVE_LAG: ("the standby receives WAL too slowly", "Check the network and the standby's WAL storage."),
     _C.WAL_UNVERIFIED: (
@@ -86,39 +88,43 @@ _TEXTS = {
     ),
     _C.REPLAY_PAUSED: (
         "WAL replay is paused",
-        "Run pg_wal_replay_resume() on the standby, unless it is about to be restarted with the primary's parameters.",
+        "Run `SELECT pg_wal_replay_resume()` on the standby, unless it is about to be "
+        "restarted with the primary's parameters.",
     ),
     _C.REPLAY_DELAYED: ("WAL replay is delayed by recovery_min_apply_delay", "Reset the parameter and reload."),
     _C.REPLAY_CONFLICT: (
         "WAL replay is blocked by a recovery conflict",
         "End the long transactions on the standby, or lower max_standby_streaming_delay.",
     ),
-    _C.REPLAY_STALLED: ("WAL replay is stalled", "Check the standby's startup process, server log and storage."),
+    _C.REPLAY_STALLED: ("WAL replay is stalled", "Check the standby's startup process and storage."),
     _C.REPLAY_BACKLOG: (
         "the WAL replay backlog would delay a promotion",
         "Reduce the write load, or give the standby faster storage or fewer queries.",
     ),
     _C.ARCHIVER_FAILING: (
         "WAL archiving is failing",
-        "See the server log and correct archive_command or the archive; pg_wal grows until then.",
+        f"Correct archive_command or the archive; pg_wal grows until then. For its output, run {SERVER_LOG_COMMAND}.",
     ),
     _C.ARCHIVER_STALLED: (
         "WAL archiving makes no progress",
         "Check whether archive_command is empty, is not found or hangs. If it is only slow, raise "
         "timeouts.archive_stall_timeout_ms.",
     ),
-    _C.PROCESS_STOPPED: ("a PostgreSQL process is stopped", "Send it SIGCONT, or detach the debugger."),
+    _C.PROCESS_STOPPED: (
+        "a PostgreSQL process is stopped",
+        "Run `kill -CONT PID` on that host, or detach the debugger.",
+    ),
     _C.CONFIGURATION_INVALID: (
         "PostgreSQL cannot reload its configuration, which a failover requires",
-        "Correct the file; pg_file_settings lists the errors.",
+        "Correct the file; `SELECT * FROM pg_file_settings` lists the errors.",
     ),
     _C.LOCALE_MISSING: (
         "a database refuses connections on this node, because its locale is not installed",
-        "Install the locale, for example with localedef, and restart the node.",
+        "Install the locale, for example with `localedef`, and run `holdfast node restart NODE`.",
     ),
     _C.DISK_FULL: ("the disk is full", "Free space or enlarge the file system. Do not remove files from pg_wal."),
-    _C.STORAGE_STALLED: ("writes to the data file system do not complete", "Check the storage and the kernel log."),
-    _C.CHECK_FAILED: ("could not check replication and archiving", "See the server log."),
+    _C.STORAGE_STALLED: ("writes to the data file system do not complete", "Check the storage and `journalctl -k`."),
+    _C.CHECK_FAILED: ("could not check replication and archiving", f"On that host, run {SERVER_LOG_COMMAND}."),
 }
 
 CANNOT_VOTE = frozenset({_C.DCS_NOT_WRITABLE, _C.HA_LOOP_STALLED})
@@ -252,9 +258,9 @@ class HealthChecks:
 
     def check_server(self, now_ms: int, o: Observation, sample: ServerSample) -> Iterator[Finding]:
         """Evaluate a sample of the local server; pass an empty one while the server is not running."""
-        yield from self._check_receipt(now_ms, o, sample.recovery)
+        yield from _quote_log(self._check_receipt(now_ms, o, sample.recovery), sample.receiver_error)
         yield from self._check_replay(now_ms, sample.recovery)
-        yield from self._check_archiver(now_ms, sample.archiver)
+        yield from _quote_log(self._check_archiver(now_ms, sample.archiver), sample.archiver_error)
         if self._persists("stopped", bool(sample.stopped_processes), now_ms):
             processes = ", ".join(f"{kind} (PID {pid})" for kind, pid in sample.stopped_processes)
             yield _C.PROCESS_STOPPED.describe(f"Stopped: {processes}.")
@@ -317,6 +323,11 @@ class HealthChecks:
         if self._persists("archiver", position, now_ms, limit_ms) and archiver is not None:
             condition = _C.ARCHIVER_FAILING if archiver.failed else _C.ARCHIVER_STALLED
             yield condition.describe(f"Files waiting: {archiver.ready_files:,}; the oldest is {archiver.oldest_file}.")
+
+
+def _quote_log(findings: Iterator[Finding], error: str | None) -> Iterator[Finding]:
+    for finding in findings:
+        yield finding if error is None else replace(finding, detail=f"{finding.detail} Last logged error: {error}.")
 
 
 def measure_replay_lag_bytes(o: Observation, own: NodeReport) -> int | None:

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import re
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
 from holdfast.core.model.findings import ArchiverState, RecoveryState, ServerSample
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.locales import is_locale_missing
 from holdfast.postgres.schema import NO_LOCK_WAIT
+from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.procfs import read_process_state
 
 # A setting that merely awaits a restart is listed in pg_file_settings as an error too, but does not block a reload.
@@ -42,6 +49,14 @@ SELECT datname FROM pg_database
  ORDER BY 1
 """
 """Requires PostgreSQL 15, and fails if a locale is missing."""
+# Only server processes log without user@database. The DETAIL of an archive command is omitted: it can have secrets.
+_LOG_PREFIX = r"(?m)^(?!\t)[^\]\n]*\] (?:LOG|FATAL):  "
+_RECEIVER_ERROR = re.compile(
+    _LOG_PREFIX + r"((?:streaming replication receiver \S+ )?could not (?:connect to the primary|start WAL streaming"
+    r"|receive data from WAL stream).*|terminating walreceiver due to timeout)"
+)
+_ARCHIVER_ERROR = re.compile(_LOG_PREFIX + r"(archive command (?:failed|was terminated).*)")
+_LOG_TAIL_BYTES = 32 * 1024
 
 
 async def sample_health(instance: Instance) -> ServerSample:
@@ -55,7 +70,10 @@ async def sample_health(instance: Instance) -> ServerSample:
     has_versions = instance.installation.major >= 15 and not missing_locales
     changed_collations = await session.fetch(_CHANGED_COLLATIONS_QUERY) if has_versions else []
     processes = [("postmaster", instance.postmaster_pid), *(children or ())]
+    lacks_receiver = standby and all(kind != "walreceiver" for kind, _ in processes)
     return ServerSample(
+        receiver_error=await _find_logged_error(instance, _RECEIVER_ERROR) if lacks_receiver else None,
+        archiver_error=await _find_logged_error(instance, _ARCHIVER_ERROR) if archiver else None,
         recovery=RecoveryState(*recovery) if standby and None not in recovery else None,
         archiver=ArchiverState(*archiver[0]) if archiver else None,
         stopped_processes=tuple((kind, pid) for kind, pid in processes if pid is not None and _is_stopped(pid)),
@@ -63,6 +81,25 @@ async def sample_health(instance: Instance) -> ServerSample:
         missing_locales=tuple(missing_locales),
         changed_collations=tuple(name for (name,) in changed_collations),
     )
+
+
+async def _find_logged_error(instance: Instance, pattern: re.Pattern[str]) -> str | None:
+    with suppress(DiskTimeoutError, OSError):
+        text = await instance.run_disk_io("log tail", partial(_read_log_tail, instance.layout.log_dir))
+        if errors := pattern.findall(text):
+            return str(errors[-1])
+    return None
+
+
+def _read_log_tail(log_dir: Path) -> str:
+    """Return the last complete lines of the newest file."""
+    newest = max(log_dir.glob("postgresql-*.log"), key=os.path.getmtime, default=None)
+    if newest is None:
+        return ""
+    with newest.open("rb") as stream:
+        if stream.seek(max(0, newest.stat().st_size - _LOG_TAIL_BYTES)):
+            stream.readline(_LOG_TAIL_BYTES)
+        return stream.read(_LOG_TAIL_BYTES).decode(errors="replace")
 
 
 def _is_stopped(pid: int) -> bool:

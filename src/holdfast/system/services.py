@@ -82,7 +82,7 @@ class OptionalServices:
             Severity.WARNING,
             f'background service "{name}" failed',
             f"It raised {kind} and is run again automatically.",
-            'See "service.failed" in the log.',
+            "For the traceback, run `journalctl -u 'holdfast-*' --grep service.failed` on that host.",
         )
         if name in self._failed:
             self._failed[name][1].cancel()

@@ -225,7 +225,7 @@ groups:
         labels: {service: holdfast, severity: critical}
         annotations:
           summary: "The {{ $labels.process }} {{ $labels.instance }} does not respond."
-          action: "Check its host, its process and its log."
+          action: "On its host, run `systemctl status 'holdfast-*'`."
           runbook: "holdfast manual runbooks/alerts#holdfastprocessdown"
       - alert: HoldfastOperatorActionRequired
         expr: |
@@ -307,7 +307,7 @@ groups:
         labels: {service: holdfast, severity: critical}
         annotations:
           summary: "The proxy {{ $labels.instance }} has no primary and holds writes."
-          action: "Check its log and its access to etcd and to the primary. Direct clients to another proxy."
+          action: "Check `journalctl -u holdfast-proxy`, and its access to etcd and to the primary. Direct clients to another proxy."
           runbook: "holdfast manual runbooks/alerts#holdfastproxywithoutprimary"
       - alert: HoldfastProxyWithoutEtcd
         expr: |

@@ -128,7 +128,7 @@ class ScratchServer:
         result = await run_executable(command, None, variables=variables, working_dir=Path.cwd())
         if result.status:
             raise MigrationRefusedError(
-                f"cannot copy the schema: {result.last_error}. Remove the cause, or {SKIP_HINT}"
+                f"cannot copy the schema: {result.last_error}. Check that `pg_dump -s` works, or {SKIP_HINT}"
             )
         return _RESTRICT.sub("", result.stdout)
 

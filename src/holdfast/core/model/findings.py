@@ -76,8 +76,14 @@ class Finding:
 
     @property
     def remedy(self) -> str:
-        """The hint, or else the general remedy for the code."""
-        return "" if self.severity is Severity.PASSED else self.hint or get_group(self.code).remedy
+        """The hint, or else the general remedy for the code. It names a command, unless the finding lists some."""
+        if self.severity is Severity.PASSED:
+            return ""
+        group = get_group(self.code)
+        if not self.hint:
+            return group.remedy
+        has_command = self.sql or self.commands or "`" in self.hint
+        return self.hint if has_command else f"{self.hint} {group.next_step}"
 
     @property
     def is_serious(self) -> bool:
@@ -169,3 +175,7 @@ class ServerSample:
     """The locales of databases that this host lacks."""
     changed_collations: tuple[str, ...] = ()
     """The databases that were created with another version of the collation library than this host has."""
+    receiver_error: str | None = None
+    """The logged error of a walreceiver that is not running."""
+    archiver_error: str | None = None
+    """The logged error of an archiver that has files to archive."""

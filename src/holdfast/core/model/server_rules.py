@@ -75,7 +75,7 @@ def check_locks(samples: Sequence[SessionSample], *, is_failing: bool = False) -
         )
         if pid == 0:
             holder = "a prepared transaction"
-            hint = "Commit or roll back the transaction; see pg_prepared_xacts."
+            hint = "Commit or roll back the transaction; see `SELECT * FROM pg_prepared_xacts`."
         message = f"{pluralize(len(waits_ms), 'session')} waited up to {format_duration(max(waits_ms))} for {holder}"
         if names := sorted(relations[pid] - {""}):
             message += f", on {', '.join(names[:_MAX_RELATIONS])}"
@@ -94,7 +94,7 @@ def check_memory(memory: MemoryState | None, sessions: Sequence[SessionSample] =
         return
     label = next((session.label for session in sessions if session.pid == memory.largest_pid), "idle")
     message += f"; backend {memory.largest_pid} uses {format_bytes(memory.largest_bytes)} ({label})"
-    hint = f"Run SELECT pg_terminate_backend({memory.largest_pid}), and check the query's plan and work_mem."
+    hint = f"Run `SELECT pg_terminate_backend({memory.largest_pid})`, and check the query's plan and work_mem."
     yield Finding("large_backend", Severity.ERROR, message, hint=hint)
 
 

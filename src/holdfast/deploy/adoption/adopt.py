@@ -454,7 +454,7 @@ class _NodeAdoption:
             query = "SELECT 1 FROM pg_stat_wal_receiver WHERE status = 'streaming' AND slot_name = %s"
             return bool(await self.server.fetch(query, (get_slot_name(self.plan.node),)))
 
-        await wait_until(is_streaming, "the standby does not stream: see its log and correct the cause")
+        await wait_until(is_streaming, "the standby does not stream: check primary_conninfo and its server log")
 
     async def _register(self) -> None:
         settings = self.settings

@@ -82,7 +82,7 @@ def _check_cluster(facts: ClusterFacts) -> Results:
         )
     for name, agent in facts.agents.items():
         check = _Check("agent", name)
-        hint = "Start the agent and see its log. If it runs, check api.token_file, [tls] and the firewall."
+        hint = "Run `systemctl status holdfast-agent`. If it runs, check api.token_file, [tls] and the firewall."
         yield check.error(f"no usable response: {agent.problem}", hint) if agent.problem else check.passed("responds")
         if agent.region is not None:
             yield _check_region(name, agent.region)
@@ -118,7 +118,9 @@ def _check_proxy(name: str, proxy: ProxyFacts) -> Results:
     if proxy.problem is None:
         yield check.passed("responds")
     elif proxy.was_queried:
-        yield check.error(proxy.problem, "Start the proxy and see its log. If it runs, check [tls] and the firewall.")
+        yield check.error(
+            proxy.problem, "Run `systemctl status holdfast-proxy`. If it runs, check [tls] and the firewall."
+        )
     else:
         yield check.unknown(proxy.problem, "Set proxy.api_port, or run the command on the proxy's host.")
     hint = "Make the proxy's API reachable."
@@ -170,7 +172,7 @@ def _check_listener_tls(listener: ListenerFacts, now_s: float) -> Results:
 
 def _check_expiry(subject: str, name: str, expires_at_s: float | None, now_s: float) -> Finding:
     check = _Check("certificate_expiry", subject)
-    hint = "Issue a new certificate and install it."
+    hint = "Issue a new certificate, for example with `holdfast cluster certificates renew`, and install it."
     if expires_at_s is None:
         return check.unknown(f"the expiry of {name} could not be read", "Check it with `openssl x509 -enddate`.")
     if expires_at_s <= now_s:

@@ -16,6 +16,7 @@ from holdfast.core.model.client_errors import (
     TransactionCount,
     get_tolerated_share,
 )
+from holdfast.core.model.finding_codes import SERVER_LOG_COMMAND
 from holdfast.core.model.findings import Finding, Severity
 
 FAILURES_MIN: Final = 10
@@ -32,11 +33,11 @@ _AFTER_WRITING: Final = ("23503", "23505", "23P01")
 _INTERRUPTIONS: Final = ("08", "57", "55P03", "53300", "53400", "40001", "VC")
 """Errors that are usually the effect of a lock, an overload or a failover."""
 
-_LOG_HINT: Final = "Find the message in the log of the application or the server, and undo the change that caused it."
+_LOG_HINT: Final = f"The message can contain data, so read it on the server's host with {SERVER_LOG_COMMAND}."
 _SCHEMA_HINT: Final = "Compare the application's release with the last migration, and check search_path."
 _KEY_HINT: Final = "If this is a key, widen it to bigint; `holdfast check tuning` shows the statements."
 _MEANINGS: Final = {
-    "08": ("the connection failed", "See `holdfast incident events` and the proxy's log."),
+    "08": ("the connection failed", "See `holdfast incident events` and `journalctl -u holdfast-proxy`."),
     "0A": ("a feature is not supported", _LOG_HINT),
     "22": ("a value is invalid", _LOG_HINT),
     "22001": ("a value is too long for its column", _SCHEMA_HINT),
@@ -56,10 +57,14 @@ _MEANINGS: Final = {
     ),
     "25P03": ("the session was idle in a transaction for too long", "Make the application end its transactions."),
     "26": ("a prepared statement does not exist", _LOG_HINT),
-    "28": ("the client is not authorized", "Check pg_hba.conf, TLS and the role's LOGIN; see the proxy's log."),
+    "28": (
+        "the client is not authorized",
+        "Check pg_hba.conf, TLS and the role's LOGIN; see `journalctl -u holdfast-proxy`.",
+    ),
     "28P01": (
         "password authentication failed",
-        "Check the client's password, and the role's LOGIN and VALID UNTIL. The proxy's log names the client.",
+        "Check the client's password, and the role's LOGIN and VALID UNTIL. "
+        "`journalctl -u holdfast-proxy` names the client.",
     ),
     "3D": ("the database does not exist", "Correct the client's connection string, or the database's name."),
     "3F": ("a schema does not exist", _SCHEMA_HINT),
@@ -83,9 +88,9 @@ _MEANINGS: Final = {
     "55P03": ("a lock is not available", "Find the transaction that holds the lock, and check lock_timeout."),
     "57": ("the session was terminated, or no server was available", "See `holdfast incident events`."),
     "57014": ("the statement timed out or was canceled", "Look for a lock or slow plan, and check statement_timeout."),
-    "58": ("the server could not access a file", "See the server log and the kernel log."),
+    "58": ("the server could not access a file", f"On its host, run `journalctl -k` and {SERVER_LOG_COMMAND}."),
     "P0": ("a function or trigger raised an exception", _LOG_HINT),
-    "XX": ("internal error or corrupt data", "See the server log, and run `holdfast check consistency`."),
+    "XX": ("internal error or corrupt data", f"Run `holdfast check consistency`. {_LOG_HINT}"),
 }
 """The meaning and the remedy, by SQLSTATE or its class."""
 

@@ -131,7 +131,7 @@ def _describe_actions(problem: Finding, node: str, facts: ClusterFacts) -> str:
 
 
 def _diagnose_outage(facts: ClusterFacts) -> Iterator[Finding]:
-    hint = "Follow the instruction in the message. Do not promote a standby by hand."
+    hint = "Do not promote a standby by hand."
     subject = facts.primary or ""
     may_have_primary = facts.primary is not None or facts.is_primary_unknown
     if facts.failure is None and may_have_primary:
@@ -159,9 +159,7 @@ def _diagnose_disks(name: str, node: NodeFacts) -> Iterator[Finding]:
             yield diagnose_volume(name, volume, space, has_wal=volume is evidence.volumes[-1])
     if (fsync_ms := node.health.storage_probe_ms or 0) >= _SLOW_FSYNC_MS:
         message = f"writing and flushing one block takes {format_duration(fsync_ms)}"
-        yield Finding(
-            "slow_storage", Severity.WARNING, message, hint="Check the volume's IOPS limit and the kernel log."
-        )
+        yield Finding("slow_storage", Severity.WARNING, message)
 
 
 def _diagnose_connections(server: ServerEvidence) -> Iterator[Finding]:

@@ -145,4 +145,6 @@ def _build_finding(slot: WorkerSlot) -> Finding:
         hint = f"Check the host's load. `kill -KILL {slot.pid}` replaces the worker and disconnects its clients."
         return Finding("worker_unresponsive", Severity.WARNING, message, detail, hint)
     message = f"worker {slot.number} is not running"
-    return Finding("worker_down", Severity.WARNING, message, f"It {slot.problem}.", "See the proxy's log.")
+    return Finding(
+        "worker_down", Severity.WARNING, message, f"It {slot.problem}.", "Run `journalctl -u holdfast-proxy`."
+    )

@@ -34,7 +34,7 @@ def check_invalid_indexes(facts: ClusterFacts) -> Iterator[Finding]:
     for database in facts.databases.values():
         for index in (index for index in database.indexes if not index.is_valid and not index.is_building):
             evidence = "its build failed: queries cannot use it, but writes may still maintain it"
-            hint = "Correct the cause first, such as duplicate keys. The rebuild blocks neither reads nor writes."
+            hint = "If it is unique, remove duplicate keys first. The rebuild blocks neither reads nor writes."
             sql = f"REINDEX INDEX CONCURRENTLY {index.quoted}"
             if index.is_partitioned:
                 evidence = "a partition has no valid index that is attached to it"
