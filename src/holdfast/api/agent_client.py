@@ -307,9 +307,12 @@ async def retry_on_timeout(request: Callable[[], Awaitable[T]]) -> T:
 def _translate_errors() -> Iterator[None]:
     from aiohttp import ClientError
 
+    from holdfast.system.security.tls import describe_certificate_defect
+
     try:
         yield
     except TimeoutError as error:
         raise AgentTimeoutError("timed out") from error
     except (ClientError, OSError) as error:
-        raise AgentUnavailableError(str(error)) from error
+        defect = describe_certificate_defect(error)
+        raise AgentUnavailableError(f"its certificate {defect}" if defect else str(error)) from error

@@ -63,6 +63,8 @@ class ClusterClient:
         """The cluster's name or directory, for messages."""
         self.topology = self._known = known or ClusterTopology(self.name)
         self.timeouts = CommandTimeouts()
+        self.report_errors: dict[str, str] = {}
+        """By agent, the error of the last request for its report that failed."""
         self._keys = DcsKeys(self.name)
         self._dcs: Dcs | None = None
         self._http: ClientSession | None = None
@@ -273,7 +275,8 @@ class ClusterClient:
         async def fetch(name: str) -> NodeReport | None:
             try:
                 return await self.client_for(self.api_url(name)).fetch_report(timeout_ms)
-            except AgentUnavailableError:
+            except AgentUnavailableError as error:
+                self.report_errors[name] = str(error)
                 return None
 
         return dict(zip(names, await asyncio.gather(*map(fetch, names)), strict=True))

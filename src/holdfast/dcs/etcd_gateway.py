@@ -33,7 +33,12 @@ from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.system.cpu_wait import limit_attempt
 from holdfast.system.security.file_cache import FileCache
 from holdfast.system.security.http_client import refuse_proxy
-from holdfast.system.security.tls import ReloadingContext, create_verifying_context
+from holdfast.system.security.tls import (
+    ReloadingContext,
+    check_validity_period,
+    create_verifying_context,
+    describe_certificate_defect,
+)
 from holdfast.system.tasks import cancel_and_wait
 
 JsonObject = dict[str, Any]
@@ -512,6 +517,8 @@ class EtcdGateway:
         if endpoint not in self._versions and _is_disconnect(error):
             reason += " (is it http:// or https://?)"
         maybe_delivered = not isinstance(error, aiohttp.ClientConnectorError)
+        if defect := _find_certificate_defect(endpoint, error, self._settings.cert_file):
+            return _EndpointError(defect, maybe_delivered=maybe_delivered, setup_error=ConfigurationError(defect))
         return _EndpointError(reason, maybe_delivered=maybe_delivered, setup_error=_find_tls_error(endpoint, error))
 
     def _summarize_errors(self, failures: list[_EndpointError]) -> HoldfastError:
@@ -616,6 +623,17 @@ def _build_headers(token: str | None) -> dict[str, str]:
     if token is not None:
         headers["Authorization"] = token
     return headers
+
+
+def _find_certificate_defect(endpoint: str, error: Exception, cert_file: Path | None) -> str | None:
+    """Describe a certificate of either side whose validity period or names have caused ``error``."""
+    if defect := describe_certificate_defect(error):
+        return f"the certificate of {endpoint} {defect}"
+    # etcd's alert need not give the reason, and a reset can discard it.
+    is_rejection = "alert" in str(error).lower() or _is_disconnect(error)
+    if is_rejection and cert_file is not None and (defect := check_validity_period(cert_file)):
+        return f"{endpoint} rejects the client certificate {cert_file}, which {defect}"
+    return None
 
 
 def _find_tls_error(endpoint: str, error: Exception) -> ConfigurationError | None:

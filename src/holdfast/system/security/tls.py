@@ -26,6 +26,13 @@ _EXPIRY_HINTS: Final = {
     "host": "Replace tls.cert_file and tls.key_file, for example with `holdfast cluster certificates renew`.",
     "ca": "Replace the CA as described in `holdfast manual admin/security`.",
 }
+_EXPIRED: Final = "has expired: renew it, for example with `holdfast cluster certificates renew`"
+_NOT_YET_VALID: Final = "is not yet valid: compare the hosts' clocks with `timedatectl`"
+_WRONG_NAME: Final = (
+    "is for another name: use an address that it lists, or replace it (see `holdfast cluster certificates --help`)"
+)
+_DEFECTS: Final = {9: f"(or its CA) {_NOT_YET_VALID}", 10: f"(or its CA) {_EXPIRED}", 62: _WRONG_NAME, 64: _WRONG_NAME}
+"""By the X509_V_ERR code of OpenSSL."""
 
 
 class ReloadingContext(ssl.SSLContext):
@@ -128,6 +135,26 @@ def check_expiry(name: str, expires_at_s: float, hint: str) -> list[Finding]:
     return [Finding("certificate_expiring", severity, message, f"New connections fail after {end}.", hint)]
 
 
+def describe_certificate_defect(error: BaseException) -> str | None:
+    """Complete "the certificate ..." if an error of ssl or aiohttp is due to its validity period or its names."""
+    cause = getattr(error, "certificate_error", error)
+    defect = _DEFECTS.get(getattr(cause, "verify_code", 0))
+    return defect and f"{defect} (OpenSSL: {getattr(cause, 'verify_message', cause)})"
+
+
+def check_validity_period(cert_file: Path) -> str | None:
+    """Complete "the certificate ..." if it is not valid at this time. Return None if it is, or cannot be read."""
+    from cryptography import x509  # slow to import, and needed only after a failure
+
+    try:
+        certificate = x509.load_pem_x509_certificate(cert_file.read_bytes())
+    except (OSError, ValueError):
+        return None
+    if time.time() < certificate.not_valid_before_utc.timestamp():
+        return _NOT_YET_VALID
+    return _EXPIRED if time.time() > certificate.not_valid_after_utc.timestamp() else None
+
+
 def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credentials:
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -155,6 +182,9 @@ def _load_credentials(settings: TlsSettings, host: str | None = None) -> Credent
     try:
         certificate = _verify_own_certificate(client, server, host)
     except ssl.SSLError as error:
+        if defect := describe_certificate_defect(error):
+            message = f"tls.cert_file ({settings.cert_file}) is not valid: the certificate {defect}"
+            raise ConfigurationError(message) from error
         raise ConfigurationError(
             f"tls.cert_file ({settings.cert_file}) is not valid: {getattr(error, 'verify_message', error)}: use a "
             f"current certificate for server and client authentication from a CA in tls.ca_file ({settings.ca_file})"
