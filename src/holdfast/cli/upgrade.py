@@ -379,7 +379,10 @@ def finish(lose_changes: bool, lose_slots: bool, target: Path | None, dry_run: b
         if local.is_local(source):
             hint = "`holdfast down` and `holdfast up` leave only the new cluster running, on the same ports."
         else:
-            hint = "The source's proxies still need the source's etcd: see `holdfast manual admin/major-upgrade` before you stop it."
+            hint = (
+                "The source's proxies still need the source's etcd: "
+                "see `holdfast manual admin/major-upgrade` before you stop it."
+            )
         return steps, procedure.data["notices"], hint
 
     steps, notices, hint = _run(work, target, dry_run, as_json)

@@ -60,22 +60,27 @@ def list_new_proxy_hosts(
 
 
 def list_components(
-    topology: ClusterTopology, reports: NodeReports, proxies: Sequence[ProxyFacts], proxy_hosts: Collection[str]
+    topology: ClusterTopology,
+    reports: NodeReports,
+    proxies: Sequence[ProxyFacts],
+    proxy_hosts: Collection[str],
+    report_errors: Mapping[str, str] | None = None,
 ) -> tuple[Component, ...]:
-    """Return every declared component. ``reports`` has an entry for each voter."""
+    """Return every declared component. ``reports`` has an entry for each voter, which is None after an error."""
     return (
-        *_list_agents(topology, reports),
+        *_list_agents(topology, reports, report_errors or {}),
         *_list_dcs_members(topology, reports),
         *_list_proxies(topology, proxies, proxy_hosts),
         *_list_vip_services(topology, proxies),
     )
 
 
-def _list_agents(topology: ClusterTopology, reports: NodeReports) -> Iterator[Component]:
+def _list_agents(topology: ClusterTopology, reports: NodeReports, errors: Mapping[str, str]) -> Iterator[Component]:
     for name, report in reports.items():
         address = topology.addresses.get(name)
         host = "" if address is None else identify_host(topology, parse_hostname(address.api_url))
-        problem = "It does not respond." if report is None else None
+        error = f" ({errors[name]})" if name in errors else ""
+        problem = f"It does not respond{error}." if report is None else None
         failures = report.rehearsals.failures if report and report.rehearsals else ()
         yield Component(ComponentKind.AGENT, name, host or name, problem, failures)
 
@@ -146,7 +151,7 @@ def describe_components(components: Sequence[Component]) -> Iterator[Finding]:
 
 def _describe_missing(component: Component, problem: str) -> Finding:
     if component.kind is ComponentKind.AGENT:
-        return HealthCondition.AGENT_UNREACHABLE.describe()
+        return HealthCondition.AGENT_UNREACHABLE.describe(problem)
     is_proxy = component.kind is ComponentKind.PROXY
     if is_proxy and not component.host:
         return HealthCondition.PROXY_UNAVAILABLE.describe(problem)

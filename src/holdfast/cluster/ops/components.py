@@ -49,7 +49,7 @@ async def survey_components(
     responses = tuple(r for r in await query_proxies(cluster) if r.status is not None or r.proxy not in removed)
     closed = await _find_closed_addresses(responses)
     proxies = [assess_proxy(response, closed, serving=serving) for response in responses]
-    components = list_components(topology, reports, proxies, proxy_hosts.keys() - removed_hosts)
+    components = list_components(topology, reports, proxies, proxy_hosts.keys() - removed_hosts, cluster.report_errors)
     return ComponentSurvey(components, responses, removed)
 
 

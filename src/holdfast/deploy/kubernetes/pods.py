@@ -95,6 +95,9 @@ async def prepare_etcd(name: str, settings: DcsSettings, environment: Mapping[st
             except DcsUnavailableError as error:
                 if is_pending("etcd") and not has_seen_quorum:
                     return variables
-                hint = "A member without data needs both others. Otherwise, see `holdfast manual admin/kubernetes#loss-of-etcd`."
+                hint = (
+                    "A member without data needs both others. "
+                    "Otherwise, see `holdfast manual admin/kubernetes#loss-of-etcd`."
+                )
                 log.warning("dcs.waiting", reason=str(error), hint=hint)
                 await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
