@@ -142,6 +142,8 @@ async def run_node(
     policy_copier = policy_copy.PolicyCopier(agent, instance)
     policy_copier.load()
     log.info("agent.started", node=settings.node.name, postgresql=version)
+    if not agent.promised_epoch:
+        agent.event_log.record("agent.installed", 0)
     outcomes = _create_outcome_service(agent, instance, token)
     advisor = IndexAdvisor(agent, instance)
     responder = _create_responder(agent, instance)

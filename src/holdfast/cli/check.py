@@ -13,7 +13,7 @@ from holdfast.cli.output import cluster_options, echo, expand_commands, format_f
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.formatting import format_period, pluralize
-from holdfast.health.checks.types import HealthReport
+from holdfast.health.checks.types import CLUSTER_CREATING, HealthReport
 from holdfast.health.tuning.advisor.facts import Check
 
 
@@ -109,7 +109,7 @@ def tuning(ctx: click.Context, skip: tuple[str, ...], as_json: bool) -> None:
 
 
 def _choose_exit_status(findings: Sequence[Finding]) -> int:
-    if any(finding.is_serious or finding.severity is Severity.WARNING for finding in findings):
+    if any(f.is_serious or f.severity is Severity.WARNING or f.code == CLUSTER_CREATING for f in findings):
         return EXIT_FAILED
     return EXIT_BAD_INPUT if any(finding.severity is Severity.UNKNOWN for finding in findings) else 0
 
@@ -136,5 +136,7 @@ def format_coverage(report: HealthReport) -> Iterator[str]:
     """Yield the age of the scheduled checks' results, and the commands that list the omitted ones."""
     if report.scheduled_age_s is not None:
         yield f"the setup and the tuning were checked {format_period(report.scheduled_age_s)} ago"
+    elif report.ready:
+        yield expand_commands("the setup and the tuning have not been checked on this primary yet (`holdfast check`)")
     for area, count in report.omitted.items():
         yield expand_commands(f"`holdfast check {area}` lists {pluralize(count, 'further finding')}")

@@ -119,11 +119,15 @@ def _render_status(snapshot: ClusterStatus, report: HealthReport) -> RenderableT
     from rich.console import Group
     from rich.text import Text
 
+    findings = Group(*(Text(format_finding(f), style=_STYLES.get(f.severity, "")) for f in report.findings))
+    if report.is_creating:
+        title = f"{snapshot.location}: being created"
+        return _fit_lines(title, _render_nodes(snapshot), findings, "health      not ready yet")
     counts = f" ({format_counts(report.findings)})" if report.findings else ""
     return _fit_lines(
         f"{snapshot.location}: {_format_state(snapshot)}",
         _render_nodes(snapshot),
-        Group(*(Text(format_finding(f), style=_STYLES.get(f.severity, "")) for f in report.findings)),
+        findings,
         *(Text(escape_for_terminal(expand_commands(text)), style=style) for text, style in _collect_notices(snapshot)),
         Text(f"health      ok{counts}") if report.healthy else Text(f"health      NOT OK{counts}", style="bold red"),
         *map(Text, _format_section("", list(format_coverage(report)))),

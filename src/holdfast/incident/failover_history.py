@@ -495,6 +495,7 @@ _OTHER_TEMPLATES = {
     "lease.revoked": "revoked the lease of {holder}",
     "quorum.postgres": "configured PostgreSQL to wait for {quorum} at commit",
     "subscription.changed": "set synchronous_commit = on for subscription {subscription} in database {database}",
+    "agent.installed": "started, and has not joined a cluster yet",
     "agent.stopped": "stopped",
 }
 """Message templates of the kinds that appear only in the full event log."""

@@ -76,7 +76,8 @@ async def test_schedule_serves_metrics_and_reports_its_own_failure(monkeypatch: 
     is_responsible = Mock(return_value=True)
     is_paused = Mock(return_value=True)
     scheduler = service.CheckScheduler(agent, Mock(), is_responsible, is_paused)
-    assert await list_codes(refresh=False) == await list_codes(refresh=True) == ["scheduled_checks"]
+    assert await list_codes(refresh=False) == []
+    assert await list_codes(refresh=True) == ["scheduled_checks"]
     is_paused.return_value = False
     task = asyncio.create_task(scheduler.run())
     try:

@@ -72,6 +72,8 @@ CONSOLE_IDLE_S = 90.0
 """Time without a result after which the console's collector is ended. A background tab polls once a minute."""
 FINDINGS_INTERVAL_S = 60.0
 """Interval at which the primary's agent collects the findings for the metrics and the event log."""
+CREATION_STEP_TIMEOUT_S = 120.0
+"""Time without progress after which the missing parts of a new cluster are reported as alarms."""
 SCHEDULED_CHECKS_DELAY_S = 300.0
 """Time before a new primary's first setup and tuning checks, and before the next ones after a failure."""
 SCHEDULED_CHECKS_INTERVAL_S = 3600.0

@@ -186,7 +186,7 @@ GROUPS: Final = (
         is_symptom=True,
     ),
     CodeGroup(
-        "not_examined proxy_not_checked",
+        "cluster_creating not_examined proxy_not_checked",
         Area.NOW,
         "runbooks/findings.md",
         "Run `holdfast check setup`, which tests each connection.",

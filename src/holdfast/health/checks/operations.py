@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
 from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
@@ -9,6 +11,7 @@ from holdfast.cluster.ops.status import ClusterStatus
 from holdfast.core.config.timeouts import SCHEDULED_CHECKS_WAIT_S, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
+from holdfast.health.checks.creation import EVENTS_MAX, explain_creation, may_be_new
 from holdfast.health.checks.rules import describe_missing_results, is_incident, select_results
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
 from holdfast.health.response.error_rules import escalate_overflows
@@ -20,12 +23,17 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
 
     With ``refresh``, the primary's agent repeats the setup and tuning checks, unless an incident is under way.
     """
+    started_ms = 1000 * time.time()
     status, current = await diagnose(cluster)  # first, because the other checks would appear in its samples
     has_incident = status.wait_reason is not None or any(map(is_incident, current))
     scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and not has_incident)
     findings = escalate_overflows([*current, *scheduled.findings])
     if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):
         findings.append(_describe_degradation(status))
+    if may_be_new(status):
+        with suppress(HoldfastError):
+            events = await cluster.dcs().read_events(EVENTS_MAX)
+            findings = explain_creation(status, findings, events, (started_ms, 1000 * time.time()))
     losses = (*status.hosts, *status.zones)
     return status, HealthReport(status.healthy, sort_findings(findings), scheduled.omitted, scheduled.age_s, losses)
 

@@ -39,7 +39,6 @@ from holdfast.incident.forensics.capture.symptoms import encode_symptoms
 _EVENT_INTERVAL_S: Final = 600
 """Interval at which a lasting finding is recorded again, so that the period of an incident report includes it."""
 _MAX_RECORDED: Final = 5
-_NOT_RUN: Final = "they have not run on this primary yet"
 _DEFERRED: Final = "they are deferred during a lock queue or a shortage of disk space, memory or connections"
 
 
@@ -67,7 +66,7 @@ class CheckScheduler:
         self._findings: tuple[Finding, ...] = ()
         self._losses: tuple[LossForecast, ...] = ()
         self._results = ScheduledResults()
-        self._problem: str | None = _NOT_RUN
+        self._problem: str | None = None
         self._checked_s: float | None = None
         self._due_s = time.monotonic() + SCHEDULED_CHECKS_DELAY_S
         self._recorded_s: dict[str, float] = {}
@@ -132,7 +131,7 @@ class CheckScheduler:
         self._due_s = ended_s + (SCHEDULED_CHECKS_INTERVAL_S if is_ok else retry_s)
 
     async def read_results(self, *, refresh: bool) -> ScheduledResults:
-        """Return the last results, with a finding if they are not current. Concurrent refreshes share one run."""
+        """Return the last results, with a finding if a due run is missing. Concurrent refreshes share one run."""
         problem = self._problem
         if refresh and self._is_paused():
             problem = _DEFERRED

@@ -11,6 +11,7 @@ from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
 
 SCHEDULED_CHECKS_PATH: Final = "/checks"
+CLUSTER_CREATING: Final = "cluster_creating"
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +39,10 @@ class HealthReport(JsonRecord):
     @property
     def healthy(self) -> bool:
         return self.ready and not any(finding.is_serious for finding in self.findings)
+
+    @property
+    def is_creating(self) -> bool:
+        return any(finding.code == CLUSTER_CREATING for finding in self.findings)
 
     def to_dict(self) -> dict[str, Any]:
         return {

@@ -39,6 +39,8 @@ export function assess(client) {
   if (s.region?.role === "fenced") return ["bad", "This region is fenced", `It runs no server. Use region ${s.region.peer}, and run \`holdfast region rejoin\` here`];
   if (!s.dcs_reachable) return ["bad", "etcd is unreachable", s.tolerates];
   if (s.primary_lost) return ["bad", `Primary ${s.primary} has failed`, s.wait_reason ?? s.tolerates];
+  const creation = client.isCurrent("findings") && client.sections.findings.data.findings.find((f) => f.code === "cluster_creating");
+  if (creation && !s.healthy) return ["idle", "Being created", creation.message];
   if (s.wait_reason) return ["bad", s.primary || isFollowing(s) ? "The cluster is blocked" : "There is no primary", s.wait_reason];
   if (!s.phase) return ["bad", "There is no cluster state", s.tolerates];
   if (!s.primary && !isFollowing(s)) return ["warn", "Changing the primary", `Epoch ${s.epoch} is ${s.phase}. The proxies hold new statements`];
