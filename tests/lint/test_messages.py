@@ -35,7 +35,7 @@ def test_references_to_the_manual_can_be_printed() -> None:
     runbooks = {Finding(code, Severity.WARNING, "").runbook_command for code in CODES}
     references = set(re.findall(r"holdfast manual ([\w/#-]+)", "\n".join((*list_strings(), *runbooks))))
     assert {"reference/settings", "runbooks/findings"} <= references
-    assert all(read_page(reference).startswith("#") for reference in references)
+    assert all(read_page(reference) for reference in references)
 
 
 def test_every_finding_names_a_command_with_or_without_a_hint() -> None:

@@ -10,6 +10,8 @@ import pytest
 
 from holdfast.core.config.thresholds import Thresholds
 from holdfast.ha.health_checks import HealthChecks
+from holdfast.postgres.config import REPLICATION_ROLE
+from holdfast.postgres.health import sample_health
 from holdfast.postgres.server import Server
 from tests.support.ha.builders import TIMEOUTS, observation
 from tests.support.postgres.lab import Lab
@@ -90,3 +92,17 @@ async def test_activity_marker_changes_with_writes_and_reloads_but_not_with_hear
     async with await lab.connect("a") as client:
         await client.execute("BEGIN")
         assert (await server.poll()).activity_marker is None
+
+
+async def test_sample_quotes_the_errors_of_the_archiver_and_the_walreceiver(lab: Lab) -> None:
+    primary = await lab.primary(parameters={"archive_mode": "on", "archive_command": "exit 7"})
+    await lab.execute("a", "CREATE TABLE t (); SELECT pg_switch_wal()")
+    await lab.until_log("a", "archive command failed")
+    assert (await sample_health(primary.instance)).archiver_error == "archive command failed with exit code 7"
+    standby, _ = await lab.standby("b")
+    await lab.execute("a", f"ALTER ROLE {REPLICATION_ROLE} NOLOGIN")
+    await lab.execute("a", "SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
+    await lab.until_log("b", "not permitted to log in")
+    while (error := (await sample_health(standby.instance)).receiver_error) is None:
+        pass  # a walreceiver is making another attempt
+    assert "not permitted to log in" in error

@@ -50,7 +50,7 @@ def up(directory: Path, nodes: int | None, witness: bool, tls: bool, port: int |
     click.echo("" if started else "The cluster is already running.\n")
     click.echo(f"write  {description['write_dsn_hint']}\nread   {description['read_dsn_hint']}")
     click.echo(f"\nThe password of role app is in {description['app_password_file']}.")
-    certificate = " The browser needs a client certificate: see docs/admin/console.md."
+    certificate = " The browser needs a client certificate: see `holdfast manual admin/console`."
     click.echo(
         f"The web console is at {description['console_url']}\nSign in with the token in "
         f"{description['api_token_file']}.{certificate if description['console_url'].startswith('https') else ''}"

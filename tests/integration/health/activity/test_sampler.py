@@ -158,7 +158,7 @@ async def test_locks_name_their_table_in_another_database(lab: Lab) -> None:
     _, waits = await queries.list_lock_waits(instance, RelationNames(instance))
     assert waits[reader].lock == "AccessShareLock on table public.orders"
     assert waits[writer].lock == "ShareLock on a row of table public.stock"
-    (finding,) = check_locks((await sample_server(instance, 0, UsageHistory())).sessions, is_failing=True)
+    (finding,) = check_locks((await sample_server(instance, 0, UsageHistory(instance))).sessions, is_failing=True)
     assert finding.message.endswith("on table public.orders, table public.stock")
 
     await holder.execute("LOCK pg_class")
