@@ -7,23 +7,30 @@ from pathlib import Path
 
 import click
 
+from holdfast.cli.output import json_option, print_json
+from holdfast.system.file_status import is_directory
+
 _PACKAGE_DIR = Path(__file__).resolve().parents[1]
 _HEADING_OR_CODE = re.compile(r"^```.*?^```|^(#+) ([^\n]+)", re.MULTILINE | re.DOTALL)
 
 
 @click.command()
 @click.argument("page", required=False)
-def manual(page: str | None) -> None:
+@json_option
+def manual(page: str | None, as_json: bool) -> None:
     """Print a page of the manual as Markdown, or list the pages.
 
     PAGE is a name such as runbooks/findings, or a link from another page. Append #SECTION to print only that section.
     """
+    if as_json:
+        print_json({"pages": list(_find_pages())} if page is None else {"text": read_page(page)})
+        return
     click.echo("\n".join(_find_pages()) if page is None else read_page(page))
 
 
 def _find_pages() -> dict[str, Path]:
     installed = _PACKAGE_DIR / "manual"
-    root = installed if installed.is_dir() else _PACKAGE_DIR.parents[1] / "docs"
+    root = installed if is_directory(installed) else _PACKAGE_DIR.parents[1] / "docs"
     return {str(path.relative_to(root).with_suffix("")): path for path in sorted(root.rglob("*.md"))}
 
 

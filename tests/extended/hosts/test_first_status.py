@@ -29,6 +29,7 @@ async def test_installation_and_switchover_raise_no_alarm() -> None:
         pages = await read_status_until(cluster, "2 of 3 nodes are ready")
         await asyncio.to_thread(cluster.hosts["n3"].run, "n3/install.sh")
         pages += await read_status_until(cluster, "health      ok")
+        await cluster.discover()
         assert (await cluster.holdfast("switchover")).returncode == 0
         assert await cluster.wait_until_healthy(120)
         pages += await read_status_until(cluster, "health      ok")

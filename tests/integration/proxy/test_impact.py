@@ -41,6 +41,11 @@ async def test_event_records_held_statements_and_longest_wait(pair: Pair) -> Non
     assert (max(series.held), sum(series.done), sum(series.failed)) == (5, 5, 0)
     assert series.held[-1] == 0, "the series must end with no held statements"
     counts = {"held": 5, "refused": 0, "unknown": 0, "rolled_back": 0}
+    duration_ms = event.detail.pop("duration_ms")
+    assert isinstance(duration_ms, int)
+    assert isinstance(longest_ms, int)
+    assert duration_ms >= longest_ms
+    assert event.detail.pop("resumed_epoch") == 2
     assert event.detail == {**counts, "classes": {"normal": {**counts, "longest_ms": longest_ms}}}
     assert isinstance(longest_ms, int)
     assert 200 <= longest_ms <= waited_ms + 1

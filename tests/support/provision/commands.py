@@ -120,6 +120,7 @@ LOCAL = {
             "cluster certificates renew",
             "config import-pgbouncer",
             "init",
+            "manual",
         ),
         *("traffic quarantine fingerprint", "lab rules", "lab sim rules", "lab sim run"),
     ),

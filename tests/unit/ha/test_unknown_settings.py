@@ -19,7 +19,7 @@ from holdfast.core.model.errors import ConfigurationError
     ],
 )
 def test_unknown_setting_names_the_closest_one(text: str, hint: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"{hint}; see docs/reference/settings.md"):
+    with pytest.raises(ConfigurationError, match=f"{hint}; see `holdfast manual reference/settings`"):
         parse_settings(text, NodeSettings, "node.toml")
 
 
@@ -33,5 +33,5 @@ def test_unknown_setting_names_the_closest_one(text: str, hint: str) -> None:
     ],
 )
 def test_unknown_policy_key_names_the_closest_one(changes: dict[str, Any], closest: str) -> None:
-    with pytest.raises(ConfigurationError, match=f'"{closest}"; see docs/reference/settings.md'):
+    with pytest.raises(ConfigurationError, match=f'"{closest}"; see `holdfast manual reference/settings`'):
         DEFAULT_POLICY.with_changes(changes)

@@ -176,6 +176,7 @@ def test_tutorial_serves_with_a_compiled_proxy_and_without_a_compiler(workstatio
     for host in workstation.bed.hosts.values():
         assert host.attempt("command -v cc gcc clang pip").stdout == ""
         assert json.loads(host.run("holdfast version --json"))["proxy_compiled"]
+        assert host.run("holdfast manual runbooks/findings").startswith("# Findings")
     workstation.run_doctor()
 
 
