@@ -42,6 +42,17 @@ SCRIPT_BY_RULE = {
     "successor": ("at 1685 switchover n3", "at 1700 partition n1 n3 for 8000"),
     "barrier": ("at 500 slow-replay n3 900 for 7000", "at 1400 partition n1 n3 for 6000", "at 2500 destroy-host n1"),
     "discard-wal": ("at 1400 isolate n1 for 2500", "at 3320 destroy-host n2"),
+    "repair": ("at 1500 defect n1 login process",),
+    "repair-turn": ("at 1500 defect n2 login process", "at 1500 defect n3 login process"),
+    "repair-paused": ("at 1000 policy paused=true", "at 1500 defect n2 login process", "at 20000 policy paused=false"),
+    "repair-shared": ("at 1500 defect all login host for 20000",),
+    "repair-overload": ("at 1500 defect n1 connections host for 20000",),
+    "repair-source": ("at 1500 defect n2 password host for 20000",),
+    "repair-host": ("at 1000 fill-disk n2 for 20000", "at 1500 defect n2 login process"),
+    "repair-settings": ("at 1500 defect n2 settings host for 20000",),
+    "repair-quorum": ("at 1000 crash-host n3 for 25000", "at 6000 defect n2 login process"),
+    "repair-copy": ("at 1500 defect n2 login files",),
+    "repair-once": ("at 1500 defect n2 recovery host for 60000",),
 }
 """Faults on three nodes, for the rules that few seeds need."""
 

@@ -279,7 +279,6 @@ class ActionExecutor(Coordinator):
             return False
         if self._capture.in_progress:  # clients wait for this start
             await self.cancel_job()
-        self._observer.on_starting(monotonic_ms())
         await self._server.start(standby=action.standby)
         self.on_server_started()
         self._event_log.record("postgres.started", o.promised_epoch, rule, standby=action.standby)
@@ -300,9 +299,15 @@ class ActionExecutor(Coordinator):
         self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=action.immediate)
         return True
 
+    async def _stop_for_repair(self, action: a.StopForRepair, rule: str, o: Observation) -> bool:
+        await self._server.stop("fast", self._timeouts.hang_timeout_ms)
+        self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=False)
+        return True
+
     async def _kill(self, action: a.KillPostgres, rule: str, o: Observation) -> bool:
         await self.cancel_job()
         await self._server.kill()
+        self._observer.ladder.on_start_prevented()
         self._event_log.record("postgres.killed", o.promised_epoch, rule)
         return True
 
@@ -562,6 +567,7 @@ class ActionExecutor(Coordinator):
         a.JoinElection: _join_election,
         a.StartPostgres: _start,
         a.StopPostgres: _stop,
+        a.StopForRepair: _stop_for_repair,
         a.KillPostgres: _kill,
         a.Follow: _follow,
         a.Promote: _promote,

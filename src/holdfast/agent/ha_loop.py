@@ -36,6 +36,7 @@ from holdfast.agent.poll_interval import needs_fast_polling
 from holdfast.agent.primary_status_events import HealthStatusRecorder
 from holdfast.agent.publisher import NodePublisher
 from holdfast.agent.region import RegionMonitor
+from holdfast.agent.repair_monitor import RepairMonitor
 from holdfast.agent.reporting import build_node_record, build_node_report
 from holdfast.agent.slots import SlotManager
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
@@ -45,6 +46,7 @@ from holdfast.core.model import errors
 from holdfast.core.model.cluster_state import EpochPhase, Member, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.event import Event
+from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView
 from holdfast.ha import actions as a
@@ -56,6 +58,7 @@ from holdfast.ha.observation import Observation
 from holdfast.ha.read_fencing import compute_read_lease_ms
 from holdfast.ha.region import find_remote_primary, is_on_remote_history
 from holdfast.ha.repair_backoff import ActionBackoff, find_blocked_rebuild, find_external_changes
+from holdfast.ha.repair_ladder import RepairEvidence
 from holdfast.ha.restart_order import is_standby_ready
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.switchover import is_switchover_worth_retrying
@@ -148,6 +151,9 @@ class Agent:
         self._last_logged_rule: str | None = None
         self._health_recorder = HealthStatusRecorder(event_log)
         self._backoff = ActionBackoff(timeouts)
+        self._repairs = RepairMonitor(
+            server, timeouts, self._observer.ladder, event_log, self.findings, lambda: self._last_observation
+        )
         self._reported_alarm: object = None
         self._directory_unverified = False  # the operator may have replaced it since its incarnation was compared
         self._ever_started = self._runs_primary = self._has_joined_before = False
@@ -188,8 +194,9 @@ class Agent:
                 self._hooks.run,
                 self._watchdog.run,
                 self._slot_manager.run,
+                self._repairs.logins.run,
             )
-            optional = self.event_log.run, self._switchover_scheduler.run, self._hooks.run
+            optional = self.event_log.run, self._switchover_scheduler.run, self._hooks.run, self._repairs.logins.run
             helper_tasks = [group.create_task(self.services.run(run) if run in optional else run()) for run in tasks]
             helper_tasks.append(group.create_task(self._probe.run(self._find_probe_target, self._wake.set)))
             try:
@@ -315,8 +322,9 @@ class Agent:
         server = await self._poll_server()
         if await self._reassign_incarnation_if_replaced():
             server = await self._poll_server()
-        await self._explain_late_streaming(server)
-        o = self._observer.observe(self._build_poll_result(server))
+        health = self._get_health()
+        evidence = await self._repairs.collect_evidence(server, health, self.build_report)
+        o = self._observer.observe(self._build_poll_result(server, health, evidence))
         self._last_observation = o
         self.region.observe(o)
         self._probe.slowdown = o.slowdown
@@ -324,12 +332,10 @@ class Agent:
         self._peers.fast_polling |= not o.is_wal_verified and o.position is not None
         return o
 
-    async def _explain_late_streaming(self, server: ServerView) -> None:
-        state = self._dcs_cache.cluster_state
-        if state is None or state.phase is not EpochPhase.SERVING:  # a standby region can also use the archive
-            return
-        if server.status is ServerStatus.STANDBY and self._observer.is_streaming_late(monotonic_ms()):
-            self._observer.on_streaming_error(await self._server.find_server_error())
+    def _get_health(self) -> NodeHealth:
+        health = self._health_monitor.get_health()
+        error = next(iter(self._repairs.logins.errors.values()), None)
+        return health if error is None else replace(health, login_error=error)
 
     async def _run_iteration(self) -> None:
         o = await self._observe()
@@ -357,6 +363,7 @@ class Agent:
         if decision.goal_state is GoalState.REINIT:
             await self._report_repairs(o)  # `node reinit` takes an alarm beside this goal for its own failure
         self._record_decision(decision, o)
+        await self._repairs.report(o)
         self._update_pace(decision, o)
         self._health_recorder.record(o.health_status)
         self._peers.on_assessment(o.health_status)
@@ -484,6 +491,7 @@ class Agent:
         return isinstance(error, errors.ConfigurationError)
 
     def _record_failure(self, kind: type[a.Action], rule: str, error: errors.HoldfastError | OSError) -> None:
+        self._repairs.on_action_failed(kind, error)
         is_reported = self._backoff.is_reported(kind, str(error))
         cause = None if isinstance(error, errors.DcsUnavailableError) else str(error)  # etcd has an alarm of its own
         delay_ms = self._backoff.record_failure(kind, monotonic_ms(), cause)
@@ -580,7 +588,7 @@ class Agent:
                 return True
         return False
 
-    def _build_poll_result(self, server: ServerView) -> PollResult:
+    def _build_poll_result(self, server: ServerView, health: NodeHealth, evidence: RepairEvidence) -> PollResult:
         return PollResult(
             now_ms=monotonic_ms(),
             server=server,
@@ -596,7 +604,8 @@ class Agent:
             nodes=self._dcs_cache.nodes,
             peers=self._peers.states,
             probe=self._probe.result,
-            health=self._health_monitor.get_health(),
+            health=health,
+            repair_evidence=evidence,
             proxies=tuple(self._dcs_cache.proxies.values()),
             proxy_epochs=dict(self._dcs_cache.proxy_epochs),
             policy=self._dcs_cache.policy,
@@ -760,6 +769,7 @@ class Agent:
             or o.retiring_since_ms is not None
             or self._features.is_draining()
             or self._isolation.blocks_clients
+            or self._observer.ladder.refuses_reads
         ):
             return False
         if decision is not None and o.cluster_state is not None and o.cluster_state.phase is EpochPhase.STANDBY:
@@ -820,7 +830,7 @@ class Agent:
         return decision is not None and decision.observed_state is observed and decision.goal_state is goal
 
     def build_report(self) -> NodeReport:
-        health = self._health_monitor.get_health()
+        health = self._get_health()
         identifier = self._server.get_system_identifier()
         report = build_node_report(
             self.settings.node.name,
@@ -838,5 +848,6 @@ class Agent:
             report,
             pending_restart=self._features.list_pending_restart(),
             disk_low_bytes=self.settings.thresholds.disk_low_bytes,
+            repair=self._observer.ladder.report,
             is_idle=self.pacer.is_idle,
         )

@@ -39,6 +39,7 @@ class TimedOperation:
         self._done_ms: int | None = None
         self._latency_ms: int | None = None
         self._error: str | None = None
+        self._sqlstate: str | None = None
         self._task: asyncio.Task[None] | None = None
 
     def start(self, operation: Callable[[], Awaitable[object]]) -> None:
@@ -52,6 +53,7 @@ class TimedOperation:
             await operation()
         except (PostgresError, OSError) as error:
             self._error = str(error)
+            self._sqlstate = getattr(error.__cause__, "sqlstate", None)
             log.debug("health_probe.failed", error=str(error))
         else:
             self._done_ms = monotonic_ms()
@@ -73,6 +75,7 @@ class TimedOperation:
             latency_ms=self._latency_ms,
             pending_ms=None if self._started_ms is None else now_ms - self._started_ms,
             error=self._error,
+            sqlstate=None if self._error is None else self._sqlstate,
         )
 
     def current_latency_ms(self) -> int | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -37,15 +36,11 @@ from holdfast.ha.health_evidence import HealthEvidence, SqlProbeState, max_repor
 from holdfast.ha.manual_failover import check_forced_epoch
 from holdfast.ha.observation import ClusterStateProblem, Observation, PeerState
 from holdfast.ha.region import find_remote_primary, is_relay_failed, select_relay_upstream
+from holdfast.ha.repair_ladder import RepairEvidence, RepairLadder
 from holdfast.ha.slowdown import find_slowdown, scale_timeouts
 from holdfast.ha.wal_verification import WalVerifier
 
 MAX_TIMEOUT_DOUBLINGS: Final = 5
-_REMOVED_WAL: Final = re.compile(
-    r"PostgreSQL: (?:\w{5}: )?could not receive data from WAL stream: "
-    r"ERROR:  requested WAL segment [0-9A-F]{24} has already been removed"
-)
-"""The whole message, which is too long for the names that an unauthenticated client can put into `log_line_prefix`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +74,7 @@ class PollResult:
     """The step of this agent's background job."""
     remote: RemoteView | None = None
     policy_problem: ClusterStateProblem | None = None
+    repair_evidence: RepairEvidence = field(default_factory=RepairEvidence)
 
 
 @dataclass(slots=True)
@@ -92,20 +88,15 @@ class Observer:
     may_demote: bool = False
     barrier_lsn: Lsn | None = None
     wal_verifier: WalVerifier = field(default_factory=WalVerifier)
+    ladder: RepairLadder = field(default_factory=RepairLadder)
     _slowdown: int = 1
     _unreachable_at_ms: int | None = None
-    _is_rewound: bool = False
-    """True from a rewind until the standby streams."""
-    _first_start_after_rewind_ms: int | None = None
     _synchronous_names: str | None = None
     _settled_lsn: Lsn | None = None
     _seen_alive: bool = False
-    _not_streaming_since_ms: int | None = None
-    _lacks_wal_since_ms: int | None = None
-    """The value of ``_not_streaming_since_ms`` for which the primary is known to have removed the needed WAL."""
+    _lacks_stream: bool = False
     _stream_start: tuple[str | None, WalPosition | None] = None, None
     """The standby's upstream, and its end of WAL when it last did not stream from it."""
-    _restarted_for_streaming: bool = False
     _stopped_ms: int | None = None
     _unresponsive_since_ms: int | None = None
     _unresponsive_stops: int = 0
@@ -131,46 +122,28 @@ class Observer:
     _last_streamed_ms: dict[Member, int] = field(default_factory=dict)
 
     def on_rewound(self) -> None:
-        self.local_wal_end = self._first_start_after_rewind_ms = None
-        self._is_rewound = True
+        self.local_wal_end = None
+        self.ladder.on_rewound()
         self.wal_verifier.trust()
-
-    def on_starting(self, now_ms: int) -> None:
-        if self._is_rewound and self._first_start_after_rewind_ms is None:
-            self._first_start_after_rewind_ms = now_ms
 
     def on_started(self) -> None:
         """Discard the positions that were determined before the server started."""
         self.local_wal_end = None
         self.barrier_lsn = None
         self._settled_lsn = None
-        if self._not_streaming_since_ms is not None:
-            self._restarted_for_streaming = True
-            self._not_streaming_since_ms = None
+        self._lacks_stream = False
+        self.ladder.on_recovery_attempted()
 
     def on_cloned(self) -> None:
         self.wal_verifier.trust()
         self.local_wal_end = None
-        self._reset_rejoin_tracking()
-
-    def _reset_rejoin_tracking(self) -> None:
-        self._first_start_after_rewind_ms = self._not_streaming_since_ms = None
-        self._is_rewound = self._restarted_for_streaming = False
+        self._lacks_stream = False
+        self.ladder.on_cloned()
 
     @property
     def has_resumed_streaming(self) -> bool:
         """True if the standby streams, and is not merely repeating a request for WAL that has been removed."""
-        return self._streaming_since_ms is not None and self._not_streaming_since_ms is None
-
-    def is_streaming_late(self, now_ms: int) -> bool:
-        """Return whether the standby should be streaming by now, unless its host is slow."""
-        since_ms = self._not_streaming_since_ms
-        return since_ms is not None and now_ms - since_ms >= self.timeouts.rejoin_timeout_ms
-
-    def on_streaming_error(self, message: str | None) -> None:
-        """Note the last error of a late standby. Neither time nor a restart brings removed WAL back."""
-        if is_removed_wal_error(message):
-            self._lacks_wal_since_ms = self._not_streaming_since_ms
+        return self._streaming_since_ms is not None and not self._lacks_stream
 
     def on_quorum_configured(self) -> None:
         """Note a change of synchronous_standby_names. The old value may release commits until the new one applies."""
@@ -186,8 +159,6 @@ class Observer:
         self._track_phase(poll)
         upstream = self._find_region_upstream(poll)
         self._track_streaming(poll, upstream)
-        streaming_overdue = self._is_rejoin_overdue(self._not_streaming_since_ms, poll.now_ms)
-        streaming_overdue = streaming_overdue and not poll.server.streaming
         member = self._local_member(poll)
         saved = poll.persistent_state
         state_problem = self._validate_cluster_state(poll)
@@ -210,8 +181,6 @@ class Observer:
             unresponsive_since_ms=self._unresponsive_since_ms,
             max_unresponsive_ms=self._unresponsive_timeout_ms,
             leader_address=_find_leader_address(poll) if upstream is None else upstream.address,
-            is_streaming_stuck=streaming_overdue and not self._restarted_for_streaming,
-            needs_reinit=self._needs_reinit(poll, streaming_overdue=streaming_overdue),
             barrier_lsn=self.barrier_lsn,
             quorum_applied_lsn=self._settled_lsn,
             bootstrap_requested=poll.bootstrapping,
@@ -240,7 +209,15 @@ class Observer:
             has_streamed_wal=poll.server.streaming and poll.server.position != self._stream_start[1],
             remote=poll.remote,
         )
-        return self._add_onset_times(self.wal_verifier.observe(o))
+        o = self._add_onset_times(self.wal_verifier.observe(o))
+        probe_age_ms = poll.now_ms - max(poll.probe.responded_ms or 0, poll.probe.omitted_ms)
+        probe_limit_ms = o.timeouts.probe_interval_ms + o.timeouts.hang_timeout_ms
+        evidence = replace(
+            poll.repair_evidence,
+            reaches_primary=probe_age_ms < probe_limit_ms and not poll.probe.is_rejected,
+            lacks_stream=self._lacks_stream,
+        )
+        return self.ladder.observe(o, evidence)
 
     def _validate_cluster_state(self, poll: PollResult) -> ClusterStateProblem | None:
         problem = _check_cluster_state(poll, self._newest_state_version)
@@ -371,7 +348,6 @@ class Observer:
         return bool(report and report.streaming and report.position and position and report.position >= position)
 
     def _track_streaming(self, poll: PollResult, upstream: Upstream | None) -> None:
-        self._is_rewound |= poll.server.is_rewound
         previous_upstream, previous_end = self._stream_start
         if not poll.server.streaming or poll.server.upstream_host != previous_upstream:
             self._stream_start = poll.server.upstream_host, poll.server.position
@@ -380,11 +356,11 @@ class Observer:
             # A walreceiver reports streaming for a moment before it learns that the WAL has been removed.
             has_lasted = poll.now_ms - self._streaming_since_ms >= self.timeouts.stable_streaming_ms
             if has_lasted or poll.server.position != previous_end:
-                self._reset_rejoin_tracking()
+                self._lacks_stream = False
         elif poll.server.status is ServerStatus.STANDBY and upstream is not None and poll.cluster_state is not None:
             is_due = poll.server.upstream_host is not None and self._should_stream_in_region(poll, poll.cluster_state)
             is_due = is_due and poll.server.position == previous_end  # it may be replaying the archive
-            self._not_streaming_since_ms = (self._not_streaming_since_ms or poll.now_ms) if is_due else None
+            self._lacks_stream = is_due
         elif poll.server.status is ServerStatus.STANDBY:
             leader = find_leader_or_candidate(poll.cluster_state)
             peer = poll.peers.get(leader.node) if leader is not None else None
@@ -397,29 +373,12 @@ class Observer:
                 and poll.server.upstream_host is not None
                 and poll.server.upstream_host == _find_leader_address(poll)
             )
-            self._not_streaming_since_ms = (self._not_streaming_since_ms or poll.now_ms) if attached else None
-
-    def _needs_reinit(self, poll: PollResult, *, streaming_overdue: bool) -> bool:
-        """Return whether the node lacks WAL, or still does not stream after a rewind or a restart.
-
-        A standby's timeout starts when it accepts connections, because replay after a rewind can take arbitrarily long.
-        For a server that does not get that far it starts at the first start attempt, which elections may delay.
-        """
-        if self._lacks_wal_since_ms is not None and self._lacks_wal_since_ms == self._not_streaming_since_ms:
-            return True
-        if streaming_overdue and (self._restarted_for_streaming or self._is_rewound):
-            return True
-        return poll.server.status is not ServerStatus.STANDBY and self._is_rejoin_overdue(
-            self._first_start_after_rewind_ms, poll.now_ms
-        )
+            self._lacks_stream = attached
 
     def _is_peer_responsive(self, peer: PeerState | None, now_ms: int) -> bool:
         """Return whether the peer's last report is recent enough to describe its current state."""
         fresh_ms = self._slowdown * max_report_age_ms(self.timeouts)
         return peer is not None and peer.responded_ms is not None and now_ms - peer.responded_ms <= fresh_ms
-
-    def _is_rejoin_overdue(self, since_ms: int | None, now_ms: int) -> bool:
-        return since_ms is not None and now_ms - since_ms >= self._slowdown * self.timeouts.rejoin_timeout_ms
 
     def _assess_leader_health(self, poll: PollResult, member: Member | None) -> HealthStatus | None:
         leader = find_leader_or_candidate(poll.cluster_state)
@@ -484,10 +443,6 @@ class Observer:
         if o.cluster_state.phase is EpochPhase.STANDBY:
             return is_relay_failed(o, o.cluster_state)
         return o.now_ms - o.progress_ms >= min(o.timeouts.election_timeout_ms, o.timeouts.promotion_timeout_ms)
-
-
-def is_removed_wal_error(message: str | None) -> bool:
-    return message is not None and _REMOVED_WAL.fullmatch(message) is not None
 
 
 def find_leader_or_candidate(cluster_state: ClusterState | None) -> Member | None:

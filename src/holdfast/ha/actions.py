@@ -74,6 +74,11 @@ class StopPostgres:
 
 
 @dataclass(frozen=True, slots=True)
+class StopForRepair:
+    """Shut a failing primary down, so that its standbys get all of its WAL. Kill it after ``hang_timeout_ms``."""
+
+
+@dataclass(frozen=True, slots=True)
 class KillPostgres:
     """Kill all PostgreSQL processes."""
 
@@ -235,6 +240,7 @@ Action = (
     | JoinElection
     | StartPostgres
     | StopPostgres
+    | StopForRepair
     | KillPostgres
     | Follow
     | Promote

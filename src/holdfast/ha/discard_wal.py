@@ -8,6 +8,7 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.durability import compute_num_sync, is_async
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import has_enough_participants
+from holdfast.ha.region import may_discard_wal
 from holdfast.ha.rules import planned_quorum
 
 
@@ -61,6 +62,14 @@ def may_rebuild(o: Observation, state: ClusterState) -> bool:
     if o.member not in quorum.members:
         return True
     return is_async(quorum) and get_promoted_report(o, state, state.committed.leader) is not None
+
+
+def may_replace_data(o: Observation, state: ClusterState) -> bool:
+    """Return whether a repair may clone this standby: a running source has all commits, and does not rely on it."""
+    if state.relay is not None:
+        return may_discard_wal(o, state)
+    has_source = state.leader is not None and get_promoted_report(o, state, state.leader) is not None
+    return has_source and may_rebuild(o, state)
 
 
 def is_removal_blocked(o: Observation, state: ClusterState) -> bool:

@@ -42,7 +42,8 @@ def has_alarm(report: NodeReport) -> bool:
 
 def is_rebuilding(report: NodeReport) -> bool:
     """Return whether a rewind or clone is running on the node, or is being prepared and no alarm stands in its way."""
-    return report.observed_state == "rebuilding" or (report.goal_state == "rejoin" and not has_alarm(report))
+    is_due = report.goal_state in ("rejoin", "repair_clone")
+    return report.observed_state == "rebuilding" or (is_due and not has_alarm(report))
 
 
 def explain_prevote_failure(

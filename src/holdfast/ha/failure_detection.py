@@ -380,6 +380,15 @@ def _check_replication_stall(case: DetectionInput) -> str | None:
     return f"the primary can write, but its standbys have confirmed nothing for {wait_ms} ms"
 
 
+def _check_errors(case: DetectionInput) -> str | None:
+    """Match without a vote: only its own agent can tell whether another node would do better (`repair_ladder`)."""
+    if case.health is None:
+        return None
+    if (error := case.health.local_heartbeat.error or case.health.quorum_heartbeat.error) is not None:
+        return f"its heartbeat fails: {error}"
+    return None if case.health.login_error is None else f"new logins fail: PostgreSQL: {case.health.login_error}"
+
+
 def _check_not_observed(case: DetectionInput) -> str | None:
     unseen = case.evidence.sql.responded_ms is None and case.evidence.agent.responded_ms is None
     return "not observed yet" if unseen else None
@@ -416,6 +425,7 @@ _DEGRADED_RULES = (
     DetectionRule(
         "health.replication-stall", _K.REPLICATION_STALLED, "no standby confirms commits", _check_replication_stall
     ),
+    DetectionRule("health.errors", _K.UNKNOWN, "commits or new logins end with an error", _check_errors),
     DetectionRule("health.slow", _K.OVERLOADED, "the primary is slow but makes progress", _check_slow),
 )
 

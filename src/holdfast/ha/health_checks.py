@@ -1,7 +1,7 @@
 """Health checks: conditions that prevent or endanger the next failover (docs/admin/monitoring.md).
 
 The checks measure progress rather than amounts, so that a busy cluster raises no alarm. Their findings inform the
-operator and can refuse a switchover; no failover decision depends on them.
+operator, can refuse a switchover and are evidence for repairs; no election depends on them.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ class HealthCondition(StrEnum):
     DISK_FULL = "disk_full"
     STORAGE_STALLED = "storage_stalled"
     CHECK_FAILED = "check_failed"
+    SERVER_FAILING = "server_failing"
 
     def describe(self, detail: str = "") -> Finding:
         """Return the alarm for this condition."""
@@ -125,6 +126,10 @@ _TEXTS = {
     _C.DISK_FULL: ("the disk is full", "Free space or enlarge the file system. Do not remove files from pg_wal."),
     _C.STORAGE_STALLED: ("writes to the data file system do not complete", "Check the storage and `journalctl -k`."),
     _C.CHECK_FAILED: ("could not check replication and archiving", f"On that host, run {SERVER_LOG_COMMAND}."),
+    _C.SERVER_FAILING: (
+        "the server does not do its job",
+        "The server log has PostgreSQL's hint for this error. Run `holdfast check` to look for its cause.",
+    ),
 }
 
 CANNOT_VOTE = frozenset({_C.DCS_NOT_WRITABLE, _C.HA_LOOP_STALLED})
@@ -137,6 +142,7 @@ CANNOT_PARTICIPATE = CANNOT_VOTE | {
     _C.DISK_FULL,
     _C.STORAGE_STALLED,
     _C.LOCALE_MISSING,
+    _C.SERVER_FAILING,
 }
 """A failover cannot rely on the standby. Pauses and conflicts are not included, because an election ends them."""
 STALE_DATA = frozenset(

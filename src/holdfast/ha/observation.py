@@ -117,9 +117,11 @@ class Observation:
     leader_address: str | None = None
     """``host:port`` of `leader_or_candidate`."""
     needs_reinit: bool = False
-    """True if the node does not stream even after a rewind or restart, and must be cloned."""
-    is_streaming_stuck: bool = False
-    """True if the standby has the right upstream but has not streamed in time; a restart may help."""
+    """True if `holdfast.ha.repair_ladder` asks for a clone."""
+    needs_restart: bool = False
+    """True if the ladder asks for the server to be stopped. The usual rules then restart or replace it."""
+    is_damaged: bool = False
+    """True if the reason for that request is not merely that the standby does not stream."""
     barrier_lsn: Lsn | None = None
     """End of the barrier record written since the server started."""
     quorum_applied_lsn: Lsn | None = None

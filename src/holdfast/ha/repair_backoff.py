@@ -131,7 +131,8 @@ class ActionBackoff:
             Severity.ALARM,
             "the agent cannot repair the node",
             f"Attempts to {purpose} without effect: {count}. Cause: {cause.rstrip('.')}.",
-            "Correct the cause. The agent keeps trying, with growing pauses.",
+            "Run `holdfast check setup` on this host. The agent keeps trying, with growing pauses; "
+            "`holdfast node reinit` replaces the files of a standby.",
         )
 
     def _compute_repair_pause_ms(self, kind: ActionType, completed: int) -> int:
@@ -160,20 +161,22 @@ def _is_steady(o: Observation, decision: NodeDecision) -> bool:
 
 
 def find_blocked_rebuild(o: Observation) -> Iterator[Finding]:
-    """Yield an alarm if this standby must be rewound or cloned, and cannot be without the operator."""
+    """Yield an alarm if this standby must be rewound, and cannot be without the operator."""
     if o.cluster_state is None or o.server.streaming or not is_removal_blocked(o, o.cluster_state):
         return
-    has_diverged = o.is_on_leader_history() is False
-    if has_diverged or o.needs_reinit:
-        cause = "Its WAL has diverged" if has_diverged else "It does not stream even after a restart"
-        yield Finding(
-            "rebuild_blocked",
-            Severity.ALARM,
-            "the standby must be rebuilt, but the quorum cannot do without it",
-            f"{cause}. Under durability=strict, its copy of the acknowledged commits is not discarded.",
-            "Restore another standby, or run `holdfast config policy set durability=degrading`, which lets the primary "
-            "continue without this one while it is rebuilt. Set durability=strict again once it streams.",
-        )
+    if o.is_on_leader_history() is False:
+        yield describe_blocked_rebuild("Its WAL has diverged")
+
+
+def describe_blocked_rebuild(cause: str) -> Finding:
+    return Finding(
+        "rebuild_blocked",
+        Severity.ALARM,
+        "the standby must be rebuilt, but the quorum cannot do without it",
+        f"{cause}. Under durability=strict, its copy of the acknowledged commits is not discarded.",
+        "Restore another standby, or run `holdfast config policy set durability=degrading`, which lets the primary "
+        "continue without this one while it is rebuilt. Set durability=strict again once it streams.",
+    )
 
 
 def find_external_changes(o: Observation) -> Iterator[Finding]:

@@ -32,6 +32,7 @@ from holdfast.ha.actions import (
     RejectWal,
     Rewind,
     StartPostgres,
+    StopForRepair,
     StopForSwitchover,
     StopPostgres,
     WriteBarrier,
@@ -45,7 +46,6 @@ from holdfast.ha.region import (
     build_remote_upstream,
     find_remote_primary,
     get_following_relay,
-    is_on_remote_history,
 )
 from holdfast.ha.zones import ZoneRule
 
@@ -258,20 +258,13 @@ def _start_following(o: Observation) -> tuple[Action, ...]:
     return (*_promise_epoch(o), StartPostgres(standby=True))
 
 
-def _must_clone(o: Observation, on_history: bool | None) -> bool:
-    """Return whether to clone at once. Divergent WAL is first given to a rewind, which lists and salvages it.
-
-    That cannot repeat without a new timeline: a rewind either ends on the source's history or is followed by a clone.
-    """
-    can_rewind = on_history is False and o.stopped_end_of_wal is not None
-    return o.needs_reinit and not can_rewind
-
-
 def _rejoin(o: Observation) -> tuple[Action, ...]:
-    source = _require_leader(o)
-    if _must_clone(o, o.is_on_leader_history()):
-        return (*_promise_epoch(o), Clone(source))
-    return (*_promise_epoch(o), StartPostgres(standby=True) if o.is_on_leader_history() else Rewind(source))
+    return (*_promise_epoch(o), Rewind(_require_leader(o)))
+
+
+def _stop_for_repair(o: Observation) -> tuple[Action, ...]:
+    """Stop the server. A clean shutdown of a standby would overwrite the pages that a capture keeps."""
+    return (StopForRepair() if o.leader_or_candidate == o.member else StopPostgres(immediate=True),)
 
 
 def _stop_unusable(o: Observation) -> tuple[Action, ...]:
@@ -307,10 +300,6 @@ def _attach_in_region(o: Observation) -> tuple[Action, ...]:
 def _rejoin_region(o: Observation) -> tuple[Action, ...]:
     """Rewind to the other region's primary; pg_rewind cannot use a standby as its source."""
     region = _require_cluster_state(o).region
-    if _must_clone(o, is_on_remote_history(o)):
-        return _clone_in_region(o)
-    if is_on_remote_history(o) is not False:
-        return (StartPostgres(standby=True),)
     primary = find_remote_primary(region, o.remote)
     return (Rewind(build_remote_upstream(region, primary)),) if region and primary else ()
 
@@ -444,7 +433,7 @@ _ALL = (
         # A clean shutdown would flush the divergent pages, and salvage could no longer read the old row versions.
         lambda o: (*_promise_epoch(o), StopPostgres(immediate=True)),
     ),
-    NodeRule("rejoin.rewind", "run pg_rewind, or clone the primary if that did not help", _rejoin),
+    NodeRule("rejoin.rewind", "run pg_rewind, or clone the primary if that fails", _rejoin),
     NodeRule("membership.stop", "stop the server of a node that was removed or is to be cloned again", _stop_retired),
     # It stores the removal, so that a rebuilt cluster state does not list this node again.
     NodeRule("membership.wait", "the node is not a member: wait for `holdfast node add`", _persist_state_version),
@@ -460,8 +449,11 @@ _ALL = (
         "region.stop", "the other region has the primary: stop at once", lambda o: (StopPostgres(immediate=True),)
     ),
     NodeRule("region.wait", "leave the data unchanged until `holdfast region rejoin`", _wait_in_region),
-    NodeRule("region.rewind", "run pg_rewind against the other region, or clone if that did not help", _rejoin_region),
+    NodeRule("region.rewind", "run pg_rewind against the other region, or clone if that fails", _rejoin_region),
     NodeRule("reinit.clone", "take a capture, then replace the data directory as the operator asked", _reinit),
+    NodeRule("repair.stop", "stop a server that does not do its job while its peers do", _stop_for_repair),
+    NodeRule("repair.wait", "leave the standby stopped until it may be cloned", _no_action),
+    NodeRule("repair.clone", "a restart has not helped: take a capture, then clone the standby", _reinit),
     NodeRule("external.stop", "stop a server that runs in the wrong role or with unusable parameters", _stop_unusable),
     NodeRule("external.abstain", "a standby that was promoted outside Holdfast takes no part in elections", _no_action),
 )

@@ -12,7 +12,7 @@ from holdfast.core.model.cluster_state import BARRIER_NAME, ClusterState, EpochP
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.actions import Action
-from holdfast.ha.discard_wal import get_promoted_report, may_rebuild, should_discard_wal
+from holdfast.ha.discard_wal import may_rebuild, may_replace_data, should_discard_wal
 from holdfast.ha.durability import commits_asynchronously, holds_lease
 from holdfast.ha.observation import Observation
 from holdfast.ha.quorum import is_flushed_by_quorum
@@ -92,6 +92,10 @@ class GoalState(StrEnum):
     """The node is not a voter: it has not been added yet, or has been removed."""
     REINIT = "reinit"
     """The operator has asked for a new clone, and the quorum no longer needs the data directory."""
+    REPAIR_STOP = "repair_stop"
+    """The server does not do its job, and is stopped to be restarted, replaced or cloned."""
+    REPAIR_CLONE = "repair_clone"
+    """A restart has not helped, and the quorum no longer needs the data directory."""
     RELAY = RELAY_GOAL
     """This node of a standby region streams from the other region."""
     FOLLOW_RELAY = FOLLOW_RELAY_GOAL
@@ -131,6 +135,9 @@ _IN_STANDBY_REGION = {
     **dict.fromkeys(_PRIMARIES, "region.stop"),
 }
 
+
+_UNDER_REPAIR = dict.fromkeys((*_PRIMARIES, *_STANDBYS, _S.STARTING, _S.UNRESPONSIVE, _S.MUST_STOP), "repair.stop")
+_STOPPED = (_S.WAL_END_UNKNOWN, _S.STOPPED, _S.FOREIGN_WAL)
 
 _ROWS: dict[GoalState, dict[ObservedState, str]] = {
     _D.BOOTSTRAP: {
@@ -272,6 +279,8 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
         **dict.fromkeys((*_PRIMARIES, *_STANDBYS, _S.STARTING, _S.UNRESPONSIVE, _S.MUST_STOP), "membership.stop"),
         **dict.fromkeys((_S.WAL_END_UNKNOWN, _S.STOPPED, _S.FOREIGN_WAL), "reinit.clone"),
     },
+    _D.REPAIR_STOP: {**_UNDER_REPAIR, **dict.fromkeys(_STOPPED, "repair.wait"), _S.WAL_END_UNKNOWN: "wal.read-end"},
+    _D.REPAIR_CLONE: {**_UNDER_REPAIR, **dict.fromkeys(_STOPPED, "repair.clone")},
     _D.RELAY: _IN_STANDBY_REGION,
     _D.FOLLOW_RELAY: _IN_STANDBY_REGION,
     _D.REGION_FENCED: {
@@ -397,6 +406,8 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
         return GoalState.PAUSED
     if o.is_outside_cluster:
         return GoalState.AWAIT_MEMBERSHIP
+    if (repair := _get_repair_goal(o, state, observed_state)) is not None:
+        return repair
     if state.phase is EpochPhase.STANDBY:
         return _get_region_goal(o, state, observed_state)
     if state.phase is EpochPhase.ELECTING:
@@ -412,6 +423,22 @@ def get_goal_state(o: Observation, observed_state: ObservedState) -> GoalState:
     return _get_follower_goal(o, state, observed_state)
 
 
+def _get_repair_goal(o: Observation, state: ClusterState, observed_state: ObservedState) -> GoalState | None:
+    if not (o.needs_restart or o.needs_reinit) or state.upstream_node is None:
+        return None
+    if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
+        return None
+    if has_diverged(o, state):
+        return None  # a rewind lists and salvages that WAL
+    return GoalState.REPAIR_CLONE if o.needs_reinit and may_replace_data(o, state) else GoalState.REPAIR_STOP
+
+
+def has_diverged(o: Observation, state: ClusterState) -> bool:
+    """Return whether this standby is known to have WAL that its upstream lacks."""
+    on_history = o.is_on_leader_history() if state.relay is None else is_on_remote_history(o)
+    return on_history is False and state.leader != o.member
+
+
 def _get_region_goal(o: Observation, state: ClusterState, observed_state: ObservedState) -> GoalState:
     follow = GoalState.RELAY if state.relay == o.node else GoalState.FOLLOW_RELAY
     if observed_state in (ObservedState.ABSENT, ObservedState.REBUILDING):
@@ -424,8 +451,7 @@ def _get_region_goal(o: Observation, state: ClusterState, observed_state: Observ
     is_stopped = observed_state is ObservedState.STOPPED
     if on_history is None and is_stopped and state.region is not None and state.region.may_rewind:
         return GoalState.CHECK_DIVERGENCE  # a start would overwrite the row versions that salvage reads
-    is_stuck = o.needs_reinit or (o.is_streaming_stuck and not is_stopped)
-    return GoalState.REGION_REJOIN if is_stuck and may_discard_wal(o, state) else follow
+    return follow
 
 
 def _get_election_goal(o: Observation, state: ClusterState) -> GoalState:
@@ -448,17 +474,10 @@ def _get_follower_goal(o: Observation, state: ClusterState, observed_state: Obse
     on_leader_history = o.is_on_leader_history()
     if on_leader_history is None:
         return GoalState.CHECK_DIVERGENCE
-    is_stuck = (
-        o.is_streaming_stuck and observed_state is not ObservedState.STOPPED
-    )  # a stopped server is started anyway
-    if on_leader_history and not (o.needs_reinit or is_stuck):
+    if on_leader_history:
         return follow
-    if follow is GoalState.FOLLOW_CANDIDATE:
-        return GoalState.REJOIN if not on_leader_history and should_discard_wal(o, state) else GoalState.AWAIT_REMOVAL
-    needs_only_restart = on_leader_history and not o.needs_reinit
-    if needs_only_restart or may_rebuild(o, state):
-        return GoalState.REJOIN
-    return follow if on_leader_history else GoalState.AWAIT_REMOVAL  # without divergence, it keeps trying to stream
+    may_discard = should_discard_wal(o, state) if follow is GoalState.FOLLOW_CANDIDATE else may_rebuild(o, state)
+    return GoalState.REJOIN if may_discard else GoalState.AWAIT_REMOVAL
 
 
 def _is_reinit_due(o: Observation, state: ClusterState) -> bool:
@@ -468,9 +487,7 @@ def _is_reinit_due(o: Observation, state: ClusterState) -> bool:
         return False
     if state.relay is not None:
         return get_following_relay(o, state) is not None
-    return (
-        state.leader is not None and get_promoted_report(o, state, state.leader) is not None and may_rebuild(o, state)
-    )
+    return may_replace_data(o, state)
 
 
 def get_rule(observed_state: ObservedState, goal_state: GoalState) -> NodeRule:

@@ -196,6 +196,7 @@ _PRE_ELECTION_KINDS = (
     "switchover.started",
     "failover.approved",
     "postgres.stopped",
+    "repair.started",
     "postgres.killed",
 )
 
@@ -367,6 +368,7 @@ _FAILOVER_TEMPLATES = {
     "primary.promoted": "was promoted on timeline {epoch}; commits are not acknowledged yet",
     "epoch.serving": "passed the barrier and accepts writes; commits need {quorum}",
     "postgres.stopped": "stopped PostgreSQL ({shutdown_mode})",
+    "repair.started": "began to {step} its server ({symptom} failure): {error}",
     "postgres.killed": "killed PostgreSQL",
     "postgres.started": "started PostgreSQL as {started_as}",
     "postgres.adopted": "adopted a PostgreSQL server that was started outside Holdfast",

@@ -20,7 +20,13 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError, PostgresError
+from holdfast.core.model.errors import (
+    ConfigurationError,
+    HoldfastError,
+    HostEnvironmentError,
+    PostgresError,
+    RecoveryError,
+)
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
 from holdfast.core.model.outcome import EpochStart
 from holdfast.postgres.config import ConfigWriter, RuntimeConfig, read_secret
@@ -47,6 +53,7 @@ from holdfast.postgres.tablespaces import create_location, require_tablespaces
 from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
 from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.wal.control_file import WalEndFinder, read_control
+from holdfast.postgres.wal.min_recovery_point import clear_outdated_recovery_point
 from holdfast.postgres.wal.retention import CheckpointTracker
 from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown
 from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above
@@ -170,6 +177,8 @@ class Instance:
         await self.kill_orphans()
         await self._prepare_tablespaces()
         await self._remove_unreached_histories()
+        if standby and await clear_outdated_recovery_point(self.installation, self.layout.data_dir, self.user):
+            _log.info("cleared the outdated minimum recovery point of a crashed primary", node=self.node)
         self.configuration.uses_syncfs = await asyncio.to_thread(should_use_syncfs, self.layout)
         runtime = RuntimeConfig()
         binaries = None if self.change_trial is None else await self.change_trial.prepare_start(standby=standby)
@@ -729,7 +738,11 @@ class Instance:
                     async with asyncio.timeout(5):
                         await self.exited.wait()
                 error = await asyncio.to_thread(self.find_exit_error)
-                raise error or PostgresError(f"PostgreSQL exited during startup; see {self.layout.startup_log}")
+                error = error or PostgresError(f"PostgreSQL exited during startup; see {self.layout.startup_log}")
+                cursor = self.log_cursor
+                if isinstance(error, PostgresError) and cursor and await asyncio.to_thread(cursor.has_collector_output):
+                    raise RecoveryError(str(error))
+                raise error
             pid_file = await asyncio.to_thread(PidFile.read, self.layout.data_dir)
             if pid_file is not None and pid_file.pid == postmaster.pid and pid_file.status in _STARTED_STATUSES:
                 return

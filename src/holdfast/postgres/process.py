@@ -440,6 +440,12 @@ def read_idle_startup_process(postmaster_pid: int) -> tuple[int, str] | None:
     return None
 
 
+def is_startup_process_busy(postmaster_pid: int) -> bool:
+    """Return whether the startup process is running, or waiting for a CPU or a disk."""
+    pids = [pid for pid, title in read_child_titles(postmaster_pid).items() if ": startup" in title]
+    return any(state is not None and state[0] in "RD" for state in map(read_process_state, pids))
+
+
 def read_runnable_ms(pid: int) -> float | None:
     """Return the total time that a process has run or waited for a CPU, or None if unavailable."""
     try:

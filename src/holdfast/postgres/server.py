@@ -22,6 +22,7 @@ from holdfast.core.model.findings import ServerSample
 from holdfast.core.model.lost_transactions import LostTransactionReport, WalAnalysisFailure
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.node_health import ActivityStats, HostResources
+from holdfast.core.model.repair import LoginError
 from holdfast.core.model.server_view import (
     ABSENT_SERVER,
     RESTART_REQUESTED,
@@ -30,7 +31,7 @@ from holdfast.core.model.server_view import (
     Upstream,
     WalSender,
 )
-from holdfast.postgres import activity_stats, bootstrap, rejoin, replication
+from holdfast.postgres import activity_stats, bootstrap, login_check, rejoin, replication
 from holdfast.postgres.cancelled_commit_waits import CommitWaitMonitor
 from holdfast.postgres.crashes import CrashMonitor, is_crashed_primary
 from holdfast.postgres.durability import DurabilityCheck
@@ -40,7 +41,12 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.overrides import find_restart_reason
 from holdfast.postgres.poll import ServerPoll, build_server_view, find_wal_position, poll_server
-from holdfast.postgres.process import read_idle_startup_process, read_runnable_ms, read_timeslice_counts
+from holdfast.postgres.process import (
+    is_startup_process_busy,
+    read_idle_startup_process,
+    read_runnable_ms,
+    read_timeslice_counts,
+)
 from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
 from holdfast.postgres.unexpected_promotion import record_foreign_wal
@@ -284,6 +290,19 @@ class Server:
         finally:
             await session.close()
         return True
+
+    async def list_databases(self) -> list[str]:
+        """Return the databases for `try_login`."""
+        return await login_check.list_databases(self.instance)
+
+    async def try_login(self, database: str) -> LoginError | None:
+        """Return the error with which a new login ends, if any. Raises PostgresError without an answer."""
+        return await login_check.try_login(self.instance, database)
+
+    async def is_replay_busy(self) -> bool:
+        """Return whether the startup process is working, even if it completes no WAL record."""
+        pid = self.instance.postmaster_pid
+        return pid is not None and await asyncio.to_thread(is_startup_process_busy, pid)
 
     async def find_end_of_wal(self) -> WalPosition:
         """Flush the WAL of the stopped server and return the position at which crash recovery would end.

@@ -119,6 +119,10 @@ class ServerLogCursor:
                 continue
         return "\n".join(parts)
 
+    def has_collector_output(self) -> bool:
+        """Return whether the logging collector has run, which it does once the postmaster has accepted its settings."""
+        return any(_get_file_size(path) > self._sizes.get(path, 0) for path in _list_collector_logs(self._layout)[-2:])
+
     def find_exit_error(self) -> HoldfastError | None:
         """Return the logged cause of the server's exit, if any."""
         return classify_log_error(_CLIENT_MESSAGE.sub(lambda match: match[0] if match[1] else "", self.read_text()))

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import psutil
 import psycopg
@@ -17,7 +18,7 @@ from holdfast.core.model.lost_transactions import LostTransactionReport, TupleCo
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
-from holdfast.postgres import rejoin
+from holdfast.postgres import instance, rejoin
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.programs import ProgramResult
 from holdfast.postgres.server import Server
@@ -80,6 +81,42 @@ async def test_diverged_primary_is_rewound_immediately_after_promotion(lab: Lab)
     assert await lab.execute("a", "SELECT i FROM t ORDER BY i") == [(1,), (2,)]
     assert [r.member for r in (await new.poll()).replicas] == [member]
     await lab.until(old, lambda v: not old.instance.layout.rewound_marker.exists())
+
+
+@pytest.mark.parametrize("is_cleared", [True, pytest.param(False, marks=pytest.mark.extended)])
+async def test_primary_that_crashed_before_its_first_checkpoint_starts_as_standby(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, is_cleared: bool
+) -> None:
+    old = await lab.primary("a")
+    new, _ = await lab.standby("b")
+    await lab.execute("a", "ALTER SYSTEM SET full_page_writes = off")  # as after a promotion without a checkpoint
+    await lab.execute("a", "SELECT pg_reload_conf()")
+    await lab.execute("a", "CREATE TABLE jobs AS SELECT 1 AS id")
+    await lab.execute("a", "CHECKPOINT")
+    await lab.until_equal(old, new)
+    await lab.execute("b", "CHECKPOINT")
+    await lab.execute("a", "INSERT INTO jobs VALUES (2)")
+    await lab.until_equal(old, new)
+    await new.stop_streaming()
+    ((checkpointer,),) = await lab.execute("b", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
+    psutil.Process(checkpointer).suspend()
+    await new.promote(2)
+    await lab.until(new, lambda v: v.status is ServerStatus.PRIMARY)
+    session = await lab.connect("b")
+    for statement in ("SET synchronous_commit = local", "DELETE FROM jobs", "VACUUM jobs"):
+        await session.execute(statement.encode())
+    assert await lab.execute("b", "SELECT pg_relation_size('jobs')") == [(0,)]
+    await new.kill()
+    end = await new.find_end_of_wal()
+    if is_cleared:
+        await new.start(standby=True)
+        assert (await lab.until(new, lambda v: v.status is ServerStatus.STANDBY)).position == end
+        assert await lab.execute("b", "TABLE jobs") == []
+    else:
+        monkeypatch.setattr(instance, "clear_outdated_recovery_point", AsyncMock(return_value=False))
+        with contextlib.suppress(PostgresError):
+            await new.start(standby=True)
+        await lab.until_log("b", "WAL contains references to invalid pages")
 
 
 @pytest.mark.extended

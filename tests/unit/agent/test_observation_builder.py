@@ -11,6 +11,7 @@ from holdfast.agent.persistent_state import PersistentState
 from holdfast.core.model.cluster_state import NodeRecord, NodeState
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.repair import Symptom
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import ClusterStateProblem, PeerState
@@ -95,30 +96,15 @@ def test_frozen_observer_does_not_blame_leader_for_gap() -> None:
     assert seen(last_ms, NOW_MS) is HealthState.UNREACHABLE
 
 
-def test_standby_that_never_streams_is_restarted_then_cloned() -> None:
+@pytest.mark.parametrize("leader_answers", [True, False])
+def test_standby_is_expected_to_stream_only_from_a_running_primary(leader_answers: bool) -> None:
     observer = Observer("n2", TIMEOUTS)
-    late_ms = TIMEOUTS.rejoin_timeout_ms
-
-    def not_streaming(now_ms: int, *, leader_answers: bool = True) -> PollResult:
-        server = replace(standby(1, 100, "n1:1"), streaming=False)
+    server = replace(standby(1, 100, "n1:1"), streaming=False)
+    for now_ms in (NOW_MS - 1, NOW_MS, NOW_MS + TIMEOUTS.rejoin_timeout_ms):
         answered = peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200))
         seen = replace(answered, seen_primary_ms=now_ms if leader_answers else None)
-        return replace(
-            poll(server, now_ms, {"n1": seen}), persistent_state=replace(PERSISTED, incarnation=N2.incarnation)
-        )
-
-    assert not observer.observe(not_streaming(NOW_MS)).is_streaming_stuck
-    o = observer.observe(not_streaming(NOW_MS + late_ms))
-    assert (o.is_streaming_stuck, o.needs_reinit) == (True, False)
-    observer.on_started()
-    assert not observer.observe(not_streaming(NOW_MS + late_ms + 1)).is_streaming_stuck
-    o = observer.observe(not_streaming(NOW_MS + 2 * late_ms + 1))
-    assert (o.is_streaming_stuck, o.needs_reinit) == (False, True)
-    observer.on_cloned()
-    assert not observer.observe(not_streaming(NOW_MS + 2 * late_ms + 2)).needs_reinit
-    without_leader = Observer("n2", TIMEOUTS)
-    without_leader.observe(not_streaming(NOW_MS, leader_answers=False))
-    assert not without_leader.observe(not_streaming(NOW_MS + late_ms, leader_answers=False)).is_streaming_stuck
+        observer.observe(poll(server, now_ms, {"n1": seen}))
+    assert (observer.ladder.symptom is Symptom.STREAM) is leader_answers
 
 
 @pytest.mark.parametrize(
@@ -132,12 +118,14 @@ def test_only_lasting_or_advancing_stream_counts_as_rejoined(duration_ms: int, l
         server = replace(standby(1, lsn, "n1:1"), streaming=streaming)
         seen = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
         saved = replace(PERSISTED, incarnation=N2.incarnation)
-        return observer.observe(replace(poll(server, now_ms, {"n1": seen}), persistent_state=saved)).is_streaming_stuck
+        observer.observe(replace(poll(server, now_ms, {"n1": seen}), persistent_state=saved))
+        return observer.ladder.symptom is Symptom.STREAM
 
     late_ms = NOW_MS + TIMEOUTS.rejoin_timeout_ms
+    assert not observe(NOW_MS - 1, 100, streaming=False)
     assert not observe(NOW_MS, 100, streaming=False)
-    assert not observe(late_ms, 100, streaming=True)
-    assert not observe(late_ms + duration_ms, lsn, streaming=True)
+    assert not observe(late_ms - 1, 100, streaming=True)
+    assert observe(late_ms + duration_ms, lsn, streaming=True) is is_stuck
     assert observer.has_resumed_streaming is not is_stuck
     assert observe(late_ms + duration_ms + 1, lsn, streaming=False) is is_stuck
 
@@ -158,50 +146,6 @@ def test_older_cluster_state_is_rejected_within_same_epoch() -> None:
         is ClusterStateProblem.OLDER_THAN_SEEN
     )
     assert Observer("n2", TIMEOUTS).observe(replace(now, persistent_state=remembered)).state_problem is None
-
-
-def test_rejoin_timeout_after_rewind_starts_when_server_is_up() -> None:
-    """Replay after a rewind may exceed the timeout, but a clone would take longer still."""
-    late_ms = TIMEOUTS.rejoin_timeout_ms
-    up_ms = NOW_MS + 3 * late_ms
-
-    def seen(server: ServerView, now_ms: int) -> PollResult:
-        answers = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
-        return replace(
-            poll(server, now_ms, {"n1": answers}), persistent_state=replace(PERSISTED, incarnation=N2.incarnation)
-        )
-
-    rewound = Observer("n2", TIMEOUTS)
-    rewound.on_rewound()
-    rewound.on_starting(NOW_MS)
-    rewound.on_started()
-    up = replace(standby(1, 100, "n1:1"), streaming=False)
-    for now_ms in range(NOW_MS, up_ms, late_ms // 4):
-        rewound.observe(seen(ServerView(ServerStatus.STARTING), now_ms))
-    assert not rewound.observe(seen(up, up_ms)).needs_reinit
-    assert not rewound.observe(seen(up, up_ms + late_ms - 1)).needs_reinit
-    assert rewound.observe(seen(up, up_ms + late_ms)).needs_reinit
-    assert rewound.observe(seen(ServerView(ServerStatus.STOPPED), up_ms + late_ms + 1)).needs_reinit
-
-    broken = Observer("n2", TIMEOUTS)
-    broken.on_rewound()
-    broken.on_starting(NOW_MS)  # every start fails
-    broken.on_starting(NOW_MS + late_ms // 2)
-    assert not broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms - 1)).needs_reinit
-    assert broken.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + late_ms)).needs_reinit
-
-    restarted = Observer("n2", TIMEOUTS)  # the previous agent process did the rewind
-    marked = ServerView(ServerStatus.STOPPED, is_rewound=True)
-    assert not restarted.observe(seen(marked, NOW_MS)).needs_reinit
-    restarted.on_starting(NOW_MS)
-    assert restarted.observe(seen(marked, NOW_MS + late_ms)).needs_reinit
-
-    untried = Observer("n2", TIMEOUTS)
-    untried.on_rewound()
-    assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 10 * late_ms)).needs_reinit
-    untried.on_starting(NOW_MS + 10 * late_ms)
-    untried.on_rewound()  # a second rewind resets the timer
-    assert not untried.observe(seen(ServerView(ServerStatus.STOPPED), NOW_MS + 20 * late_ms)).needs_reinit
 
 
 def test_kill_timeout_of_unresponsive_standby_backs_off() -> None:
@@ -275,27 +219,3 @@ def test_node_that_waits_to_be_added_does_not_suspect_the_primary() -> None:
         status = observer.observe(poll(standby(1, 100, None), now_ms, {"n1": seen})).health_status
         assert status is not None
         assert not status.is_unhealthy
-
-
-def test_standby_whose_wal_was_removed_is_cloned_without_a_restart() -> None:
-    observer = Observer("n2", TIMEOUTS)
-    late_ms = NOW_MS + TIMEOUTS.rejoin_timeout_ms
-
-    def needs_clone(now_ms: int, upstream: str = "n1:1") -> bool:
-        server = replace(standby(1, 100, upstream), streaming=False)
-        seen = replace(peer(N1, now_ms, status=ServerStatus.PRIMARY, position=at(1, 200)), seen_primary_ms=now_ms)
-        return observer.observe(poll(server, now_ms, {"n1": seen})).needs_reinit
-
-    assert not needs_clone(NOW_MS)
-    assert not observer.is_streaming_late(late_ms - 1)
-    assert observer.is_streaming_late(late_ms)
-    observer.on_streaming_error("PostgreSQL: could not connect to the primary server")
-    assert not needs_clone(late_ms)
-    observer.on_streaming_error(
-        "PostgreSQL: could not receive data from WAL stream: ERROR:  "
-        "requested WAL segment 00000002000000000000004E has already been removed"
-    )
-    assert needs_clone(late_ms + 1)
-    # Another primary may have the WAL.
-    assert not needs_clone(late_ms + 2, "former:1")
-    assert not needs_clone(late_ms + 3)

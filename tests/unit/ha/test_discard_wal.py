@@ -198,9 +198,9 @@ def test_wal_is_kept_under_degrading_durability() -> None:
 
 
 def test_stuck_streaming_does_not_discard_wal() -> None:
-    not_diverged = waiting(server=standby(1, 120), stopped_end_of_wal=None, is_streaming_stuck=True)
-    assert goal(not_diverged) is GoalState.AWAIT_REMOVAL
-    assert goal(replace(not_diverged, is_streaming_stuck=False, needs_reinit=True)) is GoalState.AWAIT_REMOVAL
+    not_diverged = waiting(server=standby(1, 120), stopped_end_of_wal=None, needs_restart=True)
+    assert goal(not_diverged) is GoalState.FOLLOW_CANDIDATE
+    assert goal(replace(not_diverged, needs_restart=False, needs_reinit=True)) is GoalState.FOLLOW_CANDIDATE
 
 
 def test_standby_of_failed_candidate_stops_before_rewind() -> None:
@@ -211,5 +211,5 @@ def test_standby_of_failed_candidate_stops_before_rewind() -> None:
 
 def test_stopped_stuck_standby_restarts_during_promotion() -> None:
     """It may be the only node that can confirm the barrier, so waiting for the promotion would deadlock."""
-    decision = decide(waiting(stopped_end_of_wal=at(1, 120), is_streaming_stuck=True))
+    decision = decide(waiting(stopped_end_of_wal=at(1, 120), needs_restart=True))
     assert (decision.rule.id, decision.actions) == ("follow.start", (a.StartPostgres(standby=True),))

@@ -393,3 +393,11 @@ def test_primary_whose_agent_starts_last_is_given_time() -> None:
     assert assess(just_started, refused, since_ms=NOW_MS - limit_ms).rule == "health.not-started"
     # An agent that keeps crashing does not extend the time.
     assert assess(just_started, refused, since_ms=NOW_MS - 2 * limit_ms).rule == "health.process-gone"
+
+
+def test_primary_whose_heartbeat_fails_is_not_healthy_and_gets_no_vote() -> None:
+    health = NodeHealth(local_heartbeat=HeartbeatStats(age_ms=9000, latency_ms=2, error="to avoid wraparound"))
+    own = assess_own(ServerStatus.PRIMARY, health=health)
+    assert (own.state, own.requires_failover) == (HealthState.UNKNOWN, False)
+    assert "wraparound" in own.reason
+    assert assess_state(leading(health)) is HealthState.UNKNOWN

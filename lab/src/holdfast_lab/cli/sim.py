@@ -53,6 +53,7 @@ def list_rules(as_json: bool) -> None:
 )
 @click.option("--membership", is_flag=True, help="Run the seeds that add, remove and reinitialize nodes during faults.")
 @click.option("--rollback", is_flag=True, help="Run the seeds that restore disks from earlier snapshots during faults.")
+@click.option("--repairs", is_flag=True, help="Run the seeds that give servers defects, which agents repair or report.")
 @click.option("--jobs", type=click.IntRange(1), default=None, help="Worker processes.  [default: one per CPU]")
 @json_option
 @output_option
@@ -65,6 +66,7 @@ def run_seeds(
     disabled_rule: str | None,
     membership: bool,
     rollback: bool,
+    repairs: bool,
     jobs: int | None,
     as_json: bool,
     output: Path | None,
@@ -72,7 +74,7 @@ def run_seeds(
     """Run simulations. Exit with status 1 if an invariant is violated."""
     from holdfast_lab.sim.campaign import silence_logs
     from holdfast_lab.sim.mutants import MUTANT_DESCRIPTIONS
-    from holdfast_lab.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_ROLLBACK_SEED
+    from holdfast_lab.sim.plan import FIRST_MEMBERSHIP_SEED, FIRST_REPAIR_SEED, FIRST_ROLLBACK_SEED
 
     if disabled_rule is not None and disabled_rule not in MUTANT_DESCRIPTIONS:
         raise click.UsageError(
@@ -80,9 +82,10 @@ def run_seeds(
         )
     if seed is not None and (seeds is not None or first is not None):
         raise click.UsageError("--seed cannot be combined with --seeds or --first.")
-    if membership and rollback:
-        raise click.UsageError("--membership cannot be combined with --rollback.")
-    base = FIRST_MEMBERSHIP_SEED if membership else FIRST_ROLLBACK_SEED if rollback else 0
+    if membership + rollback + repairs > 1:
+        raise click.UsageError("--membership, --rollback and --repairs cannot be combined.")
+    families = {FIRST_MEMBERSHIP_SEED: membership, FIRST_ROLLBACK_SEED: rollback, FIRST_REPAIR_SEED: repairs}
+    base = next((first_seed for first_seed, is_chosen in families.items() if is_chosen), 0)
     if base and seed is not None:
         seed = base + seed % FIRST_MEMBERSHIP_SEED
     elif base:

@@ -28,6 +28,7 @@ class SimulatedDataDirectory:
     __slots__ = (
         "can_stream",
         "complete",
+        "defect",
         "flushed_count",
         "has_foreign_wal",
         "history",
@@ -45,6 +46,8 @@ class SimulatedDataDirectory:
         self.complete = True
         """False during a rewind."""
         self.has_foreign_wal = False
+        self.defect: str | None = None
+        """What fails because the files are damaged; see `SimulatedPostgres.has_defect`."""
         self.can_stream = True
         """False once the other nodes have removed the WAL that this directory needs next."""
         self.wal: list[SimulatedWalRecord] = []

@@ -47,6 +47,8 @@ class Environment:
         self.checks.servers = self.servers
         self.trace: list[TraceEntry] = []
         self.incarnation_count = 0
+        self.event_listeners: list[Callable[[str, str, Mapping[str, JsonValue]], None]] = []
+        """Functions that receive the node, kind and detail of each event."""
 
     def add_trace(self, source: str, message: str, detail: Mapping[str, JsonValue] | None = None) -> None:
         self.trace.append(TraceEntry(self.loop.time() * 1000, source, message, detail or {}))
@@ -55,6 +57,8 @@ class Environment:
         detail.pop("readings", None)  # too long for a trace line
         detail.pop("previous", None)
         self.add_trace(node, f"{kind} [{epoch}]" + (f" ({rule})" if rule else ""), detail)
+        for listener in self.event_listeners:
+            listener(node, kind, detail)
 
     def call_when_thawed(self, process: SimulatedProcess, callback: Callable[..., object], *args: Any) -> None:
         """Run `callback` when a frozen process resumes, or never if it is killed first."""

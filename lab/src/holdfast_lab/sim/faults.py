@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from holdfast.ha.health_checks import HealthCondition
 from holdfast.ha.restart_order import select_own_node
 from holdfast.ha.switchover import select_switchover_target
 from holdfast_lab.sim.dcs import DCS_HOST
@@ -254,6 +255,51 @@ def _fail_at(world: World, args: tuple[str, ...]) -> Undo:
     return undo
 
 
+def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
+    """Make a part of a server's job fail: ``defect n2 login files``. The node can be ``all``.
+
+    The parts are ``login``, ``commit``, ``recovery``, ``wraparound``, ``connections`` (the limit is reached),
+    ``password`` (of the replication role) and ``settings`` (the postmaster rejects them). A restart cures a defect of
+    the ``process``, a clone one of the ``files``, and only the end of the fault one of the ``host``.
+    """
+    node, name, place = args
+    servers = list(world.servers.values()) if node == "all" else [world.servers[node]]
+    for postgres in servers:
+        if place == "host":
+            postgres.host_defects.add(name)
+        elif place == "process":
+            postgres.process_defect = name
+        elif postgres.directory is not None:
+            postgres.directory.defect = name
+        if name in ("recovery", "settings"):
+            postgres.terminate()
+        elif name == "password":
+            _break_stream(world, (postgres.host,))
+
+    def undo() -> None:
+        for postgres in servers:
+            postgres.host_defects.discard(name)
+
+    return undo
+
+
+def _fill_disk(world: World, args: tuple[str, ...]) -> Undo:
+    """Raise the alarm of a full disk in the running agent. The simulator runs no health checks that would."""
+    host = world.hosts[args[0]]
+
+    def set_alarm(*conditions: HealthCondition) -> None:
+        if host.agent is not None:
+            host.agent.findings.replace("agent health", [condition.describe() for condition in conditions])
+
+    def undo() -> None:
+        host.postgres.host_defects.discard("disk")
+        set_alarm()
+
+    host.postgres.host_defects.add("disk")
+    set_alarm(HealthCondition.DISK_FULL)
+    return undo
+
+
 def _switchover(world: World, args: tuple[str, ...]) -> None:
     """Request a switchover to a node or to any. With the target ``itself``, the primary restarts in place."""
     cluster_state = world.dcs.read_cluster_state()
@@ -326,6 +372,8 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "break-stream": _break_stream,
     "remove-needed-wal": _remove_needed_wal,
     "pause-replay": _pause_replay,
+    "defect": _add_defect,
+    "fill-disk": _fill_disk,
     "fail-at": _fail_at,
     "slow": _slow_host,
     "slow-replay": _slow_replay,

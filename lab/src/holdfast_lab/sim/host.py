@@ -291,6 +291,7 @@ class SimulatedSqlProbe:
     def __init__(self, host: SimulatedMachine) -> None:
         self._host = host
         self.unwritable_reason: str | None = None
+        self.is_rejected = False
         self._kept_connection: tuple[str, int] | None = None
         """Node and process generation to which the existing connection was opened."""
 
@@ -323,5 +324,7 @@ class SimulatedSqlProbe:
     def _respond(self, target: SimulatedMachine, future: asyncio.Future[bool]) -> None:
         status = self._host.env.servers[target.name].status
         self.unwritable_reason = "runs as a standby" if status is ServerStatus.STANDBY else None
+        own = self._host.env.servers.get(self._host.name)
+        self.is_rejected = own is not None and own.has_defect("password")
         ready = status in (ServerStatus.PRIMARY, ServerStatus.STANDBY)
         self._host.env.network.send(target.name, self._host.name, resolve_future, future, ready)

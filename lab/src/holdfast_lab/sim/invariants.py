@@ -28,6 +28,7 @@ BLOCKER_NOT_REPORTED = "blocker-not-reported"
 LIVELOCK = "simulation-livelock"
 AGENT_CRASHED = "agent-crashed"
 NON_MEMBER_USED = "non-member-used"
+FORBIDDEN_REPAIR = "forbidden-repair"
 
 PROPERTIES = {
     WRITE_LOST: "the candidate and the primary have every acknowledged write",
@@ -45,6 +46,7 @@ PROPERTIES = {
     BLOCKER_NOT_REPORTED: "a cluster that cannot recover reports exactly which nodes are missing and what to do",
     LIVELOCK: "simulated time advances",
     NON_MEMBER_USED: "only voters join elections, are promoted and are in the quorum",
+    FORBIDDEN_REPAIR: "one node at a time is repaired, only if that can help, and never while paused",
     AGENT_CRASHED: "no agent exits with an unexpected exception",
 }
 """Description of each invariant, by violation kind."""

@@ -50,6 +50,10 @@ class RecoveryChecker:
                 return f"{name} is not a synchronous standby"
             if member.application_name not in streaming:
                 return f"{name} is not streaming"
+            if host.postgres.has_defect("login"):
+                return f"logins to {name} fail"
+        if leader.has_defect("login") or leader.has_defect("commit"):
+            return "logins or commits fail on the primary"
         if zones.select(cluster_state.leader.node, members.values()) != set(members.values()):
             return "a synchronous standby is in the primary's zone"
         if leader.status is not ServerStatus.PRIMARY:

@@ -25,6 +25,7 @@ from holdfast.ha import (
     election,
     membership,
     quorum,
+    repair_ladder,
     rules,
     state_table,
     sync_standbys,
@@ -32,6 +33,7 @@ from holdfast.ha import (
 )
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.observation import ClusterStateProblem, Observation
+from holdfast.ha.repair_ladder import RepairBlocker, RepairLadder
 from holdfast_lab.sim import liveness
 from holdfast_lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
 from holdfast_lab.sim.environment import Environment
@@ -339,6 +341,77 @@ class TrustRestartedCandidate(Mutant):
     patches = ((wal_verification, "_find_last_old_epoch", lambda o: o.cluster_state.committed.epoch),)
 
 
+def _omit_guard(omitted: RepairBlocker) -> tuple[Any, str, Any]:
+    guards = {blocker: guard for blocker, guard in repair_ladder.GUARDS.items() if blocker is not omitted}
+    return repair_ladder, "GUARDS", guards
+
+
+class NoRepair(Mutant):
+    """Leave a server alone that does not do its job."""
+
+    patches = ((RepairLadder, "_has_turn", lambda self, o, state: False),)
+
+
+class ConcurrentRepairs(Mutant):
+    """Repair a server without waiting for its turn."""
+
+    patches = ((RepairLadder, "_has_turn", lambda self, o, state: True),)
+
+
+class RepairWhilePaused(Mutant):
+    """Begin a repair while the cluster is paused."""
+
+    patches = (_omit_guard(RepairBlocker.PAUSED),)
+
+
+class RepairSharedFault(Mutant):
+    """Repair a server although every node has its fault."""
+
+    patches = (_omit_guard(RepairBlocker.SHARED),)
+
+
+class RepairOverload(Mutant):
+    """Take a full connection limit for a fault of the server."""
+
+    patches = ((repair_ladder, "is_refusal", lambda sqlstate: False),)
+
+
+class RepairWithoutSource(Mutant):
+    """Restart or clone a standby that cannot log in to the primary."""
+
+    patches = (_omit_guard(RepairBlocker.NO_SOURCE),)
+
+
+class RepairOnFaultyHost(Mutant):
+    """Repair a server whose disk is full."""
+
+    patches = (_omit_guard(RepairBlocker.HOST),)
+
+
+class CloneForSettings(Mutant):
+    """Clone a standby whose postmaster rejects its settings."""
+
+    patches = ((RepairLadder, "on_start_prevented", RepairLadder.on_recovery_attempted),)
+
+
+class RepairLastStandby(Mutant):
+    """Stop the only standby that confirms commits."""
+
+    patches = (_omit_guard(RepairBlocker.QUORUM),)
+
+
+class CloneQuorumMember(Mutant):
+    """Clone a failing standby while the quorum still counts on its copy of the commits."""
+
+    patches = ((state_table, "may_replace_data", lambda o, state: True),)
+
+
+class EndlessRepairs(Mutant):
+    """Repeat a clone or a failover that has not helped."""
+
+    patches = (_omit_guard(RepairBlocker.EXHAUSTED),)
+
+
 MUTANTS: dict[str, Callable[[], Mutant]] = {
     "intersect": NoQuorumIntersection,
     "revoke-first": NoDetachBeforeElection,
@@ -366,6 +439,17 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "drop-unresponsive": KeepUnresponsiveStandbys,
     "discard-wal": NeverDiscardWal,
     "report-blocker": NoBlockerReport,
+    "repair": NoRepair,
+    "repair-turn": ConcurrentRepairs,
+    "repair-paused": RepairWhilePaused,
+    "repair-shared": RepairSharedFault,
+    "repair-overload": RepairOverload,
+    "repair-source": RepairWithoutSource,
+    "repair-host": RepairOnFaultyHost,
+    "repair-settings": CloneForSettings,
+    "repair-quorum": RepairLastStandby,
+    "repair-copy": CloneQuorumMember,
+    "repair-once": EndlessRepairs,
 }
 """Mutants by the name of the omitted rule. Safety rules have the same names as in the protocol model."""
 

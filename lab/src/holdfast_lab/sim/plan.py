@@ -16,6 +16,8 @@ FIRST_MEMBERSHIP_SEED = 1_000_000_000
 """Seeds from this one on change the members of the cluster."""
 FIRST_ROLLBACK_SEED = 2 * FIRST_MEMBERSHIP_SEED
 """Seeds from this one on instead restore hosts from earlier snapshots of their disks."""
+FIRST_REPAIR_SEED = 3 * FIRST_MEMBERSHIP_SEED
+"""Seeds from this one on instead give servers defects, which the agents must repair or leave alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +40,8 @@ class FaultPlan:
 
 def generate_plan(seed: int) -> FaultPlan:
     """Return the plan for a seed. It depends on nothing else."""
+    if seed >= FIRST_REPAIR_SEED:
+        return _generate_repair_plan(seed)
     if seed >= FIRST_ROLLBACK_SEED:
         return _generate_rollback_plan(seed)
     if seed >= FIRST_MEMBERSHIP_SEED:
@@ -115,6 +119,33 @@ def _generate_rollback_plan(seed: int) -> FaultPlan:
         faults.append(Fault(700, "policy", (rng.choice(("durability=degrading", "durability=asynchronous")),)))
     by_time = tuple(sorted(faults, key=lambda fault: fault.at_ms))
     return FaultPlan(seed, len(names), by_time, pattern="snapshot_rollback")
+
+
+def _generate_repair_plan(seed: int) -> FaultPlan:
+    """Return a plan with one or two defects, and often a pause or a temporary fault during their repair."""
+    rng = random.Random(f"repair {seed}")
+    names = [f"n{number}" for number in range(1, rng.choice((3, 3, 3, 4, 5)) + 1)]
+    durability = rng.choice(("strict", "strict", "degrading", "asynchronous"))
+    faults = [Fault(700, "policy", (f"durability={durability}",))]
+    at_ms = FIRST_FAULT_MS + rng.randrange(2000)
+    first, second = rng.sample(names, 2)
+    if rng.random() < 0.6:
+        curable = ("login process", "login files", "commit process", "commit files", "recovery files")
+        faults.append(Fault(at_ms, "defect", (first, *rng.choice(curable).split())))
+        if rng.random() < 0.4:
+            faults.append(Fault(at_ms + rng.choice((0, 3000)), "defect", (second, "login", "process")))
+    else:
+        local = [(first, name) for name in ("login", "recovery", "connections", "password", "settings")]
+        shared = [("all", name) for name in ("login", "commit", "wraparound")]
+        faults.append(Fault(at_ms, "defect", (*rng.choice(local + shared), "host"), rng.randrange(15_000, 45_000)))
+    for _ in range(rng.choice((0, 1, 1, 2))):
+        kind = rng.choice(("kill-postgres", "kill-agent", "crash-host", "isolate", "partition", "slow", "switchover"))
+        faults.extend(_make_faults(rng, kind, rng.choice(names), names, at_ms + rng.randrange(3000, 20_000)))
+    if rng.random() < 0.2:
+        faults.append(Fault(at_ms + rng.randrange(10_000), "policy", ("paused=true",)))
+        faults.append(Fault(at_ms + 30_000, "policy", ("paused=false",)))
+    by_time = tuple(sorted(faults, key=lambda fault: fault.at_ms))
+    return FaultPlan(seed, len(names), by_time, pattern="defects")
 
 
 def _site_power_loss(rng: random.Random, names: list[str], at_ms: int) -> list[Fault]:

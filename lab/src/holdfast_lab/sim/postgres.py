@@ -77,6 +77,10 @@ class SimulatedPostgres:
         self.slowdown_factor = 1.0
         self.fails_at: str | None = None
         """The step at which the postmaster exits every time: ``start`` or ``promotion``."""
+        self.process_defect: str | None = None
+        """A defect that ends with the postmaster."""
+        self.host_defects: set[str] = set()
+        """Defects that neither a restart nor a clone cures."""
         self.sync_names = BARRIER
         self.effective_sync_names: SyncStandbyNames | None = None
         """For mutants: the setting that is enforced while `sync_names` is reported."""
@@ -114,6 +118,11 @@ class SimulatedPostgres:
     def running(self) -> bool:
         return self.status is not ServerStatus.STOPPED
 
+    def has_defect(self, name: str) -> bool:
+        """Return whether the server has a defect, which the fault ``defect`` lists."""
+        in_files = self.directory is not None and self.directory.defect == name
+        return in_files or self.process_defect == name or name in self.host_defects
+
     def schedule(self, delay_ms: float, callback: Callable[..., object], *args: object) -> None:
         """Schedule a callback in the current postmaster. A freeze delays it, and an exit cancels it."""
         self.loop.schedule(delay_ms, self._run, self.process_generation, callback, args)
@@ -146,7 +155,7 @@ class SimulatedPostgres:
     def _finish_startup(self, standby: bool) -> None:
         directory = self.directory
         assert directory is not None
-        if self.fails_at == "start":
+        if self.fails_at == "start" or self.has_defect("recovery"):
             self.terminate()
             return
         directory.flushed_count = self._local_wal_count = len(directory.wal)
@@ -180,6 +189,7 @@ class SimulatedPostgres:
         self.process_generation += 1
         self.status = ServerStatus.STOPPED
         self.frozen = self.stopping = False
+        self.process_defect = None
         self._backlog.clear()
         commits = self.unflushed_commits + self.waiting_commits
         self.unflushed_commits = []
@@ -606,6 +616,8 @@ class SimulatedWalReceiver:
         if not self.is_open or self.sender is not None or directory is None or upstream.directory is None:
             return
         if upstream.status not in (ServerStatus.PRIMARY, ServerStatus.STANDBY) or upstream.stopping:
+            return
+        if self.server.has_defect("password"):
             return
         if not upstream.is_slot_available(self.slot) or not directory.can_stream:
             return

@@ -13,6 +13,7 @@ from holdfast_lab.sim.invariants import BLOCKER_NOT_REPORTED, LIVELOCK, LIVENESS
 from holdfast_lab.sim.liveness import RecoveryChecker
 from holdfast_lab.sim.loop import LivelockError
 from holdfast_lab.sim.plan import FaultPlan
+from holdfast_lab.sim.repairs import RepairChecker
 from holdfast_lab.sim.timeouts import SIMULATED_TIMEOUTS
 from holdfast_lab.sim.wiring import ComponentFactory
 from holdfast_lab.sim.world import World
@@ -70,6 +71,7 @@ class _Simulation:
         self._proxy = SimulatedProxy("p1", world)
         world.proxy_names.append(self._proxy.name)
         self._recovery_checker = RecoveryChecker(world, bootstrap=plan.bootstrap)
+        self._repair_checker = RepairChecker(world)
         self._recovered = False
         self._violation: InvariantViolation | None = None
 
@@ -116,6 +118,7 @@ class _Simulation:
 
     def _sample(self) -> None:
         self._world.checks.sample()
+        self._repair_checker.sample()
         self._world.loop.schedule(_SAMPLE_INTERVAL_MS, self._sample)
 
     def _inject_fault(self, fault: Fault) -> None:

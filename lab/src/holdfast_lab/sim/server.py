@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Literal
 
+import psycopg
 from pydantic import JsonValue
 
 from holdfast.core.config.timeouts import Timeouts
@@ -16,6 +17,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_history
 from holdfast.core.model.node_health import ActivityStats, HostResources
 from holdfast.core.model.region import REGION_APPLICATION_NAME
+from holdfast.core.model.repair import LoginError
 from holdfast.core.model.server_view import ABSENT_SERVER, ServerStatus, ServerView, Upstream, WalSender
 from holdfast_lab.sim.data_directory import SimulatedDataDirectory, SimulatedWalRecord
 from holdfast_lab.sim.postgres import SimulatedCommitResult, SimulatedPostgres
@@ -77,6 +79,8 @@ class SimulatedServer:
             raise PostgresError("the server is already running")
         if postgres.directory is None or not postgres.directory.complete:
             raise PostgresError("there is no complete data directory")
+        if postgres.has_defect("settings"):
+            raise PostgresError("could not load server certificate file")
         self._exited.clear()
         postgres.start(standby=standby)
         await self._sleep(1, 10)
@@ -88,6 +92,20 @@ class SimulatedServer:
 
     async def find_server_error(self) -> str | None:
         return None
+
+    async def list_databases(self) -> list[str]:
+        return ["app"]
+
+    async def try_login(self, database: str) -> LoginError | None:
+        postgres = self.postgres
+        if postgres.frozen or postgres.status not in (ServerStatus.PRIMARY, ServerStatus.STANDBY):
+            raise PostgresError("the test login got no answer")
+        if postgres.has_defect("connections"):
+            return LoginError("53300", "sorry, too many clients already")
+        return LoginError("58P01", "could not open file") if postgres.has_defect("login") else None
+
+    async def is_replay_busy(self) -> bool:
+        return self.postgres.is_replaying
 
     async def stop(
         self, mode: Literal["fast", "immediate"], deadline_ms: int, *, on_progress: Callable[[], None] | None = None
@@ -255,6 +273,10 @@ class SimulatedServer:
         return await self._commit_locally()
 
     async def write_heartbeat(self, epoch: int, deadline_ms: int | None = None) -> None:
+        if self.postgres.has_defect("commit"):
+            raise PostgresError("could not access status of transaction") from psycopg.errors.IoError()
+        if self.postgres.has_defect("wraparound"):
+            raise PostgresError("database is not accepting commands") from psycopg.errors.ProgramLimitExceeded()
         await self._commit_locally(no_timeout=deadline_ms is None)
 
     async def write_quorum_heartbeat(self, epoch: int) -> None:
@@ -388,6 +410,7 @@ class SimulatedServer:
         await self._sleep(1, 5)
         directory = upstream.directory
         reachable = not postgres.network.is_partitioned(postgres.host, upstream.host) and not upstream.frozen
+        reachable &= not postgres.has_defect("password")
         if directory is None or not reachable or upstream.status not in self.source_statuses:
             raise PostgresError(f"could not connect to {source.node}")
         if expected is not None and directory is not expected:

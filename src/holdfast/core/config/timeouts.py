@@ -258,7 +258,7 @@ class Timeouts(Section):
     capture_upload_interval_ms: int = Field(60_000, ge=100, le=86_400_000)
     """Interval between attempts to upload a capture after its node has rejoined."""
     rejoin_timeout_ms: int = Field(20_000, ge=1000, le=600_000)
-    """Time for a rewound node to start streaming, not counting WAL replay, before it is cloned instead."""
+    """Time for a standby to start, stream or replay before it is restarted or, if that did not help, cloned."""
     probe_timeout_ms: int = Field(1000, ge=50, le=60_000)
     """Timeout of a query on each voter's persistent connection to the primary."""
     prewarm_timeout_ms: int = Field(300_000, ge=0, le=3_600_000)
@@ -327,6 +327,10 @@ class Timeouts(Section):
     """Idle time before the primary stops for a switchover, because a proxy may start holding late."""
     remote_hold_margin_ms: ClassVar[int] = 60
     """Time for the other region's proxies to start holding, after its relay has confirmed a switchover."""
+    repair_memory_ms: ClassVar[int] = 86_400_000
+    """Time for which a server must work before its earlier repairs no longer restrict the next."""
+    test_login_timeout_ms: ClassVar[int] = 600_000
+    """Time after which a test login is repeated that has got no answer, or has crashed the server."""
     stable_streaming_ms: ClassVar[int] = 3000
     """Time after which a standby that streams, but has received no WAL, counts as rejoined."""
     shutdown_dcs_timeout_ms: ClassVar[int] = 10_000

@@ -38,6 +38,10 @@ class PostgresError(HoldfastError):
     """Failure of an operation on a PostgreSQL server."""
 
 
+class RecoveryError(PostgresError):
+    """Failure of a start after PostgreSQL has accepted its settings, port and memory, which points to its files."""
+
+
 class BackupError(HoldfastError):
     """A backup repository that is unreachable, incomplete or damaged, or a failure of the backup engine."""
 

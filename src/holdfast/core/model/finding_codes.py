@@ -53,7 +53,7 @@ GROUPS: Final = (
         "operator_required process_failing storage_stalled process_stopped agent_unreachable dcs_not_writable "
         "ha_loop_stalled proxy_unavailable configuration_invalid locale_missing tablespace_missing not_a_member "
         "promoted_externally repair_failing rebuild_blocked restart_required standby_ahead wal_unverified "
-        "policy_unreadable component_missing rehearsal_failed",
+        "policy_unreadable component_missing rehearsal_failed server_failing",
         Area.NOW,
         "runbooks/findings.md",
         _SERVICE_LOGS,

@@ -20,6 +20,8 @@ class HeartbeatStats:
     """Running time of the commit in progress, if any."""
     error: str | None = None
     """Last error since the last success."""
+    sqlstate: str | None = None
+    """The code of that error, if the server has sent one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,8 @@ class NodeHealth:
     load: ServerLoad | None = None
     slowdown: int = 1
     """Factor by which waiting for a CPU delays the agent or the server processes that answer it."""
+    login_error: str | None = None
+    """The message with which the agent's test logins keep failing."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.region_health import RegionHealth
 from holdfast.core.model.rehearsal import RehearsalReport
+from holdfast.core.model.repair import RepairReport
 from holdfast.core.model.server_view import ServerStatus
 
 DEFAULT_DISK_LOW_BYTES = 1024**3
@@ -187,6 +188,8 @@ class NodeReport(JsonRecord):
     """None on a witness, and in a cluster without another region."""
     is_wal_verified: bool = True
     """False from a restart until a comparison with other nodes shows that the disk has not gone back in time."""
+    repair: RepairReport | None = None
+    """None on a witness, and if the agent's version does not coordinate its repairs."""
     is_idle: bool = False
     """True while the cluster is healthy and no client is active, so that the agent runs most checks less often."""
     rehearsals: RehearsalReport | None = None

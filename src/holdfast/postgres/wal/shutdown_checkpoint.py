@@ -20,6 +20,8 @@ _SHUT_DOWN = 1
 """`DB_SHUTDOWNED` in catalog/pg_control.h, which applies only to a primary."""
 _RECOVERY_STATES = (2, 5)
 """``DB_SHUTDOWNED_IN_RECOVERY`` and ``DB_IN_ARCHIVE_RECOVERY``."""
+_INTERRUPTED_STATES = (3, 4, 6)
+"""``DB_SHUTDOWNING``, ``DB_IN_CRASH_RECOVERY`` and ``DB_IN_PRODUCTION``."""
 _CONTROL = struct.Struct("=QIIi4xqQQI")
 """Start of `ControlFileData` since PostgreSQL 11: identifier, two versions, state, time, checkpoint, redo, timeline."""
 _RECORD_HEADER = struct.Struct("=IIQBB2xI")
@@ -68,8 +70,17 @@ def read_clean_shutdown(data_dir: Path) -> CleanShutdown | None:
 
 def is_in_recovery(data_dir: Path) -> bool:
     """Return whether the control file is that of a running or stopped standby. Raises OSError."""
+    return _read_state(data_dir) in _RECOVERY_STATES
+
+
+def was_interrupted_as_primary(data_dir: Path) -> bool:
+    """Return whether the control file of a stopped server calls for crash recovery. Raises OSError."""
+    return _read_state(data_dir) in _INTERRUPTED_STATES
+
+
+def _read_state(data_dir: Path) -> int | None:
     raw = (data_dir / "global" / "pg_control").read_bytes()
-    return len(raw) >= _CONTROL.size and _CONTROL.unpack_from(raw)[3] in _RECOVERY_STATES
+    return _CONTROL.unpack_from(raw)[3] if len(raw) >= _CONTROL.size else None
 
 
 def _read_segment_size(wal_dir: Path) -> int | None:

@@ -8,8 +8,16 @@ from typing import Any, Final
 from holdfast.core.model.event import Event
 from holdfast.ha.health_checks import HealthCondition
 from holdfast_lab.drill.checks.false_alarms import COMPONENT_CODES
+from holdfast.ha.repair_ladder import REPAIR_EVENT
 
-_INTERVENTIONS: Final = ("postgres.killed", "postgres.stopped", "walsender.ended", "walsender.killed", "violation")
+_INTERVENTIONS: Final = (
+    "postgres.killed",
+    "postgres.stopped",
+    "walsender.ended",
+    "walsender.killed",
+    "violation",
+    REPAIR_EVENT,
+)
 _FAILURES: Final = frozenset(HealthCondition) - {
     HealthCondition.CHECK_FAILED,
     HealthCondition.REPLAY_BACKLOG,
@@ -23,7 +31,7 @@ Output = Mapping[str, Any]
 
 
 def find_interventions(events: Iterable[Event]) -> Iterator[str]:
-    """Describe each event in which an agent has ended a server process."""
+    """Describe each event in which an agent has begun a repair or ended a server process."""
     for event in events:
         if event.kind in _INTERVENTIONS:
             yield f"{event.source} recorded {event.kind} (rule {event.rule}) although its server was working"

@@ -204,10 +204,10 @@ def _get_local_failure(o: Observation) -> HealthState | None:
 
 
 def is_only_behind(o: Observation) -> bool:
-    """Return True if the node must be cloned, and is known to have no WAL that the primary lacks."""
+    """Return True if the node must be cloned only because it does not stream, and has no WAL that the primary lacks."""
     is_standby_region = o.cluster_state is not None and o.cluster_state.phase is EpochPhase.STANDBY
     on_history = is_on_remote_history(o) if is_standby_region else o.is_on_leader_history()
-    return o.needs_reinit and on_history is True
+    return o.needs_reinit and not o.is_damaged and on_history is True
 
 
 def is_needed_by_cluster(o: Observation) -> bool:

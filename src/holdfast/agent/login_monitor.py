@@ -1,0 +1,119 @@
+"""Test logins to the local server. Established sessions outlive many faults that stop new ones."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from holdfast.agent.dependencies import LocalServer
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import PostgresError
+from holdfast.ha import repair_ladder
+from holdfast.ha.observation import Observation
+from holdfast.postgres.session import DATABASE
+from holdfast.system import pacing
+from holdfast.system.clock import monotonic_ms
+
+_MAX_SUSPECTS: Final = 4
+"""Limit on the databases that are tested in every round."""
+_UNKNOWN_DATABASE: Final = "3D000"
+
+
+class LoginMonitor:
+    """The tester of one database after another, and more often of those that fail on any node."""
+
+    def __init__(self, server: LocalServer, timeouts: Timeouts, observation: Callable[[], Observation | None]) -> None:
+        self._server = server
+        self._timeouts = timeouts
+        self._observation = observation
+        self._databases = [DATABASE]
+        self._is_list_current = False
+        self._rounds = 0
+        self._next_round_ms = 0
+        self._postmaster_id: str | None = None
+        self._suspects: list[str] = []
+        """The databases without a successful login since one has failed."""
+        self._failing_since_ms: dict[str, int] = {}
+        self._crashed_ms: dict[str, int] = {}
+        self.errors: dict[str, str] = {}
+        """PostgreSQL's message for each database whose logins have failed for ``hang_timeout_ms``."""
+        self.working_databases: tuple[str, ...] = ()
+        """The databases that fail on another node, and not here."""
+
+    def reset(self) -> None:
+        """Discard the results, because a repair may have changed them."""
+        self._crashed_ms.clear()
+        self._failing_since_ms.clear()
+        self.errors = {}
+        self.working_databases = ()
+
+    async def run(self) -> None:
+        while True:
+            await pacing.pause(self._timeouts.probe_interval_ms)
+            postmaster_id = self._server.get_postmaster_id()
+            if postmaster_id != self._postmaster_id:
+                self._postmaster_id = postmaster_id
+                self._next_round_ms = 0
+                if not self._crashed_ms:
+                    self.reset()
+            if postmaster_id is not None and (o := self._observation()) is not None:
+                await self._test_databases(o)
+
+    async def _test_databases(self, o: Observation) -> None:
+        requested = [name for peer in repair_ladder.list_peer_repairs(o).values() for name in peer.failing_databases]
+        names = [*self._suspects, *requested]
+        is_round_due = monotonic_ms() >= self._next_round_ms
+        if names or is_round_due:
+            await self._list_databases()
+        if is_round_due and len(self._suspects) < _MAX_SUSPECTS:
+            # The margin keeps a round from missing its tick on an idle cluster.
+            interval_ms = self._timeouts.idle_check_interval_ms - self._timeouts.loop_interval_ms
+            self._next_round_ms = monotonic_ms() + interval_ms
+            self._rounds += 1
+            names.append(self._databases[self._rounds % len(self._databases)])
+        working = [name for name in dict.fromkeys(names) if name in self._databases and await self._test(name, o)]
+        self.working_databases = tuple(name for name in working if name in requested)
+
+    async def _list_databases(self) -> None:
+        self._is_list_current = False
+        with contextlib.suppress(PostgresError):
+            self._databases = await self._server.list_databases() or [DATABASE]
+            self._is_list_current = True
+        for name in set(self._suspects).difference(self._databases):
+            self._suspects.remove(name)
+            self._forget_failure(name)
+
+    async def _test(self, database: str, o: Observation) -> bool:
+        """Try one login, record its outcome, and return whether it has succeeded."""
+        crashed_ms = self._crashed_ms.get(database)
+        if crashed_ms is not None and monotonic_ms() - crashed_ms < self._timeouts.test_login_timeout_ms:
+            return False  # each attempt would end all sessions
+        try:
+            error = await self._server.try_login(database)
+        except PostgresError:  # failure detection judges a server that does not answer
+            self._forget_failure(database)
+            return False
+        if error is None:
+            self._suspects = [name for name in self._suspects if name != database]
+            self._forget_failure(database)
+            return True
+        may_be_dropped = error.sqlstate == _UNKNOWN_DATABASE and not self._is_list_current
+        if may_be_dropped or repair_ladder.is_refusal(error.sqlstate):
+            self._forget_failure(database)
+            return False
+        now_ms = monotonic_ms()
+        if database not in self._suspects:
+            self._suspects.append(database)
+        if error.is_panic:
+            self._crashed_ms[database] = now_ms
+        failing_ms = now_ms - self._failing_since_ms.setdefault(database, now_ms)
+        if error.is_panic or failing_ms >= o.timeouts.hang_timeout_ms:
+            self.errors[database] = error.message
+        pacing.resume()
+        return False
+
+    def _forget_failure(self, database: str) -> None:
+        self._failing_since_ms.pop(database, None)
+        self._crashed_ms.pop(database, None)
+        self.errors.pop(database, None)

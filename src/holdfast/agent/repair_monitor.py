@@ -1,0 +1,83 @@
+"""The agent's side of `holdfast.ha.repair_ladder`: its evidence, its events and its alarm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.findings import HealthFindings
+from holdfast.agent.login_monitor import LoginMonitor
+from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.errors import PostgresError, RecoveryError
+from holdfast.core.model.node_health import NodeHealth
+from holdfast.core.model.node_report import NodeReport
+from holdfast.core.model.rehearsal import RehearsalKind
+from holdfast.core.model.server_view import ServerStatus, ServerView
+from holdfast.dcs.event_log import EventLog
+from holdfast.ha import actions as a
+from holdfast.ha.observation import Observation
+from holdfast.ha.repair_ladder import REPAIR_EVENT, STALLS, RepairEvidence, RepairLadder, RepairStep
+
+
+class RepairMonitor:
+    """The inputs and outputs of one node's `RepairLadder`. The HA loop carries out the steps."""
+
+    def __init__(
+        self,
+        server: LocalServer,
+        timeouts: Timeouts,
+        ladder: RepairLadder,
+        event_log: EventLog,
+        findings: HealthFindings,
+        observation: Callable[[], Observation | None],
+    ) -> None:
+        self.logins = LoginMonitor(server, timeouts, observation)
+        self._server = server
+        self._ladder = ladder
+        self._event_log = event_log
+        self._findings = findings
+        self._step: RepairStep | None = None
+        self._reported: object = None
+
+    async def collect_evidence(
+        self, server: ServerView, health: NodeHealth, build_report: Callable[[], NodeReport]
+    ) -> RepairEvidence:
+        is_stopped = server.status is ServerStatus.STOPPED
+        if server.status is ServerStatus.ABSENT or (is_stopped and self._ladder.step is not None):
+            self.logins.reset()
+        codes = frozenset(finding.code for finding in self._findings.current)
+        # Once the server is stopped for a step, it is too late for that check.
+        rehearsals = build_report().rehearsals if self._ladder.symptom is not None and not is_stopped else None
+        return RepairEvidence(
+            login_errors=dict(self.logins.errors),
+            working_databases=self.logins.working_databases,
+            heartbeat=health.local_heartbeat if health.local_heartbeat.error else health.quorum_heartbeat,
+            finding_codes=codes,
+            is_replay_busy=not codes.isdisjoint(STALLS) and await self._server.is_replay_busy(),
+            could_start=rehearsals is None or all(f.kind != RehearsalKind.START for f in rehearsals.failures),
+        )
+
+    def on_action_failed(self, kind: type[a.Action], error: Exception) -> None:
+        if kind is a.Clone:
+            self._ladder.on_clone_failed()
+        elif isinstance(error, RecoveryError) or (kind is a.ReadEndOfWal and isinstance(error, PostgresError)):
+            self._ladder.on_recovery_attempted()
+        elif kind is a.StartPostgres:
+            self._ladder.on_start_prevented()
+
+    async def report(self, o: Observation) -> None:
+        """Record the beginning of a step, and update the alarm."""
+        ladder = self._ladder
+        current = ladder.symptom, ladder.blocker, ladder.step, ladder.error
+        if current == self._reported:
+            return
+        self._reported = current
+        needs_log = ladder.symptom is not None and ladder.error is None
+        logged_error = await self._server.find_server_error() if needs_log else None
+        self._findings.replace("repair ladder", ladder.describe(o, logged_error))
+        if ladder.step is not None and ladder.step is not self._step:
+            error = ladder.error or logged_error or "the server log shows no error"
+            self._event_log.record(
+                REPAIR_EVENT, o.promised_epoch, step=ladder.step.value, symptom=ladder.report.symptom, error=error
+            )
+        self._step = ladder.step

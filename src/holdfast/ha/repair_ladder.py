@@ -1,0 +1,436 @@
+"""The repair of a server that does not do its job while its peers do (docs/internals/repairs.md).
+
+A standby is restarted, and cloned if it still fails. A primary is stopped, which starts an ordinary failover, and is
+then treated like any standby. The step depends on the outcome of the previous ones, and never on the text of an error.
+
+The ladder only asks for a step. The election decides which node has every commit, and the state table whether a data
+directory may be discarded, so no commit depends on this state, which is lost when the agent exits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum, StrEnum
+from typing import Final
+
+from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.findings import Finding
+from holdfast.core.model.node_health import HeartbeatStats
+from holdfast.core.model.repair import RepairReport, Symptom
+from holdfast.core.model.server_view import ServerStatus
+from holdfast.ha.discard_wal import is_removal_blocked, may_replace_data
+from holdfast.ha.health_checks import HealthCondition
+from holdfast.ha.health_evidence import max_report_age_ms
+from holdfast.ha.observation import Observation
+from holdfast.ha.region import get_fresh_report
+from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, describe_blocked_rebuild
+from holdfast.ha.state_table import has_diverged
+
+REPAIR_EVENT: Final = "repair.started"
+_REFUSAL_CLASSES: Final = ("08", "28", "40", "53", "55", "57")
+"""SQLSTATE classes with which a sound server refuses a login: credentials, limits, locks, startup and shutdown."""
+_DAMAGE_CLASSES: Final = ("58", "XX")
+"""System and internal errors. A commit that fails otherwise, as at wraparound, would fail on every node."""
+STALLS: Final = (HealthCondition.WAL_RECEIVE_STALLED, HealthCondition.REPLAY_STALLED)
+_HOST_FAULTS: Final = (
+    HealthCondition.CONFIGURATION_INVALID,
+    HealthCondition.DISK_FULL,
+    HealthCondition.LOCALE_MISSING,
+    HealthCondition.STORAGE_STALLED,
+)
+_NO_HEARTBEAT: Final = HeartbeatStats()
+
+
+class RepairStep(StrEnum):
+    """A step of the ladder."""
+
+    RESTART = "restart"
+    REPLACE = "replace"
+    CLONE = "clone"
+
+
+class RepairBlocker(Enum):
+    """The reason why a server is not repaired, as the end of a sentence."""
+
+    PAUSED = "the cluster is paused until `holdfast resume`"
+    SHARED = "no other node is known to be free of the fault"
+    HOST = "the node has a fault of its configuration or its host, which must be corrected first"
+    NO_SOURCE = "this node cannot log in to a working primary"
+    QUORUM = "the quorum cannot do without this standby"
+    EXHAUSTED = "the previous repairs have not helped"
+
+
+@dataclass(frozen=True, slots=True)
+class RepairEvidence:
+    """The outcomes that an agent has measured, apart from the `Observation`."""
+
+    login_errors: Mapping[str, str] = field(default_factory=dict)
+    """PostgreSQL's message for each database to which logins keep failing."""
+    working_databases: tuple[str, ...] = ()
+    heartbeat: HeartbeatStats = _NO_HEARTBEAT
+    finding_codes: frozenset[str] = frozenset()
+    is_replay_busy: bool = False
+    """True if the startup process uses a CPU or a disk, as it does during one long WAL record."""
+    could_start: bool = True
+    """False if the running server is known not to start again from the present files."""
+    reaches_primary: bool = True
+    """False if the replication role's logins to the primary fail, so that a clone would too."""
+    lacks_stream: bool = False
+    """True if the standby does not stream, or only for moments, although its upstream runs."""
+
+
+@dataclass(frozen=True, slots=True)
+class RepairCase:
+    """A symptom and its next step, which the guards examine."""
+
+    o: Observation
+    state: ClusterState
+    evidence: RepairEvidence
+    symptom: Symptom
+    step: RepairStep
+    is_step_spent: bool
+    has_begun: bool
+
+
+def is_refusal(sqlstate: str) -> bool:
+    """Return whether a failed login is no evidence against the server."""
+    return sqlstate.startswith(_REFUSAL_CLASSES)
+
+
+def list_peer_repairs(o: Observation) -> dict[str, RepairReport]:
+    """Return the recent reports of the other data nodes, by name. An earlier version sends none."""
+    names = () if o.cluster_state is None else o.cluster_state.data_nodes
+    reports = (get_fresh_report(o, name) for name in names if name != o.node)
+    return {report.node: report.repair for report in reports if report is not None and report.repair is not None}
+
+
+def _is_paused(case: RepairCase) -> bool:
+    return case.o.policy.paused
+
+
+def _is_shared(case: RepairCase) -> bool:
+    """Return whether no peer proves that the fault is local. For a primary, it must be able to take over."""
+    if case.has_begun:
+        return False  # a stopped server has nothing to compare
+    o = case.o
+    peers = list_peer_repairs(o)
+    if case.symptom is Symptom.STALL:
+        standbys = [peer for name, peer in peers.items() if name != case.state.upstream_node]
+        return bool(standbys) and all(peer.symptom == Symptom.STALL for peer in standbys)
+    if case.step is RepairStep.REPLACE:
+        streaming = {replica.member.node for replica in o.server.replicas if replica.state == "streaming"}
+        peers = {name: peer for name, peer in peers.items() if name in streaming and o.policy.is_promotable(name)}
+    if case.symptom is Symptom.LOGIN:
+        return not any(name in case.evidence.login_errors for p in peers.values() for name in p.working_databases)
+    if case.symptom is Symptom.COMMIT:
+        return not _is_damage(case.evidence.heartbeat) or all(peer.symptom is not None for peer in peers.values())
+    return False  # the primary runs with this WAL
+
+
+def _is_damage(heartbeat: HeartbeatStats) -> bool:
+    return (heartbeat.sqlstate or "").startswith(_DAMAGE_CLASSES)
+
+
+def _has_host_fault(case: RepairCase) -> bool:
+    would_stay_down = case.symptom is not Symptom.START and not case.evidence.could_start
+    return would_stay_down or not case.evidence.finding_codes.isdisjoint(_HOST_FAULTS)
+
+
+def _lacks_source(case: RepairCase) -> bool:
+    """Return whether a stopped standby could not connect again, or a clone would copy a damaged server."""
+    if case.step is RepairStep.REPLACE:
+        return False
+    if case.state.relay is not None and case.step is RepairStep.CLONE and not may_replace_data(case.o, case.state):
+        return True
+    source = list_peer_repairs(case.o).get(case.state.upstream_node or "")
+    copies_damage = case.step is RepairStep.CLONE and source is not None and source.is_damaged
+    return copies_damage or (case.state.relay is None and not case.evidence.reaches_primary)
+
+
+def _is_needed_by_quorum(case: RepairCase) -> bool:
+    """Return whether the step would stop the confirmation of commits, or discard a copy that the policy requires."""
+    confirms_commits = case.o.server.streaming and case.symptom is not Symptom.STREAM
+    confirms_commits &= HealthCondition.WAL_RECEIVE_STALLED not in case.evidence.finding_codes
+    return (confirms_commits or case.step is RepairStep.CLONE) and is_removal_blocked(case.o, case.state)
+
+
+def _is_exhausted(case: RepairCase) -> bool:
+    # Only a promotion shows whether another node can commit, and one such trial is enough.
+    was_tried = case.symptom is Symptom.COMMIT and any(p.was_replaced for p in list_peer_repairs(case.o).values())
+    return case.is_step_spent or was_tried
+
+
+GUARDS: Final[Mapping[RepairBlocker, Callable[[RepairCase], bool]]] = {
+    RepairBlocker.SHARED: _is_shared,
+    RepairBlocker.PAUSED: _is_paused,
+    RepairBlocker.HOST: _has_host_fault,
+    RepairBlocker.NO_SOURCE: _lacks_source,
+    RepairBlocker.QUORUM: _is_needed_by_quorum,
+    RepairBlocker.EXHAUSTED: _is_exhausted,
+}
+"""The conditions under which a symptom is only reported. The first that holds is shown."""
+
+
+class RepairLadder:
+    """The repairs of one node. Times are monotonic milliseconds."""
+
+    def __init__(self) -> None:
+        self.symptom: Symptom | None = None
+        self.blocker: RepairBlocker | None = None
+        self.step: RepairStep | None = None
+        """The step that is being carried out."""
+        self.report = RepairReport()
+        self._evidence = RepairEvidence()
+        self._since_ms: dict[str, int] = {}
+        self._taken: set[RepairStep] = set()
+        """The steps since the server last worked for long."""
+        self._relapses = 0
+        self._is_rewound = False
+        self._unfinished_starts = 0
+        self._replay_lsn = 0
+        self._failed_clones = 0
+        self._step_ms = 0
+        """The last time at which a step was in progress."""
+        self._is_repairing = False
+        """True from the beginning of a step until its outcome is known."""
+        self._turn: str | None = None
+
+    def on_recovery_attempted(self) -> None:
+        """Count a start that got as far as recovery, or a failure to read the end of WAL."""
+        self._unfinished_starts += 1
+
+    def on_start_prevented(self) -> None:
+        """Forget the starts, because the settings, the host or the agent ended the last one. A clone would not help."""
+        self._unfinished_starts = 0
+
+    def on_rewound(self) -> None:
+        self._is_rewound = True
+        self._forget_data_directory()
+
+    def on_cloned(self) -> None:
+        if self.step is RepairStep.CLONE:
+            self._taken |= {RepairStep.RESTART, RepairStep.CLONE}
+        self._is_rewound = False
+        self._failed_clones = 0
+        self._forget_data_directory()
+
+    def on_clone_failed(self) -> None:
+        """Let the server run on its old files until the next attempt."""
+        if self.step is RepairStep.CLONE:
+            self.step = None
+            self._failed_clones += 1
+
+    def _forget_data_directory(self) -> None:
+        self.step = None
+        self._unfinished_starts = self._replay_lsn = 0
+        self._since_ms.clear()
+
+    @property
+    def refuses_reads(self) -> bool:
+        """True if clients are better served by another node."""
+        return self.symptom in (Symptom.LOGIN, Symptom.STALL) and self.blocker is not RepairBlocker.SHARED
+
+    @property
+    def error(self) -> str | None:
+        """PostgreSQL's message for the symptom, unless only the server log has it."""
+        if self.symptom is Symptom.COMMIT:
+            return self._evidence.heartbeat.error
+        errors = self._evidence.login_errors.items()
+        return next((f'Database "{name}": PostgreSQL: {message}' for name, message in errors), None)
+
+    def observe(self, o: Observation, evidence: RepairEvidence) -> Observation:
+        """Advance by one iteration of the HA loop, and return ``o`` with the requested step."""
+        state = _get_stable_state(o)
+        symptom = self._find_symptom(o, evidence)
+        self._evidence = evidence
+        self._track_step(o, state)
+        if self.step is None:
+            self.symptom = symptom
+            self._track_outcome(o)
+        case = self._build_case(o, state)
+        self.blocker = None if case is None else next((b for b, holds in GUARDS.items() if holds(case)), None)
+        is_due = case is not None and self.blocker is None
+        if self.blocker is not None and not o.rebuilding:
+            self.step = None
+            self._is_repairing = False
+        self._assign_turn(o, state, wants_turn=is_due or self._is_repairing)
+        # The wait outlasts any report that still shows an earlier turn.
+        has_waited = self._has_lasted(o, "due", is_due, max_report_age_ms(o.timeouts))
+        if case is not None and self.step is None and has_waited and self._has_turn(o, case.state):
+            self.step = case.step
+            self._step_ms = o.now_ms
+            self._is_repairing = True
+        self.report = self._build_report(is_due=is_due)
+        if self.step is None:
+            # Another start would hide the symptom before the turn can be granted.
+            is_waiting = is_due and not self._has_lasted(o, "due", is_due, o.timeouts.rejoin_timeout_ms)
+            return replace(o, needs_restart=True) if is_waiting and self.symptom is Symptom.START else o
+        is_clone = self.step is RepairStep.CLONE
+        is_damaged = self.symptom is not Symptom.STREAM
+        return replace(o, needs_restart=not is_clone, needs_reinit=is_clone, is_damaged=is_damaged)
+
+    def _has_lasted(self, o: Observation, key: str, condition: bool, duration_ms: int) -> bool:
+        """Record ``condition``, and return whether it has been true for ``duration_ms``."""
+        if not condition:
+            self._since_ms.pop(key, None)
+            return False
+        return o.now_ms - self._since_ms.setdefault(key, o.now_ms) >= duration_ms
+
+    def _find_symptom(self, o: Observation, evidence: RepairEvidence) -> Symptom | None:
+        limit_ms = o.timeouts.rejoin_timeout_ms
+        has_replayed = (o.server.replay_lsn or 0) > self._replay_lsn
+        self._replay_lsn = max(self._replay_lsn, o.server.replay_lsn or 0)
+        self._is_rewound = (self._is_rewound or o.server.is_rewound) and not _is_working(o)
+        if o.server.status in (ServerStatus.STANDBY, ServerStatus.PRIMARY):
+            self._unfinished_starts = 0
+        elif has_replayed:
+            self._unfinished_starts = min(self._unfinished_starts, 1)
+        is_idle = o.server.status is ServerStatus.STANDBY and not has_replayed and not evidence.is_replay_busy
+        has_stall = is_idle and o.server.streaming and not evidence.finding_codes.isdisjoint(STALLS)
+        lacks_stream = evidence.lacks_stream and not has_replayed
+        lacks_stream &= o.server.status is not ServerStatus.STOPPED
+        if evidence.reaches_primary and not self._evidence.reaches_primary:
+            lacks_stream = has_stall = False  # the standby gets the full time to connect
+        is_start_overdue = self._has_lasted(o, "start", self._unfinished_starts > 0, limit_ms)
+        has_tried = self._is_rewound or self._unfinished_starts >= ATTEMPTS_BEFORE_ALARM
+        # A start in progress may be the one that succeeds.
+        is_down = o.server.status is ServerStatus.STOPPED
+        symptoms = {
+            Symptom.LOGIN: bool(evidence.login_errors),
+            Symptom.COMMIT: self._has_lasted(o, "commit", bool(evidence.heartbeat.error), o.timeouts.hang_timeout_ms),
+            Symptom.START: is_start_overdue and has_tried and is_down,
+            Symptom.STREAM: self._has_lasted(o, "stream", lacks_stream, limit_ms),
+            Symptom.STALL: self._has_lasted(o, "stall", has_stall, limit_ms),
+        }
+        return next((symptom for symptom, is_present in symptoms.items() if is_present), None)
+
+    def _track_step(self, o: Observation, state: ClusterState | None) -> None:
+        """End a step that is complete, or that a failover or the primary has made impossible."""
+        is_kept = self.step is RepairStep.CLONE and state is not None and not may_replace_data(o, state)
+        limit_ms = o.timeouts.standby_removal_timeout_ms + o.timeouts.rejoin_timeout_ms
+        if self._has_lasted(o, "kept", is_kept and not o.rebuilding, limit_ms):
+            self.on_clone_failed()
+        if self.step is None:
+            return
+        self._step_ms = o.now_ms
+        if self.step is not RepairStep.CLONE and o.server.status is ServerStatus.STOPPED:
+            self._taken |= {RepairStep.RESTART, self.step}
+            self.step = None
+            self._since_ms.clear()
+        elif state is None and not o.rebuilding:
+            self.step = None
+
+    def _track_outcome(self, o: Observation) -> None:
+        """Return to the first step once the server has worked for a time that doubles with each relapse."""
+        timeouts = o.timeouts
+        works = self.symptom is None and _is_working(o)
+        is_overdue = o.now_ms - self._step_ms >= timeouts.rejoin_timeout_ms
+        if self._has_lasted(o, "works", works, timeouts.hang_timeout_ms) or is_overdue:
+            self._is_repairing = False
+        if RepairStep.REPLACE in self._taken:
+            works &= all(peer.symptom != Symptom.COMMIT for peer in list_peer_repairs(o).values())
+        if self._has_lasted(o, "cured", works, timeouts.rejoin_timeout_ms << self._relapses):
+            self._relapses += bool(self._taken)
+            self._taken.clear()
+            self._failed_clones = 0
+        if self._has_lasted(o, "sound", works, timeouts.repair_memory_ms):
+            self._relapses = 0
+
+    def _build_case(self, o: Observation, state: ClusterState | None) -> RepairCase | None:
+        if self.symptom is None or state is None or o.member is None:
+            return None
+        if state.leader == o.member:
+            if o.server.status is not ServerStatus.PRIMARY:
+                return None  # the voters replace a primary that is down or hung
+            step = RepairStep.REPLACE
+        elif self.symptom is Symptom.COMMIT:
+            return None
+        elif RepairStep.RESTART in self._taken or self._is_rewound or self.symptom is Symptom.START:
+            step = RepairStep.CLONE
+        else:
+            step = RepairStep.RESTART
+        retry_ms = self._step_ms + (o.timeouts.rejoin_timeout_ms << self._failed_clones)
+        is_deferred = self.step is None and step is RepairStep.CLONE and self._failed_clones > 0 and o.now_ms < retry_ms
+        is_spent = step in self._taken or is_deferred
+        return RepairCase(o, state, self._evidence, self.symptom, self.step or step, is_spent, self.step is not None)
+
+    def _assign_turn(self, o: Observation, state: ClusterState | None, *, wants_turn: bool) -> None:
+        """On the primary or relay, choose the node to repair. It keeps the turn for as long as it asks for it."""
+        if state is None or state.upstream_node != o.node:
+            self._turn = None
+            return
+        oldest_ms = o.now_ms - o.timeouts.rejoin_timeout_ms
+        reports = [p.report for p in o.peers.values() if p.report is not None and (p.responded_ms or 0) >= oldest_ms]
+        requests = {r.node: r.repair.is_repairing for r in reports if r.repair is not None and r.repair.wants_turn}
+        if wants_turn:
+            requests[o.node] = self._is_repairing
+        if self._turn not in requests:
+            # A repair may have begun under the previous primary or agent.
+            self._turn = min(requests, key=lambda name: (not requests[name], name != o.node, name), default=None)
+
+    def _has_turn(self, o: Observation, state: ClusterState) -> bool:
+        if any(peer.is_repairing for peer in list_peer_repairs(o).values()):
+            return False
+        if state.upstream_node == o.node:
+            return self._turn == o.node
+        upstream = get_fresh_report(o, state.upstream_node or "")
+        return upstream is not None and (upstream.repair is None or upstream.repair.turn == o.node)
+
+    def _build_report(self, *, is_due: bool) -> RepairReport:
+        evidence = self._evidence
+        return RepairReport(
+            symptom=None if self.symptom is None else self.symptom.value,
+            is_damaged=bool(evidence.login_errors) or _is_damage(evidence.heartbeat),
+            failing_databases=tuple(evidence.login_errors),
+            working_databases=evidence.working_databases,
+            wants_turn=is_due or self._is_repairing,
+            is_repairing=self._is_repairing,
+            was_replaced=RepairStep.REPLACE in self._taken,
+            turn=self._turn,
+        )
+
+    def describe(self, o: Observation, logged_error: str | None) -> Iterator[Finding]:
+        """Yield the alarm for the symptom, unless another finding reports it and its repair can proceed."""
+        if self.symptom is None or self.symptom is Symptom.START:  # see `ActionBackoff.describe`
+            return
+        if self.symptom is Symptom.STREAM and self.blocker is RepairBlocker.QUORUM:
+            yield describe_blocked_rebuild("It does not stream even after a restart")
+        elif self.error is not None or self.blocker is not None:
+            error = (self.error or logged_error or "The server log shows no error").rstrip(".")
+            outlook = "repairs it in its turn" if self.blocker is None else f"leaves it, because {self.blocker.value}"
+            finding = HealthCondition.SERVER_FAILING.describe(f"{error}. The agent {outlook}.")
+            yield replace(finding, message=_MESSAGES[self.symptom], hint=self._find_hint(o) or finding.hint)
+
+    def _find_hint(self, o: Observation) -> str | None:
+        if self.blocker is None:
+            return "Follow the repair with `holdfast incident events`."
+        if self.blocker in (RepairBlocker.HOST, RepairBlocker.NO_SOURCE):
+            return "Run `holdfast check setup` on this host, and see the other findings of `holdfast status`."
+        if self.symptom is Symptom.COMMIT:
+            return None
+        restart = f"See the server log. `holdfast node restart {o.node}` restarts the server"
+        is_primary = o.server.status is ServerStatus.PRIMARY
+        return f"{restart}." if is_primary else f"{restart}, and `holdfast node reinit {o.node}` clones it."
+
+
+_MESSAGES: Final = {
+    Symptom.LOGIN: "new logins fail",
+    Symptom.COMMIT: "commits fail on the primary",
+    Symptom.STREAM: "the standby does not stream",
+    Symptom.STALL: "the standby makes no progress",
+}
+
+
+def _is_working(o: Observation) -> bool:
+    return o.server.status is ServerStatus.PRIMARY or o.has_streamed_wal
+
+
+def _get_stable_state(o: Observation) -> ClusterState | None:
+    """Return the cluster state, unless a failover, a switchover, a rewind or a removal takes precedence."""
+    state = o.cluster_state
+    if state is None or o.state_problem is not None or o.retiring_since_ms is not None:
+        return None
+    if state.upstream_node is None or state.switchover_target is not None:
+        return None
+    return None if has_diverged(o, state) else state

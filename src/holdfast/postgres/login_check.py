@@ -1,0 +1,89 @@
+"""A test login to the local server. It does not use libpq, which hides the SQLSTATE of a failed login."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import struct
+from typing import Final
+
+from holdfast.core.model.errors import PostgresError, ProtocolViolationError
+from holdfast.core.model.repair import LoginError
+from holdfast.core.pgwire import messages
+from holdfast.core.pgwire.scram import MECHANISM, ScramClient, derive_keys
+from holdfast.postgres.instance import Instance
+from holdfast.postgres.schema import NO_LOCK_WAIT
+from holdfast.postgres.session import APPLICATION_NAME
+from holdfast.system.cpu_wait import CpuAwareTimeout
+
+_HEADER: Final = struct.Struct("!cI")
+_AUTHENTICATION_OK: Final = 0
+_SASL: Final = 10
+_SASL_CONTINUE: Final = 11
+_SASL_FINAL: Final = 12
+_LOGIN_TRIGGER_MAJOR: Final = 17
+_PARAMETERS: Final = {
+    "user": "postgres",
+    "application_name": APPLICATION_NAME,
+    "lc_messages": "C",
+    # The owner of a database must be able neither to make the login fail, nor to run code in it.
+    "role": "none",
+    "local_preload_libraries": "",
+    "session_preload_libraries": "",
+    "client_encoding": "SQL_ASCII",
+}
+# A session in a template blocks CREATE DATABASE. A name that is not ASCII has no known encoding.
+_DATABASES_QUERY: Final = """
+SELECT datname FROM pg_database
+ WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND datname ~ '^[ -~]+$' ORDER BY oid
+"""
+
+
+async def list_databases(instance: Instance) -> list[str]:
+    """Return the databases whose logins are tested. Raises `PostgresError`."""
+    rows = await instance.get_session("activity", settings=NO_LOCK_WAIT).fetch(_DATABASES_QUERY)
+    return [name for (name,) in rows]
+
+
+async def try_login(instance: Instance, database: str) -> LoginError | None:
+    """Log in as the superuser and disconnect, without running a statement. Return the server's error, if any.
+
+    Raises `PostgresError` if the server gives no answer.
+    """
+    parameters = {**_PARAMETERS, "database": database}
+    if instance.installation.major >= _LOGIN_TRIGGER_MAJOR:
+        parameters["event_triggers"] = "off"
+    try:
+        # A backend that waits for a lock outlives its client, so frequent retries would use up the connection slots.
+        async with CpuAwareTimeout(instance.timeouts.test_login_timeout_ms / 1000):
+            reader, writer = await asyncio.open_unix_connection(instance.configuration.socket)
+            try:
+                writer.write(messages.startup_message(parameters))
+                return await _authenticate(reader, writer, instance.password)
+            finally:
+                writer.close()
+    except (OSError, EOFError, ProtocolViolationError) as error:
+        raise PostgresError(f"the test login got no answer: {error!r}") from error
+
+
+async def _authenticate(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, password: str) -> LoginError | None:
+    scram = ScramClient(secrets.token_urlsafe(18))
+    while True:
+        kind, length = _HEADER.unpack(await reader.readexactly(_HEADER.size))
+        body = await reader.readexactly(max(0, length - 4))
+        if kind == b"E":
+            report = messages.read_error_report(body)
+            return LoginError(report.sqlstate, report.text, is_panic=report.severity == "PANIC")
+        if kind == b"Z":
+            writer.write(messages.message(ord("X")))
+            return None
+        if kind != b"R":
+            continue
+        code = int.from_bytes(body[:4])
+        if code == _SASL:
+            writer.write(messages.sasl_initial_response(MECHANISM, scram.build_client_first()))
+        elif code == _SASL_CONTINUE:
+            keys = await asyncio.to_thread(derive_keys, password, *scram.handle_server_first(body[4:]))
+            writer.write(messages.message(ord("p"), scram.build_client_final(keys)))
+        elif code not in (_AUTHENTICATION_OK, _SASL_FINAL):
+            raise ProtocolViolationError(f"authentication request {code} is not supported")

@@ -1,0 +1,73 @@
+"""The ladder of repairs with real agents. tests/sim/test_mutants.py has a case for each of its guards."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.ha.repair_ladder import REPAIR_EVENT
+from holdfast_lab.sim.faults import Fault
+from holdfast_lab.sim.plan import FIRST_REPAIR_SEED, FaultPlan, generate_plan
+from holdfast_lab.sim.run import SimulationResult, run_simulation
+
+
+def simulate(*script: str) -> SimulationResult:
+    result = run_simulation(FaultPlan(1, 3, tuple(map(Fault.parse, script))))
+    assert (result.violation, result.recovered) == (None, True)
+    return result
+
+
+def list_steps(result: SimulationResult) -> list[str]:
+    return [f"{e.detail['step']} {e.source}" for e in result.trace if e.message.startswith(REPAIR_EVENT)]
+
+
+def join_alarms(result: SimulationResult) -> str:
+    return "\n".join(str(entry) for entry in result.trace if entry.message.startswith("health.raised"))
+
+
+@pytest.mark.parametrize(
+    ("defect", "steps"),
+    [
+        ("n2 login process", ["restart n2"]),
+        ("n2 login files", ["restart n2", "clone n2"]),
+        ("n2 recovery files", ["clone n2"]),
+        ("n1 login process", ["replace n1"]),
+        ("n1 login files", ["replace n1", "clone n1"]),
+        ("n1 commit process", ["replace n1"]),
+        ("n2 login host for 90000", ["restart n2", "clone n2"]),
+        ("all commit host for 60000", ["replace n1"]),
+    ],
+)
+def test_each_step_is_taken_once_and_only_if_the_previous_has_not_helped(defect: str, steps: list[str]) -> None:
+    result = simulate(f"at 1500 defect {defect}")
+    assert list_steps(result) == steps
+    assert result.failovers == steps.count("replace n1")
+
+
+@pytest.mark.parametrize(
+    ("defect", "error"),
+    [
+        ("all wraparound", "database is not accepting commands"),
+        ("all login", "could not open file"),
+        ("n2 password", "cannot log in to a working primary"),
+        ("n2 settings", "could not load server certificate file"),
+    ],
+)
+def test_fault_that_no_step_cures_is_only_reported(defect: str, error: str) -> None:
+    result = simulate(f"at 1500 defect {defect} host for 25000")
+    assert (list_steps(result), result.failovers) == ([], 0)
+    assert error in join_alarms(result)
+
+
+def test_fault_that_returns_much_later_begins_at_the_first_step() -> None:
+    result = simulate("at 1500 defect n2 login process", "at 40000 defect n2 login process")
+    assert list_steps(result) == ["restart n2", "restart n2"]
+
+
+def test_standby_that_recovers_from_each_crash_is_not_repaired() -> None:
+    assert list_steps(simulate(*(f"at {1500 + 2000 * n} kill-postgres n2" for n in range(12)))) == []
+
+
+@pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 300), marks=pytest.mark.extended)], ids=str)
+def test_defects_during_other_faults_violate_no_invariant(seeds: range) -> None:
+    for seed in seeds:
+        assert run_simulation(generate_plan(FIRST_REPAIR_SEED + seed)).violation is None, seed

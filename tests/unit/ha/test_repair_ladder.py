@@ -1,0 +1,136 @@
+"""The timing of a standby's repairs. tests/sim/test_repairs.py covers the cooperation of the nodes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from holdfast.core.model.node_report import ReplicaReport
+from holdfast.core.model.repair import RepairReport
+from holdfast.core.model.server_view import ServerStatus, ServerView
+from holdfast.ha.repair_ladder import RepairBlocker, RepairEvidence, RepairLadder, RepairStep
+from tests.support.ha.builders import N1, N3, NOW_MS, TIMEOUTS, at, observation, peer, standby
+
+LIMIT_MS = TIMEOUTS.rejoin_timeout_ms
+STREAMING = standby(1, 100, "n1:1")
+DISCONNECTED = replace(STREAMING, streaming=False)
+STOPPED = ServerView(ServerStatus.STOPPED)
+NOTHING = RepairEvidence()
+NO_STREAM = RepairEvidence(lacks_stream=True)
+STALL = RepairEvidence(finding_codes=frozenset({"replay_stalled"}))
+
+
+class Standby:
+    """The ladder of n2, beside a primary that gives it the turn."""
+
+    def __init__(self) -> None:
+        self.ladder = RepairLadder()
+        self.now_ms = NOW_MS
+        self.primary: RepairReport | None = RepairReport(turn="n2")
+        self.other = RepairReport()
+
+    def run(
+        self, server: ServerView, evidence: RepairEvidence = NOTHING, duration_ms: int = LIMIT_MS + 5000
+    ) -> RepairStep | None:
+        """Observe the same state for ``duration_ms``, or until a step begins."""
+        replicas = (ReplicaReport(N3, "streaming", None),)
+        for _ in range(0, duration_ms, 500):
+            self.now_ms += 500
+            primary = peer(
+                N1,
+                self.now_ms,
+                status=ServerStatus.PRIMARY,
+                position=at(1, 200),
+                replicas=replicas,
+                repair=self.primary,
+            )
+            peers = {"n1": primary, "n3": peer(N3, self.now_ms, repair=self.other)}
+            o = observation(now_ms=self.now_ms, server=server, peers=peers, has_streamed_wal=server.streaming)
+            self.ladder.observe(o, evidence)
+            if self.ladder.step is not None:
+                break
+        return self.ladder.step
+
+    def restart(self) -> None:
+        assert self.run(DISCONNECTED, NO_STREAM) is RepairStep.RESTART
+        assert self.run(STOPPED, duration_ms=1) is None
+
+
+@pytest.mark.parametrize(("server", "evidence"), [(DISCONNECTED, NO_STREAM), (STREAMING, STALL)])
+def test_standby_without_progress_is_restarted_then_cloned_once(server: ServerView, evidence: RepairEvidence) -> None:
+    node = Standby()
+    assert node.run(server, evidence, LIMIT_MS) is None
+    assert node.run(server, evidence) is RepairStep.RESTART
+    node.run(STOPPED, duration_ms=1)
+    assert node.run(server, evidence, LIMIT_MS) is None
+    assert node.run(server, evidence) is RepairStep.CLONE
+    node.ladder.on_cloned()
+    assert node.run(server, evidence, 5 * LIMIT_MS) is None
+    assert node.ladder.blocker is RepairBlocker.EXHAUSTED
+
+
+@pytest.mark.parametrize("evidence", [replace(STALL, is_replay_busy=True), replace(STALL, could_start=False)])
+def test_standby_that_is_busy_or_would_not_start_again_keeps_running(evidence: RepairEvidence) -> None:
+    assert Standby().run(STREAMING, evidence) is None
+
+
+def test_stall_of_all_standbys_is_not_repaired() -> None:
+    node = Standby()
+    node.other = RepairReport(symptom="stall")
+    assert node.run(STREAMING, STALL) is None
+    assert not node.ladder.refuses_reads
+
+
+def test_damaged_primary_is_not_cloned() -> None:
+    node = Standby()
+    node.restart()
+    node.primary = RepairReport(turn="n2", is_damaged=True)
+    assert node.run(DISCONNECTED, NO_STREAM) is None
+
+
+def test_primary_of_an_earlier_version_does_not_prevent_repairs() -> None:
+    node = Standby()
+    node.primary = None
+    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.RESTART
+
+
+def test_standby_gets_the_full_time_once_the_primary_is_reachable_again() -> None:
+    node = Standby()
+    assert node.run(DISCONNECTED, replace(NO_STREAM, reaches_primary=False)) is None
+    assert node.run(DISCONNECTED, NO_STREAM, LIMIT_MS) is None
+
+
+def test_failed_clone_is_repeated_after_growing_pauses() -> None:
+    node = Standby()
+    node.restart()
+    for factor in (2, 4):
+        assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
+        node.ladder.on_clone_failed()
+        assert node.run(DISCONNECTED, NO_STREAM, factor * LIMIT_MS) is None
+
+
+def test_periodic_fault_does_not_cause_restarts_forever() -> None:
+    node = Standby()
+    for _ in range(2):
+        node.restart()
+        node.run(STREAMING)
+    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
+
+
+def test_timeout_after_a_rewind_begins_when_the_server_is_up() -> None:
+    node = Standby()
+    node.ladder.on_rewound()
+    assert node.run(STOPPED) is None
+    node.ladder.on_recovery_attempted()
+    assert node.run(ServerView(ServerStatus.STARTING), duration_ms=3 * LIMIT_MS) is None
+    assert node.run(DISCONNECTED, NO_STREAM, LIMIT_MS) is None
+    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
+
+
+@pytest.mark.parametrize(("is_rewound", "starts", "step"), [(True, 1, "clone"), (False, 1, None), (False, 4, "clone")])
+def test_standby_whose_recovery_keeps_failing_is_cloned(is_rewound: bool, starts: int, step: str | None) -> None:
+    node = Standby()
+    for _ in range(starts):
+        node.ladder.on_recovery_attempted()
+    assert node.run(replace(STOPPED, is_rewound=is_rewound)) == step
