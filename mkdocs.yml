@@ -78,6 +78,7 @@ nav:
           - admin/capture.md
           - admin/isolation.md
           - admin/rejoin.md
+          - admin/repairs.md
           - admin/consistency.md
       - Change:
           - admin/migrations.md
@@ -140,6 +141,7 @@ nav:
   - Internals:
       - internals/protocol.md
       - internals/rejoin.md
+      - internals/repairs.md
       - internals/proxy.md
       - internals/overload.md
       - internals/replication-connections.md

@@ -21,6 +21,12 @@ pytestmark = [
 ]
 
 
+def remove_shared_memory(pid: int) -> None:
+    mappings = Path(f"/proc/{pid}/maps").read_text().split()
+    for path in {word for word in mappings if word.startswith("/dev/shm/PostgreSQL.")}:
+        Path(path).unlink()
+
+
 async def wait_for_repair(cluster: LocalCluster, node: str, seen: int, last_kind: str) -> list[object]:
     """Return the steps of all repairs, once the node has recorded ``last_kind`` and all is well."""
     for wanted in ((node, REPAIR_EVENT), (node, last_kind)):
@@ -40,11 +46,8 @@ async def test_primary_without_its_shared_memory_is_replaced(cluster: LocalClust
     primary = await current_leader(cluster)
     await fetch(cluster.write_dsn, "CREATE TABLE kept AS SELECT 1 AS i")
     seen = len(await cluster.events())
-    backend = await connect(cluster.superuser_dsn(primary, "postgres"))
-    async with backend:
-        mappings = Path(f"/proc/{backend.info.backend_pid}/maps").read_text().split()
-    for path in {word for word in mappings if word.startswith("/dev/shm/PostgreSQL.")}:
-        Path(path).unlink()
+    async with await connect(cluster.superuser_dsn(primary, "postgres")) as session:
+        remove_shared_memory(session.info.backend_pid)
     assert await wait_for_repair(cluster, primary, seen, "node.rejoined") == ["replace"]
     assert await current_leader(cluster) != primary
     assert await fetch(cluster.write_dsn, "UPDATE kept SET i = i + 1 RETURNING i") == 2

@@ -324,7 +324,7 @@ class RepairLadder:
     def _track_outcome(self, o: Observation) -> None:
         """Return to the first step once the server has worked for a time that doubles with each relapse."""
         timeouts = o.timeouts
-        works = self.symptom is None and _is_working(o)
+        works = self.symptom is None and _is_working(o) and self._evidence.finding_codes.isdisjoint(STALLS)
         is_overdue = o.now_ms - self._step_ms >= timeouts.rejoin_timeout_ms
         if self._has_lasted(o, "works", works, timeouts.hang_timeout_ms) or is_overdue:
             self._is_repairing = False

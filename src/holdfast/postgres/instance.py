@@ -53,7 +53,7 @@ from holdfast.postgres.tablespaces import create_location, require_tablespaces
 from holdfast.postgres.temporary_directories import remove_stale_staging, remove_stale_staging_if_present
 from holdfast.postgres.unexpected_promotion import clear_record, is_promoted_externally, record_standby
 from holdfast.postgres.wal.control_file import WalEndFinder, read_control
-from holdfast.postgres.wal.min_recovery_point import clear_outdated_recovery_point
+from holdfast.postgres.wal.min_recovery_point import clear_outdated_recovery_point, is_control_file_intact
 from holdfast.postgres.wal.retention import CheckpointTracker
 from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown
 from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above
@@ -727,6 +727,11 @@ class Instance:
         self._hba_reload_pending = False
         self._cleanup_task = asyncio.create_task(self._clean_up_staging())
 
+    def _has_failed_on_data(self) -> bool:
+        """Return whether a failed start got past the settings. Of the data, only the control file is read earlier."""
+        has_begun_recovery = self.log_cursor is not None and self.log_cursor.has_collector_output()
+        return has_begun_recovery or not is_control_file_intact(self.layout.data_dir)
+
     async def _wait_for_sockets(self) -> None:
         """Wait until the postmaster listens, so that an unusable port or directory is reported immediately."""
         postmaster = self.postmaster
@@ -739,8 +744,7 @@ class Instance:
                         await self.exited.wait()
                 error = await asyncio.to_thread(self.find_exit_error)
                 error = error or PostgresError(f"PostgreSQL exited during startup; see {self.layout.startup_log}")
-                cursor = self.log_cursor
-                if isinstance(error, PostgresError) and cursor and await asyncio.to_thread(cursor.has_collector_output):
+                if isinstance(error, PostgresError) and await asyncio.to_thread(self._has_failed_on_data):
                     raise RecoveryError(str(error))
                 raise error
             pid_file = await asyncio.to_thread(PidFile.read, self.layout.data_dir)

@@ -1,4 +1,4 @@
-"""The outcomes of test logins on a real server."""
+"""The outcomes of test logins and failed starts on a real server."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import psycopg
 import pytest
 
+from holdfast.core.model.errors import HoldfastError, RecoveryError
 from holdfast.ha.repair_ladder import is_refusal
 from tests.support.postgres.lab import Lab
 
@@ -34,3 +35,21 @@ async def test_damage_is_told_from_settings_and_a_full_connection_limit(lab: Lab
             sessions.append(await lab.connect("a"))
     assert "too many clients" in limit.message
     assert is_refusal(limit.sqlstate)
+
+
+async def test_start_that_fails_on_data_is_told_from_one_that_fails_on_settings(lab: Lab) -> None:
+    server = await lab.primary("a")
+    await server.stop("fast", 10_000)
+    settings = lab.data_dir("a") / "postgresql.auto.conf"
+    settings.write_text("ssl = on\nssl_cert_file = 'missing'\n")
+    with pytest.raises(HoldfastError, match="certificate") as failure:
+        await server.start(standby=True)
+    assert not isinstance(failure.value, RecoveryError)
+
+    settings.write_text("")
+    control = lab.data_dir("a") / "global/pg_control"
+    damaged = bytearray(control.read_bytes())
+    damaged[24] ^= 1  # the time of the last update
+    control.write_bytes(damaged)
+    with pytest.raises(RecoveryError, match="checksum"):
+        await server.start(standby=True)

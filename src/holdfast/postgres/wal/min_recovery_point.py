@@ -14,7 +14,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.errors import RecoveryError
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.wal.control_file import ControlFile, read_control
 from holdfast.postgres.wal.shutdown_checkpoint import compute_crc32c, was_interrupted_as_primary
@@ -47,15 +47,24 @@ def _is_crashed_primary(data_dir: Path) -> bool:
     return was_interrupted_as_primary(data_dir) and not path_exists(data_dir / "backup_label")
 
 
+def is_control_file_intact(data_dir: Path) -> bool:
+    """Return whether the control file has a valid checksum. Raises `OSError`."""
+    return _find_crc_offset((data_dir / "global" / "pg_control").read_bytes()[:_ATOMIC_BYTES]) is not None
+
+
+def _find_crc_offset(raw: bytes) -> int | None:
+    offsets = range(_FIRST_OFFSET, len(raw) - _CRC.size, _CRC.size)
+    return next((end for end in offsets if _CRC.unpack_from(raw, end)[0] == compute_crc32c(raw[:end])), None)
+
+
 def _clear(path: Path, control: ControlFile) -> None:
     """Zero the LSN and keep its timeline. Offsets differ between versions, so the fields are found by their values."""
     with path.open("r+b", buffering=0) as file:
         raw = file.read(_ATOMIC_BYTES)
         point = _POINT.pack(control.min_recovery_lsn, control.min_recovery_timeline)
-        offsets = range(_FIRST_OFFSET, len(raw) - _CRC.size, _CRC.size)
-        crc_offset = next((n for n in offsets if _CRC.unpack_from(raw, n)[0] == compute_crc32c(raw[:n])), None)
+        crc_offset = _find_crc_offset(raw)
         if crc_offset is None or raw.count(point, _FIRST_OFFSET, crc_offset) != 1:
-            raise PostgresError(f"{path} is damaged or has an unknown layout")
+            raise RecoveryError(f"{path} is damaged or has an unknown layout")
         cleared = _POINT.pack(0, control.min_recovery_timeline)
         fields = raw[:_FIRST_OFFSET] + raw[_FIRST_OFFSET:crc_offset].replace(point, cleared)
         os.pwrite(file.fileno(), fields + _CRC.pack(compute_crc32c(fields)), 0)
