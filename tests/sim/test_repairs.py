@@ -32,9 +32,9 @@ def join_alarms(result: SimulationResult) -> str:
         ("n2 recovery files", ["clone n2"]),
         ("n1 login process", ["replace n1"]),
         ("n1 login files", ["replace n1", "clone n1"]),
-        ("n1 commit process", ["replace n1"]),
-        ("n2 login host for 90000", ["restart n2", "clone n2"]),
-        ("all commit host for 60000", ["replace n1"]),
+        ("n1 commit files for 25000", ["replace n1", "clone n1"]),
+        ("n2 login host for 45000", ["restart n2", "clone n2"]),
+        ("all commit host for 30000", ["replace n1"]),
     ],
 )
 def test_each_step_is_taken_once_and_only_if_the_previous_has_not_helped(defect: str, steps: list[str]) -> None:
@@ -67,7 +67,7 @@ def test_standby_that_recovers_from_each_crash_is_not_repaired() -> None:
     assert list_steps(simulate(*(f"at {1500 + 2000 * n} kill-postgres n2" for n in range(12)))) == []
 
 
-@pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 300), marks=pytest.mark.extended)], ids=str)
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 300), marks=pytest.mark.extended)], ids=str)
 def test_defects_during_other_faults_violate_no_invariant(seeds: range) -> None:
     for seed in seeds:
         assert run_simulation(generate_plan(FIRST_REPAIR_SEED + seed)).violation is None, seed

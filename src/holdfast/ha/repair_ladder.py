@@ -39,6 +39,8 @@ _HOST_FAULTS: Final = (
     HealthCondition.LOCALE_MISSING,
     HealthCondition.STORAGE_STALLED,
 )
+MAX_REPLACEMENTS: Final = 3
+"""An election can choose a failing node again before it has been cloned."""
 _NO_HEARTBEAT: Final = HeartbeatStats()
 
 
@@ -123,7 +125,7 @@ def _is_shared(case: RepairCase) -> bool:
         peers = {name: peer for name, peer in peers.items() if name in streaming and o.policy.is_promotable(name)}
     if case.symptom is Symptom.LOGIN:
         return not any(name in case.evidence.login_errors for p in peers.values() for name in p.working_databases)
-    if case.symptom is Symptom.COMMIT:
+    if case.symptom is Symptom.COMMIT and case.step is RepairStep.REPLACE:
         return not _is_damage(case.evidence.heartbeat) or all(peer.symptom is not None for peer in peers.values())
     return False  # the primary runs with this WAL
 
@@ -158,7 +160,7 @@ def _is_needed_by_quorum(case: RepairCase) -> bool:
 def _is_exhausted(case: RepairCase) -> bool:
     # Only a promotion shows whether another node can commit, and one such trial is enough.
     was_tried = case.symptom is Symptom.COMMIT and any(p.was_replaced for p in list_peer_repairs(case.o).values())
-    return case.is_step_spent or was_tried
+    return case.is_step_spent or (was_tried and case.step is RepairStep.REPLACE)
 
 
 GUARDS: Final[Mapping[RepairBlocker, Callable[[RepairCase], bool]]] = {
@@ -185,6 +187,10 @@ class RepairLadder:
         self._since_ms: dict[str, int] = {}
         self._taken: set[RepairStep] = set()
         """The steps since the server last worked for long."""
+        self._replacements: list[Symptom | None] = []
+        """The reasons for which the node has given up the primary role in that time."""
+        self._commit_error: str | None = None
+        """The error for which it was replaced. As a standby, it cannot show whether the restart has cured that."""
         self._relapses = 0
         self._is_rewound = False
         self._unfinished_starts = 0
@@ -213,6 +219,7 @@ class RepairLadder:
             self._taken |= {RepairStep.RESTART, RepairStep.CLONE}
         self._is_rewound = False
         self._failed_clones = 0
+        self._commit_error = None
         self._forget_data_directory()
 
     def on_clone_failed(self) -> None:
@@ -235,7 +242,7 @@ class RepairLadder:
     def error(self) -> str | None:
         """PostgreSQL's message for the symptom, unless only the server log has it."""
         if self.symptom is Symptom.COMMIT:
-            return self._evidence.heartbeat.error
+            return self._evidence.heartbeat.error or self._commit_error
         errors = self._evidence.login_errors.items()
         return next((f'Database "{name}": PostgreSQL: {message}' for name, message in errors), None)
 
@@ -258,9 +265,7 @@ class RepairLadder:
         # The wait outlasts any report that still shows an earlier turn.
         has_waited = self._has_lasted(o, "due", is_due, max_report_age_ms(o.timeouts))
         if case is not None and self.step is None and has_waited and self._has_turn(o, case.state):
-            self.step = case.step
-            self._step_ms = o.now_ms
-            self._is_repairing = True
+            self._begin(case)
         self.report = self._build_report(is_due=is_due)
         if self.step is None:
             # Another start would hide the symptom before the turn can be granted.
@@ -269,6 +274,14 @@ class RepairLadder:
         is_clone = self.step is RepairStep.CLONE
         is_damaged = self.symptom is not Symptom.STREAM
         return replace(o, needs_restart=not is_clone, needs_reinit=is_clone, is_damaged=is_damaged)
+
+    def _begin(self, case: RepairCase) -> None:
+        self.step = case.step
+        self._step_ms = case.o.now_ms
+        self._is_repairing = True
+        if case.step is RepairStep.REPLACE:
+            self._replacements.append(case.symptom)
+            self._commit_error = self.error if case.symptom is Symptom.COMMIT else self._commit_error
 
     def _has_lasted(self, o: Observation, key: str, condition: bool, duration_ms: int) -> bool:
         """Record ``condition``, and return whether it has been true for ``duration_ms``."""
@@ -298,12 +311,23 @@ class RepairLadder:
         is_down = o.server.status is ServerStatus.STOPPED
         symptoms = {
             Symptom.LOGIN: bool(evidence.login_errors),
-            Symptom.COMMIT: self._has_lasted(o, "commit", bool(evidence.heartbeat.error), o.timeouts.hang_timeout_ms),
+            Symptom.COMMIT: self._track_commits(o, evidence.heartbeat),
             Symptom.START: is_start_overdue and has_tried and is_down,
             Symptom.STREAM: self._has_lasted(o, "stream", lacks_stream, limit_ms),
             Symptom.STALL: self._has_lasted(o, "stall", has_stall, limit_ms),
         }
         return next((symptom for symptom, is_present in symptoms.items() if is_present), None)
+
+    def _track_commits(self, o: Observation, heartbeat: HeartbeatStats) -> bool:
+        """Return whether commits keep failing, or did so on this former primary and do not on its successor."""
+        has_committed = heartbeat.error is None and heartbeat.age_ms is not None
+        is_leader = o.leader_or_candidate == o.member
+        successor = None if is_leader or o.cluster_state is None else o.cluster_state.upstream_node
+        report = list_peer_repairs(o).get(successor or "") if self._commit_error is not None else None
+        if has_committed or (report is not None and report.symptom == Symptom.COMMIT):
+            self._commit_error = None
+        is_suspect = report is not None and not report.is_damaged
+        return self._has_lasted(o, "commit", bool(heartbeat.error) or is_suspect, o.timeouts.hang_timeout_ms)
 
     def _track_step(self, o: Observation, state: ClusterState | None) -> None:
         """End a step that is complete, or that a failover or the primary has made impossible."""
@@ -315,7 +339,7 @@ class RepairLadder:
             return
         self._step_ms = o.now_ms
         if self.step is not RepairStep.CLONE and o.server.status is ServerStatus.STOPPED:
-            self._taken |= {RepairStep.RESTART, self.step}
+            self._taken.add(RepairStep.RESTART)
             self.step = None
             self._since_ms.clear()
         elif state is None and not o.rebuilding:
@@ -328,11 +352,12 @@ class RepairLadder:
         is_overdue = o.now_ms - self._step_ms >= timeouts.rejoin_timeout_ms
         if self._has_lasted(o, "works", works, timeouts.hang_timeout_ms) or is_overdue:
             self._is_repairing = False
-        if RepairStep.REPLACE in self._taken:
+        if Symptom.COMMIT in self._replacements:
             works &= all(peer.symptom != Symptom.COMMIT for peer in list_peer_repairs(o).values())
         if self._has_lasted(o, "cured", works, timeouts.rejoin_timeout_ms << self._relapses):
             self._relapses += bool(self._taken)
             self._taken.clear()
+            self._replacements.clear()
             self._failed_clones = 0
         if self._has_lasted(o, "sound", works, timeouts.repair_memory_ms):
             self._relapses = 0
@@ -344,7 +369,7 @@ class RepairLadder:
             if o.server.status is not ServerStatus.PRIMARY:
                 return None  # the voters replace a primary that is down or hung
             step = RepairStep.REPLACE
-        elif self.symptom is Symptom.COMMIT:
+        elif self.symptom is Symptom.COMMIT and self._commit_error is None:
             return None
         elif RepairStep.RESTART in self._taken or self._is_rewound or self.symptom is Symptom.START:
             step = RepairStep.CLONE
@@ -353,6 +378,7 @@ class RepairLadder:
         retry_ms = self._step_ms + (o.timeouts.rejoin_timeout_ms << self._failed_clones)
         is_deferred = self.step is None and step is RepairStep.CLONE and self._failed_clones > 0 and o.now_ms < retry_ms
         is_spent = step in self._taken or is_deferred
+        is_spent |= self.step is None and step is RepairStep.REPLACE and len(self._replacements) >= MAX_REPLACEMENTS
         return RepairCase(o, state, self._evidence, self.symptom, self.step or step, is_spent, self.step is not None)
 
     def _assign_turn(self, o: Observation, state: ClusterState | None, *, wants_turn: bool) -> None:
@@ -386,7 +412,7 @@ class RepairLadder:
             working_databases=evidence.working_databases,
             wants_turn=is_due or self._is_repairing,
             is_repairing=self._is_repairing,
-            was_replaced=RepairStep.REPLACE in self._taken,
+            was_replaced=Symptom.COMMIT in self._replacements,
             turn=self._turn,
         )
 
@@ -407,16 +433,16 @@ class RepairLadder:
             return "Follow the repair with `holdfast incident events`."
         if self.blocker in (RepairBlocker.HOST, RepairBlocker.NO_SOURCE):
             return "Run `holdfast check setup` on this host, and see the other findings of `holdfast status`."
-        if self.symptom is Symptom.COMMIT:
+        is_primary = o.server.status is ServerStatus.PRIMARY
+        if self.symptom is Symptom.COMMIT and is_primary:
             return None
         restart = f"See the server log. `holdfast node restart {o.node}` restarts the server"
-        is_primary = o.server.status is ServerStatus.PRIMARY
         return f"{restart}." if is_primary else f"{restart}, and `holdfast node reinit {o.node}` clones it."
 
 
 _MESSAGES: Final = {
     Symptom.LOGIN: "new logins fail",
-    Symptom.COMMIT: "commits fail on the primary",
+    Symptom.COMMIT: "commits fail when this server is the primary",
     Symptom.STREAM: "the standby does not stream",
     Symptom.STALL: "the standby makes no progress",
 }

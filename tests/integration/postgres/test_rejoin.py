@@ -83,40 +83,43 @@ async def test_diverged_primary_is_rewound_immediately_after_promotion(lab: Lab)
     await lab.until(old, lambda v: not old.instance.layout.rewound_marker.exists())
 
 
+async def promote_without_checkpoint(lab: Lab, server: Server, epoch: int, *statements: str) -> None:
+    node = server.instance.node
+    await server.stop_streaming()
+    ((checkpointer,),) = await lab.execute(node, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
+    psutil.Process(checkpointer).suspend()
+    await server.promote(epoch)
+    await lab.until(server, lambda v: v.status is ServerStatus.PRIMARY)
+    session = await lab.connect(node)
+    for statement in ("SET synchronous_commit = local", *statements):
+        await session.execute(statement.encode())
+
+
 @pytest.mark.parametrize("is_cleared", [True, pytest.param(False, marks=pytest.mark.extended)])
 async def test_primary_that_crashed_before_its_first_checkpoint_starts_as_standby(
     lab: Lab, monkeypatch: pytest.MonkeyPatch, is_cleared: bool
 ) -> None:
-    old = await lab.primary("a")
-    new, _ = await lab.standby("b")
-    await lab.execute("a", "ALTER SYSTEM SET full_page_writes = off")  # as after a promotion without a checkpoint
-    await lab.execute("a", "SELECT pg_reload_conf()")
+    first = await lab.primary("a")
+    second, _ = await lab.standby("b")
     await lab.execute("a", "CREATE TABLE jobs AS SELECT 1 AS id")
-    await lab.execute("a", "CHECKPOINT")
-    await lab.until_equal(old, new)
-    await lab.execute("b", "CHECKPOINT")
-    await lab.execute("a", "INSERT INTO jobs VALUES (2)")
-    await lab.until_equal(old, new)
-    await new.stop_streaming()
-    ((checkpointer,),) = await lab.execute("b", "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'")
-    psutil.Process(checkpointer).suspend()
-    await new.promote(2)
-    await lab.until(new, lambda v: v.status is ServerStatus.PRIMARY)
-    session = await lab.connect("b")
-    for statement in ("SET synchronous_commit = local", "DELETE FROM jobs", "VACUUM jobs"):
-        await session.execute(statement.encode())
-    assert await lab.execute("b", "SELECT pg_relation_size('jobs')") == [(0,)]
-    await new.kill()
-    end = await new.find_end_of_wal()
+    await first.stop("fast", 30_000)
+    await promote_without_checkpoint(lab, second, 2, "INSERT INTO jobs VALUES (2)")  # without a full-page image
+    await lab.join(first, "b", Member("a", new_incarnation()))
+    await lab.until_equal(second, first)
+    await second.kill()
+    await promote_without_checkpoint(lab, first, 3, "DELETE FROM jobs", "VACUUM jobs")
+    assert await lab.execute("a", "SELECT pg_relation_size('jobs')") == [(0,)]
+    await first.kill()
+    end = await first.find_end_of_wal()
     if is_cleared:
-        await new.start(standby=True)
-        assert (await lab.until(new, lambda v: v.status is ServerStatus.STANDBY)).position == end
-        assert await lab.execute("b", "TABLE jobs") == []
+        await first.start(standby=True)
+        assert (await lab.until(first, lambda v: v.status is ServerStatus.STANDBY)).position == end
+        assert await lab.execute("a", "TABLE jobs") == []
     else:
         monkeypatch.setattr(instance, "clear_outdated_recovery_point", AsyncMock(return_value=False))
         with contextlib.suppress(PostgresError):
-            await new.start(standby=True)
-        await lab.until_log("b", "WAL contains references to invalid pages")
+            await first.start(standby=True)
+        await lab.until_log("a", "WAL contains references to invalid pages")
 
 
 @pytest.mark.extended

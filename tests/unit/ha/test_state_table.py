@@ -66,6 +66,8 @@ CLUSTER_STATES = {
     GoalState.PAUSED: make_state(),
     GoalState.AWAIT_MEMBERSHIP: replace(make_state(), voters=("n1", "n3")),
     GoalState.REINIT: make_state(),
+    GoalState.REPAIR_STOP: make_state(),
+    GoalState.REPAIR_CLONE: make_state(),
     GoalState.SWITCHOVER: replace(LEADER_N2, switchover_target="n3"),
     **dict.fromkeys(
         (GoalState.FOLLOW, GoalState.CHECK_DIVERGENCE, GoalState.AWAIT_REMOVAL, GoalState.REJOIN), make_state()

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pydantic import JsonValue
 
 from holdfast.core.model.server_view import ServerStatus
-from holdfast.ha.repair_ladder import REPAIR_EVENT
+from holdfast.ha.repair_ladder import MAX_REPLACEMENTS, REPAIR_EVENT
 from holdfast_lab.sim.invariants import FORBIDDEN_REPAIR, REQUIRED_WAL_DISCARDED, InvariantViolation
 from holdfast_lab.sim.world import World
 
@@ -86,6 +86,7 @@ class RepairChecker:
         is_confirming = server.status is ServerStatus.STANDBY and server.view().streaming
         if is_confirming and self._redundant_s < noticed_s:
             return "although no other standby confirms commits"
-        if (world.hosts[node].agent, detail["step"]) in self._futile_steps:
+        limit = MAX_REPLACEMENTS if detail["step"] == "replace" else 1
+        if self._futile_steps.count((world.hosts[node].agent, detail["step"])) >= limit:
             return "again, although that has not helped"
         return None

@@ -46,6 +46,6 @@ class RepairReport:
     """True while the node waits for its turn to be repaired, or uses it."""
     is_repairing: bool = False
     was_replaced: bool = False
-    """True if the node has given up the primary role, and no primary has worked for long since."""
+    """True if the node was replaced because its commits failed, and no primary has worked for long since."""
     turn: str | None = None
     """On the primary or relay: the only node that may begin a repair."""
