@@ -52,6 +52,7 @@ SCRIPT_BY_RULE = {
     "repair-settings": ("at 1500 defect n2 settings host for 20000",),
     "repair-quorum": ("at 1000 crash-host n3 for 25000", "at 6000 defect n2 login process"),
     "repair-copy": ("at 1500 defect n2 login files",),
+    "repair-unread": ("at 1500 isolate n1 for 4000", "at 3000 defect n1 wal host for 25000"),
     "repair-once": ("at 1500 defect n2 recovery host for 35000",),
 }
 """Faults on three nodes, for the rules that few seeds need."""

@@ -30,6 +30,7 @@ def join_alarms(result: SimulationResult) -> str:
         ("n2 login process", ["restart n2"]),
         ("n2 login files", ["restart n2", "clone n2"]),
         ("n2 recovery files", ["clone n2"]),
+        ("n2 wal files", ["clone n2"]),
         ("n1 login process", ["replace n1"]),
         ("n1 login files", ["replace n1", "clone n1"]),
         ("n1 commit files for 25000", ["replace n1", "clone n1"]),

@@ -122,6 +122,8 @@ class Observation:
     """True if the ladder asks for the server to be stopped. The usual rules then restart or replace it."""
     is_damaged: bool = False
     """True if the reason for that request is not merely that the standby does not stream."""
+    has_followed_leader: bool = False
+    """During a repair: True if the standby has streamed in this epoch, so that the primary has all of its WAL."""
     barrier_lsn: Lsn | None = None
     """End of the barrier record written since the server started."""
     quorum_applied_lsn: Lsn | None = None

@@ -60,6 +60,7 @@ class RepairBlocker(Enum):
     HOST = "the node has a fault of its configuration or its host, which must be corrected first"
     NO_SOURCE = "this node cannot log in to a working primary"
     QUORUM = "the quorum cannot do without this standby"
+    ONLY_COPY = "its WAL cannot be read, and may have commits that the primary lacks"
     EXHAUSTED = "the previous repairs have not helped"
 
 
@@ -93,6 +94,7 @@ class RepairCase:
     step: RepairStep
     is_step_spent: bool
     has_begun: bool
+    has_followed_leader: bool
 
 
 def is_refusal(sqlstate: str) -> bool:
@@ -157,6 +159,13 @@ def _is_needed_by_quorum(case: RepairCase) -> bool:
     return (confirms_commits or case.step is RepairStep.CLONE) and is_removal_blocked(case.o, case.state)
 
 
+def _may_be_only_copy(case: RepairCase) -> bool:
+    o = case.o
+    stopped_ms = 0 if o.stopped_ms is None else o.now_ms - o.stopped_ms
+    is_unreadable = o.stopped_end_of_wal is None and stopped_ms >= o.timeouts.rejoin_timeout_ms
+    return is_unreadable and not case.has_followed_leader
+
+
 def _is_exhausted(case: RepairCase) -> bool:
     # Only a promotion shows whether another node can commit, and one such trial is enough.
     was_tried = case.symptom is Symptom.COMMIT and any(p.was_replaced for p in list_peer_repairs(case.o).values())
@@ -169,6 +178,7 @@ GUARDS: Final[Mapping[RepairBlocker, Callable[[RepairCase], bool]]] = {
     RepairBlocker.HOST: _has_host_fault,
     RepairBlocker.NO_SOURCE: _lacks_source,
     RepairBlocker.QUORUM: _is_needed_by_quorum,
+    RepairBlocker.ONLY_COPY: _may_be_only_copy,
     RepairBlocker.EXHAUSTED: _is_exhausted,
 }
 """The conditions under which a symptom is only reported. The first that holds is shown."""
@@ -201,6 +211,7 @@ class RepairLadder:
         self._is_repairing = False
         """True from the beginning of a step until its outcome is known."""
         self._turn: str | None = None
+        self._followed_epoch: int | None = None
 
     def on_recovery_attempted(self) -> None:
         """Count a start that got as far as recovery, or a failure to read the end of WAL."""
@@ -251,6 +262,7 @@ class RepairLadder:
         state = _get_stable_state(o)
         symptom = self._find_symptom(o, evidence)
         self._evidence = evidence
+        self._track_upstream(o)
         self._track_step(o, state)
         if self.step is None:
             self.symptom = symptom
@@ -271,9 +283,13 @@ class RepairLadder:
             # Another start would hide the symptom before the turn can be granted.
             is_waiting = is_due and not self._has_lasted(o, "due", is_due, o.timeouts.rejoin_timeout_ms)
             return replace(o, needs_restart=True) if is_waiting and self.symptom is Symptom.START else o
-        is_clone = self.step is RepairStep.CLONE
-        is_damaged = self.symptom is not Symptom.STREAM
-        return replace(o, needs_restart=not is_clone, needs_reinit=is_clone, is_damaged=is_damaged)
+        return replace(
+            o,
+            needs_restart=self.step is not RepairStep.CLONE,
+            needs_reinit=self.step is RepairStep.CLONE,
+            is_damaged=self.symptom is not Symptom.STREAM,
+            has_followed_leader=self._has_followed_leader(o),
+        )
 
     def _begin(self, case: RepairCase) -> None:
         self.step = case.step
@@ -379,7 +395,25 @@ class RepairLadder:
         is_deferred = self.step is None and step is RepairStep.CLONE and self._failed_clones > 0 and o.now_ms < retry_ms
         is_spent = step in self._taken or is_deferred
         is_spent |= self.step is None and step is RepairStep.REPLACE and len(self._replacements) >= MAX_REPLACEMENTS
-        return RepairCase(o, state, self._evidence, self.symptom, self.step or step, is_spent, self.step is not None)
+        return RepairCase(
+            o=o,
+            state=state,
+            evidence=self._evidence,
+            symptom=self.symptom,
+            step=self.step or step,
+            is_step_spent=is_spent,
+            has_begun=self.step is not None,
+            has_followed_leader=self._has_followed_leader(o),
+        )
+
+    def _has_followed_leader(self, o: Observation) -> bool:
+        return o.cluster_state is not None and o.cluster_state.epoch == self._followed_epoch
+
+    def _track_upstream(self, o: Observation) -> None:
+        if o.policy.paused or o.has_foreign_wal or o.server.status is ServerStatus.PRIMARY:
+            self._followed_epoch = None  # during a pause, the operator may replace the files
+        elif o.server.streaming and o.server.position is not None and o.is_on_leader_history():
+            self._followed_epoch = o.server.position.timeline
 
     def _assign_turn(self, o: Observation, state: ClusterState | None, *, wants_turn: bool) -> None:
         """On the primary or relay, choose the node to repair. It keeps the turn for as long as it asks for it."""

@@ -320,6 +320,11 @@ def _reinit(o: Observation) -> tuple[Action, ...]:
     return _clone_in_region(o) if _require_cluster_state(o).relay else (*_promise_epoch(o), Clone(_require_leader(o)))
 
 
+def _read_end_for_repair(o: Observation) -> tuple[Action, ...]:
+    """Read the end of WAL. WAL that cannot be read is discarded only if it is known to have come from this primary."""
+    return _reinit(o) if o.has_followed_leader else (ReadEndOfWal(),)
+
+
 def _no_action(o: Observation) -> tuple[Action, ...]:
     return ()
 
@@ -454,6 +459,7 @@ _ALL = (
     NodeRule("repair.stop", "stop a server that does not do its job while its peers do", _stop_for_repair),
     NodeRule("repair.wait", "leave the standby stopped until it may be cloned", _no_action),
     NodeRule("repair.clone", "a restart has not helped: take a capture, then clone the standby", _reinit),
+    NodeRule("repair.read-end", "read the end of WAL; clone without it only a known standby", _read_end_for_repair),
     NodeRule("external.stop", "stop a server that runs in the wrong role or with unusable parameters", _stop_unusable),
     NodeRule("external.abstain", "a standby that was promoted outside Holdfast takes no part in elections", _no_action),
 )

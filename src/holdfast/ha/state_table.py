@@ -280,7 +280,11 @@ _ROWS: dict[GoalState, dict[ObservedState, str]] = {
         **dict.fromkeys((_S.WAL_END_UNKNOWN, _S.STOPPED, _S.FOREIGN_WAL), "reinit.clone"),
     },
     _D.REPAIR_STOP: {**_UNDER_REPAIR, **dict.fromkeys(_STOPPED, "repair.wait"), _S.WAL_END_UNKNOWN: "wal.read-end"},
-    _D.REPAIR_CLONE: {**_UNDER_REPAIR, **dict.fromkeys(_STOPPED, "repair.clone")},
+    _D.REPAIR_CLONE: {
+        **_UNDER_REPAIR,
+        **dict.fromkeys(_STOPPED, "repair.clone"),
+        _S.WAL_END_UNKNOWN: "repair.read-end",
+    },
     _D.RELAY: _IN_STANDBY_REGION,
     _D.FOLLOW_RELAY: _IN_STANDBY_REGION,
     _D.REGION_FENCED: {

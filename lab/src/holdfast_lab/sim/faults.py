@@ -258,9 +258,9 @@ def _fail_at(world: World, args: tuple[str, ...]) -> Undo:
 def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
     """Make a part of a server's job fail: ``defect n2 login files``. The node can be ``all``.
 
-    The parts are ``login``, ``commit``, ``recovery``, ``wraparound``, ``connections`` (the limit is reached),
-    ``password`` (of the replication role) and ``settings`` (the postmaster rejects them). A restart cures a defect of
-    the ``process``, a clone one of the ``files``, and only the end of the fault one of the ``host``.
+    The parts are ``login``, ``commit``, ``recovery``, ``wal`` (it is unreadable), ``wraparound``, ``connections`` (the
+    limit is reached), ``password`` (of the replication role) and ``settings`` (the postmaster rejects them). A restart
+    cures a defect of the ``process``, a clone one of the ``files``, and only the end of the fault one of the ``host``.
     """
     node, name, place = args
     servers = list(world.servers.values()) if node == "all" else [world.servers[node]]
@@ -271,7 +271,7 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
             postgres.process_defect = name
         elif postgres.directory is not None:
             postgres.directory.defect = name
-        if name in ("recovery", "settings"):
+        if name in ("recovery", "settings", "wal"):
             postgres.terminate()
         elif name == "password":
             _break_stream(world, (postgres.host,))

@@ -406,6 +406,12 @@ class CloneQuorumMember(Mutant):
     patches = ((state_table, "may_replace_data", lambda o, state: True),)
 
 
+class CloneUnreadableWal(Mutant):
+    """Clone a former primary whose WAL cannot be read, and may have diverged."""
+
+    patches = ((RepairLadder, "_has_followed_leader", lambda self, o: True),)
+
+
 class EndlessRepairs(Mutant):
     """Repeat a clone or a failover that has not helped."""
 
@@ -449,6 +455,7 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "repair-settings": CloneForSettings,
     "repair-quorum": RepairLastStandby,
     "repair-copy": CloneQuorumMember,
+    "repair-unread": CloneUnreadableWal,
     "repair-once": EndlessRepairs,
 }
 """Mutants by the name of the omitted rule. Safety rules have the same names as in the protocol model."""

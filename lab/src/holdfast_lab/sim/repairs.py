@@ -83,6 +83,10 @@ class RepairChecker:
                 return f"although that cannot cure the defect {name!r}"
         if all(other.has_defect("login") for other in world.servers.values()):
             return "although logins fail on every node"
+        own = server.directory
+        source = world.checks.find_leader_directory()
+        if detail["step"] == "clone" and own and source and own.common_prefix_length(source) < len(own.wal):
+            return "although it has WAL that the primary lacks"
         is_confirming = server.status is ServerStatus.STANDBY and server.view().streaming
         if is_confirming and self._redundant_s < noticed_s:
             return "although no other standby confirms commits"

@@ -178,7 +178,7 @@ class SimulatedServer:
         await self._sleep(10, 60)
         postgres = self.postgres
         directory = self.postgres.directory
-        if postgres.running or directory is None or not directory.complete:
+        if postgres.running or directory is None or not directory.complete or postgres.has_defect("wal"):
             raise PostgresError("could not determine end of WAL")
         directory.flushed_count = len(directory.wal)
         return directory.flushed_position()
