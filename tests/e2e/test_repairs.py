@@ -11,7 +11,12 @@ from holdfast.postgres.installation import Installation
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.e2e.test_external_changes import fetch, paused
 from tests.e2e.test_health import execute, get, wait_for_findings
-from tests.support.e2e.fixtures import connect, current_leader, wait_for_events, wait_until_healthy
+from tests.support.e2e.fixtures import (
+    connect,
+    current_leader,
+    wait_for_events,
+    wait_until_healthy,
+)
 from tests.support.e2e.scenarios import NEWEST, wait_for_report
 from tests.support.installations import version_id
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from holdfast.core.model.event import Event
 from holdfast.ha.health_checks import HealthCondition
-from holdfast_lab.drill.checks.false_alarms import COMPONENT_CODES
 from holdfast.ha.repair_ladder import REPAIR_EVENT
+from holdfast_lab.drill.checks.false_alarms import COMPONENT_CODES
 
 _INTERVENTIONS: Final = (
     "postgres.killed",
