@@ -12,6 +12,7 @@ from holdfast.core.model.compatibility import AddedIn
 from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, find_incompatibilities
 
 REVIEWED: dict[str, str] = {
+    "AdoptionRecord.primary.known_addresses": "It is empty in this record, and therefore never written.",
     "Event.link": "It is optional in 0.2.0, and this version ignores it.",
     "CHAIN_FORMAT": "It was stored only in Event.link.",
     "ChainHead": "Only 0.2.0 reads and writes this record, and it accepts a missing or old one.",

@@ -32,7 +32,7 @@ from holdfast.dcs.interface import (
 from holdfast.ha.dcs_rebuild import PolicyCopy
 from holdfast.ha.observation import ClusterStateProblem
 from holdfast.system.clock import monotonic_ms
-from holdfast.system.resolver import use_published_address
+from holdfast.system.resolver import learn_address, use_published_address
 
 log = structlog.get_logger(__name__)
 
@@ -256,6 +256,7 @@ class DcsCache:
                     self._on_proxy_failure_report()
             elif key.startswith(keys.proxy_addresses):
                 self.proxy_addresses[key] = ProxyRecord.from_json(entry.value)
+                learn_address(self.proxy_addresses[key].api_url or "")  # for the commands on this host
                 return False
             elif key.startswith(keys.all_participants):
                 self._participants[key] = ElectionParticipant.from_json(entry.value)

@@ -22,6 +22,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.system import pacing
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.resolver import address_cache
 
 log = structlog.get_logger(__name__)
 
@@ -58,12 +59,20 @@ class PeerAccessService:
             peers = self._list_peers()
             if peers != previous or time.monotonic() >= resolve_at_s:
                 try:
+                    self._refresh_upstreams()
                     await self._admit(*peers)
                     resolve_at_s = time.monotonic() + RESOLVE_INTERVAL_S
                 except (PostgresError, OSError) as error:
                     self._log_limit.write(log.info, "peers.admission_delayed", reason=str(error))
                     resolve_at_s = 0.0
             await pacing.pause(self._timeouts.heartbeat_interval_ms)
+
+    def _refresh_upstreams(self) -> None:
+        """Look up the other region's proxies, which a relay streams from. `_admit` looks up every other upstream."""
+        o = self._last_observation()
+        if o is not None and o.remote is not None:
+            for address in o.remote.region.proxies:
+                address_cache.refresh(address.rpartition(":")[0].strip("[]"))
 
     def _list_peers(self) -> tuple[set[str], bool]:
         """Return the hosts to admit, and whether they are certain to include those of all members."""

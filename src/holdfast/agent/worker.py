@@ -28,6 +28,7 @@ from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres.catalog import CatalogReader
 from holdfast.system.logging_setup import configure_quiet_logs
+from holdfast.system.resolver import ResolvingLoop
 
 _FACT_METHODS: Final = (
     FactReader.read_server,
@@ -188,4 +189,5 @@ async def _serve() -> None:
 
 if __name__ == "__main__":
     configure_quiet_logs()  # by default, logs go to standard output
-    asyncio.run(_serve())
+    with asyncio.Runner(loop_factory=ResolvingLoop) as runner:
+        runner.run(_serve())

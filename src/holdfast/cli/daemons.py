@@ -19,6 +19,7 @@ from holdfast.cli.exit_status import TerminatedError, run_async
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system import daemon
 from holdfast.system.clock import BootTimeLoop
+from holdfast.system.resolver import store_addresses
 
 if TYPE_CHECKING:
     import socket
@@ -148,6 +149,7 @@ def _run_voter(settings: NodeSettings | WitnessSettings, name: str, run: Callabl
         if should_reexecute:
             daemon.reexecute()  # before the event loop is closed, which restores the default action of SIGHUP
 
+    store_addresses()
     with contextlib.suppress(TerminatedError):
         run_async(main(), BootTimeLoop)
 
@@ -169,6 +171,7 @@ def proxy(config: Path) -> None:
 
     settings = _load_settings(config, ProxySettings)
     _configure_logs(proxy=f"{settings.proxy.host}:{settings.proxy.write_port}")
+    store_addresses()
     with contextlib.suppress(TerminatedError):
         run_async(_run_proxy(settings, lambda: _load_settings(config, ProxySettings), inherited), new_event_loop)
 

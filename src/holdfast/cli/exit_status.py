@@ -16,6 +16,7 @@ import click
 
 from holdfast.cli.output import echo, expand_commands
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
+from holdfast.system.resolver import ResolvingLoop
 
 EXIT_FAILED = 1
 EXIT_BAD_INPUT = 2
@@ -76,7 +77,7 @@ def _save_traceback() -> str:
 
 
 def run_async(
-    coroutine: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
+    coroutine: Coroutine[Any, Any, T], loop_factory: Callable[[], asyncio.AbstractEventLoop] = ResolvingLoop
 ) -> T:
     """Run a coroutine. Ctrl-C or SIGTERM cancels it, and then raises `KeyboardInterrupt` or `TerminatedError`."""
 

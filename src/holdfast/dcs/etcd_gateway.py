@@ -31,6 +31,7 @@ from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
 from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system.resolver import learn_address
 from holdfast.system.security.file_cache import FileCache
 from holdfast.system.security.http_client import refuse_proxy
 from holdfast.system.security.tls import (
@@ -129,6 +130,8 @@ class EtcdGateway:
         self._settings = settings
         self._timeouts = timeouts
         self._endpoints = settings.endpoints
+        for endpoint in settings.endpoints:
+            learn_address(endpoint)
         self._preferred = 0
         self._local_endpoint = settings.endpoints[0] if settings.managed else ""
         """``holdfast init`` lists a host's own member first."""

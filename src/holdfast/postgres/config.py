@@ -28,6 +28,7 @@ from holdfast.postgres.tls import ServerTlsFiles, build_verification_options
 from holdfast.system.account import is_running_as
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, write_atomically, write_if_changed
+from holdfast.system.resolver import address_cache
 
 _log = structlog.get_logger(__name__)
 
@@ -88,6 +89,8 @@ _FIXED: Mapping[str, str] = {
 }
 """Settings on which the failover protocol and the agent's monitoring depend."""
 
+KNOWN_ADDRESS_MARKER = "target_session_attrs"
+"""An option that is given, with its default, only if ``hostaddr`` holds `Upstream.known_addresses`."""
 _WALSENDER_OPTIONS = "-c wal_sender_timeout=5s -c tcp_user_timeout=5s -c idle_session_timeout=0"
 """Options for a standby's walsender, so that it releases the slot as soon as the walreceiver times out.
 
@@ -166,6 +169,7 @@ class ConfigWriter:
         self._layout = layout
         self._hba_file = layout.data_dir / "pg_hba.conf"
         self.tls = ServerTlsFiles(settings.tls, layout)
+        self._listen_addresses: list[str] = []
         self._previous_peers: set[str] = set()
         self._peers_file = layout.agent_dir / "peers"
         self.peer_addresses: Collection[str] = ()
@@ -245,6 +249,15 @@ class ConfigWriter:
             _log.warning("removed ALTER SYSTEM settings that Holdfast manages", names=removed, node=self._node)
         write_if_changed(data_dir / CONF_FILE, self.render(runtime), owner)
 
+    def choose_listen_addresses(self) -> list[str]:
+        """Set ``listen_addresses`` for a start, with known addresses for the names that do not resolve.
+
+        Return the first replacement of each configured entry.
+        """
+        choices = [address_cache.replace_unresolvable(host) for host in self._settings.bound_addresses]
+        self._listen_addresses = [address for addresses in choices for address in addresses]
+        return [addresses[0] for addresses in choices]
+
     def write_peers(self, addresses: Collection[str]) -> None:
         """Set and store `peer_addresses`. They apply from the next `write_hba`."""
         make_directory(self._layout.agent_dir, self._layout.owner)
@@ -298,7 +311,7 @@ class ConfigWriter:
     def _merge_settings(self, runtime: RuntimeConfig) -> dict[str, str]:
         conninfo, slot = self.build_upstream(runtime)
         computed = {
-            "listen_addresses": ",".join(self._settings.bound_addresses),
+            "listen_addresses": ",".join(self._listen_addresses or self._settings.bound_addresses),
             "port": str(self._settings.port),
             "unix_socket_directories": str(self._settings.socket_dir),
             "cluster_name": self._node,
@@ -392,10 +405,7 @@ class ConfigWriter:
                 options = conninfo_to_dict(value)
                 written = str(options.get("application_name"))
                 is_remote = written == REGION_APPLICATION_NAME
-                host = str(options.get("host"))
-                port = int(options.get("port") or 5432)
-                node = str(options.get("fallback_application_name") or "")
-                upstream = Upstream(node, host, port, is_remote, str(options.get("hostaddr") or "") or None)
+                upstream = replace(parse_upstream(options), is_remote=is_remote)
                 application_name = written if is_remote or Member.parse(written) else None
                 runtime = replace(runtime, upstream=upstream, application_name=application_name)
             elif name == "primary_slot_name":
@@ -431,13 +441,34 @@ def get_slot_node(slot: str) -> str:
     return slot.removeprefix(SLOT_PREFIX).replace("__", ".").replace("_", "-")
 
 
+def add_known_addresses(upstream: Upstream) -> Upstream:
+    """Return ``upstream`` with the addresses that this process knows, so that libpq does not depend on DNS."""
+    if upstream.ip_address is not None:
+        return upstream
+    return replace(upstream, known_addresses=address_cache.get(upstream.host))
+
+
+def parse_upstream(options: Mapping[str, object]) -> Upstream:
+    """Return the server in the options of `build_upstream_conninfo`. Raises `ValueError` for an invalid port."""
+    node = str(options.get("fallback_application_name") or "")
+    host = str(options.get("host", ""))
+    port = int(str(options.get("port") or 5432))
+    addresses = str(options.get("hostaddr") or "")
+    if addresses and KNOWN_ADDRESS_MARKER in options:
+        return Upstream(node, host.partition(",")[0], port, known_addresses=tuple(addresses.split(",")))
+    return Upstream(node, host, port, ip_address=addresses or None)
+
+
 @lru_cache(maxsize=16)
 def build_upstream_conninfo(upstream: Upstream, application_name: str, passfile: Path, **extra: str | int) -> str:
     """Return a connection string for the replication role, with short timeouts and no password."""
+    known = upstream.known_addresses
+    if known:
+        extra[KNOWN_ADDRESS_MARKER] = "any"
     return make_conninfo(
         "",
-        host=upstream.host,
-        hostaddr=upstream.ip_address,
+        host=",".join([upstream.host] * len(known)) or upstream.host,  # the name that the certificate must have
+        hostaddr=",".join(known) or upstream.ip_address,
         port=upstream.port,
         user=REPLICATION_ROLE,
         application_name=application_name,
@@ -460,10 +491,9 @@ def parse_upstream_address(conninfo: str) -> str | None:
     if not conninfo.strip():
         return None
     try:
-        options = conninfo_to_dict(conninfo)
-    except ProgrammingError:
+        return parse_upstream(conninfo_to_dict(conninfo)).address
+    except (ProgrammingError, ValueError):
         return "unreadable"
-    return f"{options.get('hostaddr') or options.get('host', '')}:{options.get('port', 5432)}"
 
 
 def read_secret(path: Path, setting: str) -> str:

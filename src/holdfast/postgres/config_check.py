@@ -228,7 +228,7 @@ async def _run_trial(
     """Run the postmaster until it exits. Return its output, and the reason why Holdfast could not connect, if any."""
     host = instance.settings.local_address
     has_listened = asyncio.Event()
-    family, kind, _, _, address = (await run_in_thread(socket.getaddrinfo, host, 0, 0, socket.SOCK_STREAM))[0]
+    family, kind, _, _, address = (await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM))[0]
 
     def watch(line: str) -> None:
         if "listening on Unix" in line:  # the last socket that it opens

@@ -694,8 +694,9 @@ class Instance:
         else:
             clear_record(self.layout)
             remove_durably(data_dir / "standby.signal")
+        hosts = self.configuration.choose_listen_addresses()
         self.configuration.write(runtime)
-        for host in self.settings.bound_addresses:  # PostgreSQL itself starts if any one of them is available
+        for host in hosts:  # PostgreSQL itself starts if any one of them is available
             self._check_port("0.0.0.0" if host == "*" else host)
         self.log_cursor = ServerLogCursor(self.layout)
 

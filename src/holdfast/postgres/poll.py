@@ -14,7 +14,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.region import REGION_APPLICATION_NAME
 from holdfast.core.model.server_view import Replica, ServerStatus, ServerView
-from holdfast.postgres.config import REPLICATION_ROLE, parse_upstream_address
+from holdfast.postgres.config import REPLICATION_ROLE, add_known_addresses, parse_upstream_address
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
 from holdfast.postgres.wal.timelines import locate_lsn, read_history, truncate_history
@@ -183,7 +183,14 @@ async def find_wal_position(
 
 
 def has_managed_upstream(poll: ServerPoll, instance: Instance) -> bool:
-    """Return whether a standby uses the connection and slot that the agent wrote; ALTER SYSTEM overrides them."""
+    """Return whether a standby uses the connection and slot that the agent wrote; ALTER SYSTEM overrides them.
+
+    The connection is also outdated if it does not work, and the upstream's name now has other addresses.
+    """
+    upstream = instance.runtime.upstream
+    is_waiting = poll.walreceiver_status != "streaming"
+    if upstream and is_waiting and set(add_known_addresses(upstream).known_addresses) != set(upstream.known_addresses):
+        return False
     return (poll.primary_conninfo, poll.primary_slot_name) == instance.configuration.build_upstream(instance.runtime)
 
 

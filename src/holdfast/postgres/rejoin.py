@@ -29,7 +29,7 @@ from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition, is_on_his
 from holdfast.core.model.server_view import Upstream
 from holdfast.core.model.session_options import build_options
 from holdfast.postgres import archive_slots, operator_files, volumes
-from holdfast.postgres.config import build_upstream_conninfo
+from holdfast.postgres.config import add_known_addresses, build_upstream_conninfo
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import WORK_DIR, read_system_identifier
 from holdfast.postgres.programs import ProgramResult, run_program
@@ -505,6 +505,7 @@ async def _build_conninfo(instance: Instance, source: Upstream, application_name
     tls = instance.configuration.tls
     await asyncio.to_thread(tls.install)
     extra = {"options": build_options(major=instance.installation.major), **build_verification_options(tls.ca_file)}
+    source = add_known_addresses(source)
     # Without the empty password, libpq would prefer a PGPASSWORD in the agent's environment to the password file.
     return build_upstream_conninfo(source, application_name, passfile, dbname="postgres", password="", **extra)
 

@@ -21,7 +21,7 @@ from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
 from holdfast.core.model.server_view import Upstream, WalSender
 from holdfast.postgres.activity_stats import HEARTBEAT_SQL, LOCAL_ROW
-from holdfast.postgres.config import BARRIER, RuntimeConfig, get_slot_name, get_slot_node
+from holdfast.postgres.config import BARRIER, RuntimeConfig, add_known_addresses, get_slot_name, get_slot_node
 from holdfast.postgres.epochs import record_epoch_start
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, has_managed_upstream, poll_server
@@ -198,7 +198,7 @@ async def follow(instance: Instance, upstream: Upstream, member: Member) -> None
     poll = await poll_server(instance.get_session("work"), instance.timeouts.agent_statement_timeout_ms)
     _require_standby(poll)
     name = REGION_APPLICATION_NAME if upstream.is_remote else member.application_name
-    desired = RuntimeConfig(BARRIER, upstream, name, cancel_conflicts=False)
+    desired = RuntimeConfig(BARRIER, add_known_addresses(upstream), name, cancel_conflicts=False)
     if instance.runtime != desired or not instance.is_config_applied or not has_managed_upstream(poll, instance):
         await instance.apply_config(desired)
 

@@ -3,11 +3,13 @@
 import asyncio
 import queue
 import socket
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from holdfast.system import resolver
+from holdfast_lab.drill.hosts.probes import wait_until
 
 
 def test_previous_answer_is_used_only_while_dns_hangs_or_fails(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,7 +25,7 @@ def test_previous_answer_is_used_only_while_dns_hangs_or_fails(monkeypatch: pyte
     async def resolve(answer: str | int | None) -> object:
         monkeypatch.setattr(resolver, "SLOW_LOOKUP_S", 0 if answer is None else 60)
         if answer is not None:
-            answers.put(answer)
+            asyncio.get_running_loop().call_soon(answers.put, answer)  # once the caller has joined a lookup
         return (await asyncio.get_running_loop().getaddrinfo("db.invalid", 5432))[0][4][0]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
@@ -36,3 +38,25 @@ def test_previous_answer_is_used_only_while_dns_hangs_or_fails(monkeypatch: pyte
         assert runner.run(resolve("10.0.0.3")) == "10.0.0.3"
         with pytest.raises(socket.gaierror):
             runner.run(resolve(socket.EAI_NONAME))
+
+
+async def test_stored_addresses_serve_a_new_process_while_dns_fails(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def fail(*arguments: Any, **options: Any) -> Any:
+        raise socket.gaierror(socket.EAI_AGAIN, "failed")
+
+    monkeypatch.setattr(resolver, "SLOW_LOOKUP_S", 60)
+    first = resolver.AddressCache()
+    first.store_in(tmp_path)
+    addresses = await first.resolve("localhost")
+    assert first.replace_unresolvable("localhost") == ("localhost",)
+    assert await wait_until(lambda: asyncio.to_thread((tmp_path / "addresses.json").exists), 60, 0.01)
+
+    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    second = resolver.AddressCache()
+    with pytest.raises(socket.gaierror):
+        await second.resolve("localhost")
+    second.load(tmp_path)
+    assert await second.resolve("localhost") == addresses
+    assert second.replace_unresolvable("localhost") == addresses

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated
 
 from holdfast.core.model.cluster_state import Member, NodeRecord
+from holdfast.core.model.compatibility import AddedIn
 from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 
 RESTART_REQUESTED = "the operator has requested a restart"
@@ -41,6 +43,8 @@ class Upstream:
     """True if it is in the other region."""
     ip_address: str | None = None
     """The address to use instead of resolving ``host``."""
+    known_addresses: Annotated[tuple[str, ...], AddedIn("0.3.0")] = ()
+    """The addresses that DNS last gave for ``host``. Unlike ``ip_address``, they do not identify the server."""
 
     @classmethod
     def from_record(cls, record: NodeRecord) -> Upstream:

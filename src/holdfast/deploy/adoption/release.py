@@ -24,7 +24,16 @@ from holdfast.deploy.adoption.adopt import open_state_store
 from holdfast.deploy.adoption.queries import RunningServer, wait_until
 from holdfast.deploy.adoption.types import Plan, ServerFacts
 from holdfast.ha.durability import is_async
-from holdfast.postgres.config import CONF_FILE, PEER_RULE, REPLICATION_ROLE, SCRAM_RULE, SLOT_PREFIX, read_settings
+from holdfast.postgres.config import (
+    CONF_FILE,
+    KNOWN_ADDRESS_MARKER,
+    PEER_RULE,
+    REPLICATION_ROLE,
+    SCRAM_RULE,
+    SLOT_PREFIX,
+    parse_upstream,
+    read_settings,
+)
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.session import APPLICATION_NAME
 from holdfast.postgres.unexpected_promotion import clear_record
@@ -142,7 +151,9 @@ def _build_plain_settings(managed: dict[str, str], layout: InstanceLayout) -> tu
     if conninfo := plain.get("primary_conninfo"):
         options = conninfo_to_dict(conninfo)
         paths = {name: relocate(name, options[name]) for name in _FILE_OPTIONS if options.get(name)}
-        plain["primary_conninfo"] = make_conninfo(conninfo, **paths)
+        if KNOWN_ADDRESS_MARKER in options:  # nothing would update the addresses
+            options |= {"host": parse_upstream(options).host, "hostaddr": None, KNOWN_ADDRESS_MARKER: None}
+        plain["primary_conninfo"] = make_conninfo("", **(options | paths))
     # Nothing would remove a failed standby from the quorum, or the barrier from a promoted standby.
     return {**plain, "synchronous_standby_names": ""}, copies
 

@@ -33,6 +33,7 @@ from holdfast.incident.failover_history import find_last_failover
 from holdfast.incident.operations import read_incident_log
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.logging_setup import configure_quiet_logs
+from holdfast.system.resolver import ResolvingLoop
 
 MAX_ROWS: Final = 10
 
@@ -162,4 +163,5 @@ async def _serve() -> None:
 
 if __name__ == "__main__":
     configure_quiet_logs()  # by default, logs go to standard output
-    asyncio.run(_serve())
+    with asyncio.Runner(loop_factory=ResolvingLoop) as runner:
+        runner.run(_serve())
