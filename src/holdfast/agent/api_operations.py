@@ -23,6 +23,7 @@ from holdfast.core.model.inventory import Inventory
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.outcome import OutcomeResult
+from holdfast.core.model.proxy_backends import ProxyBackends
 from holdfast.core.model.region import RegionReport, RegionRequest
 from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.core.model.role_lookup import ClientTrust, LoginCheck, LoginCheckResult, RoleLookup
@@ -74,6 +75,9 @@ OPERATIONS: Final = {
     "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),
     "GET /backend-waits": Operation(
         "Return the backends that wait for a lock, WAL or standbys.", response=BackendWaits
+    ),
+    "POST /proxy-backends": Operation(
+        "Report the backends of a proxy. Internal to the proxies.", request=ProxyBackends
     ),
     "GET /quorum-lsn": Operation("Open a WebSocket that reports the quorum LSN on request. Internal to the proxies."),
     "GET /activity": Operation(

@@ -147,9 +147,12 @@ class DcsCache:
             self._track_proxies()
             self._on_change()
 
+    def list_leased_proxies(self) -> set[str]:
+        """Return the IDs of the proxy processes that have a read lease."""
+        return {key.removeprefix(self._keys.proxy_epochs).partition("/")[0] for key in self.proxy_epochs}
+
     def _track_proxies(self) -> None:
-        leased = {key.removeprefix(self._keys.proxy_epochs).partition("/")[0] for key in self.proxy_epochs}
-        self.proxy_tracker.update(self.proxy_addresses.values(), leased, monotonic_ms())
+        self.proxy_tracker.update(self.proxy_addresses.values(), self.list_leased_proxies(), monotonic_ms())
 
     def update_cluster_state(self, cluster_state: ClusterState, revision: int) -> None:
         """Apply a cluster state that was just read or written, ahead of the watch."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import structlog
 from aiohttp import web
 
-from holdfast.agent import config_service, policy_copy
+from holdfast.agent import config_service, lost_proxies, policy_copy
 from holdfast.agent.backend_waits_route import build_backend_waits_route
 from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
@@ -171,6 +171,7 @@ async def run_node(
         policy_copier,
         _create_subscription_service(agent, server),
         FenceService(agent, instance),
+        (proxy_sessions := _create_lost_proxy_service(agent, instance)),
         ZoneService(settings.node.name, settings.node.zone, agent.control, agent.findings, settings.timeouts),
         RegionConfigCopier(agent, instance, token),
         HealthChecker(settings, agent, dcs, server.sample_health),
@@ -197,6 +198,7 @@ async def run_node(
         trials=trials,
         scheduler=scheduler,
         history=history,
+        proxy_sessions=proxy_sessions,
         policy_copier=policy_copier,
         rehearsals=local_rehearsals,
     )
@@ -328,6 +330,13 @@ def _create_subscription_service(agent: Agent, server: Server) -> SubscriptionSe
     return SubscriptionService(server.instance, record)
 
 
+def _create_lost_proxy_service(agent: Agent, instance: Instance) -> lost_proxies.LostProxyService:
+    def record(address: str, sessions: int) -> None:
+        agent.event_log.record("proxy.sessions_ended", agent.epoch, address=address, sessions=sessions)
+
+    return lost_proxies.LostProxyService(agent.dcs_cache, instance, record)
+
+
 def _create_game_day_service(agent: Agent, server: Server) -> GameDayService:
     return GameDayService(
         agent,
@@ -377,6 +386,7 @@ def build_service_routes(
     responder: response.FirstResponder | None = None,
     trials: canary.TrialService | None = None,
     history: activity_history.ActivityService | None = None,
+    proxy_sessions: lost_proxies.LostProxyService | None = None,
     policy_copier: policy_copy.PolicyCopier | None = None,
     rehearsals: LocalServerRehearsals | None = None,
 ) -> list[ServiceRoute]:
@@ -402,6 +412,7 @@ def build_service_routes(
         *build_role_routes(instance),
         *build_inventory_routes(instance),
         build_backend_waits_route(instance),
+        lost_proxies.build_route(proxy_sessions),
         build_quorum_lsn_route(instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),

@@ -498,6 +498,7 @@ _OTHER_TEMPLATES = {
     "quorum.postgres": "configured PostgreSQL to wait for {quorum} at commit",
     "subscription.changed": "set synchronous_commit = on for subscription {subscription} in database {database}",
     "agent.installed": "started, and has not joined a cluster yet",
+    "proxy.sessions_ended": "ended the sessions of the lost proxy at {address} ({sessions})",
     "agent.stopped": "stopped",
 }
 """Message templates of the kinds that appear only in the full event log."""

@@ -37,6 +37,7 @@ async def run_proxy(
     loop.add_signal_handler(signal.SIGINT, interrupt)
     daemon.handle_sighup(proxy.reload)
     await proxy.start(inherited)
+    proxy.start_process_services()
     gc_task = asyncio.create_task(proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet)))
     systemd.notify_ready()
     try:

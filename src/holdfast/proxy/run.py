@@ -44,6 +44,7 @@ from holdfast.proxy.address_record import AddressPublisher
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
 from holdfast.proxy.admin.settings import is_reloadable, reload
+from holdfast.proxy.backend_reports import report_backends
 from holdfast.proxy.cancellation import BackendWaitSampler, Cancellation
 from holdfast.proxy.client import ProxyClient
 from holdfast.proxy.cluster_move import ClusterMover
@@ -132,6 +133,7 @@ class Proxy:
         self._load_credentials(settings)
         keys = DcsKeys(settings.cluster.name)
         process_name = uuid.uuid4().hex
+        self._process_name = process_name
         self._health_record = LeasedRecord(dcs, settings.timeouts)
         self._address = AddressPublisher(
             settings, dcs, home.settings if home else None, process_name, self.group.number
@@ -322,6 +324,11 @@ class Proxy:
         self._reactor.open()
         self.ports.open_worker(sockets, self.group.number, self.group.count)
         self._start_tasks(*self.mover.services)
+
+    def start_process_services(self) -> None:
+        """Start the tasks of which a process has one each. Call this after `start` or `start_worker`."""
+        services: list[Service] = [partial(report_backends, lambda: (self.active.routing, self.active._process_name))]
+        self._service_tasks += [asyncio.create_task(self.services.run(service)) for service in services]
 
     def start_guest(self, settings: ProxySettings, dcs: Dcs) -> Proxy:
         """Start a proxy for another cluster. Raises `ConfigurationError`."""

@@ -38,6 +38,13 @@ PROXY_CLIENT_COUNT_INTERVAL_S = 1
 """Interval at which a proxy compares the number of its clients with the one that it has published."""
 CLIENT_PORT_TIMEOUT_S = 4.0
 """Time in which a host's kernel must accept a connection to a proxy. It allows for two retransmissions."""
+BACKEND_REPORT_DELAY_S = 0.5
+"""Time within which a proxy reports a new server connection to that server's agent."""
+BACKEND_REPORT_INTERVAL_S = 10.0
+"""Time after which it repeats an unchanged report, as a sign of life."""
+LOST_PROXY_S = 40.0
+"""Time without a read lease, a report or a new statement after which a proxy's sessions are ended."""
+LOST_PROXY_CHECK_INTERVAL_S = 2.0
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
 BALANCED_PROXY_RECORD_LEASE_S = 30

@@ -79,6 +79,9 @@ _TOO_MANY_CONNECTIONS: Final = "53300"
 TRANSIENT_SQLSTATES: Final = frozenset(("57P01", "57P02", "57P03", _TOO_MANY_CONNECTIONS))
 """Login errors that are retried: shutting down, crashed, starting up, too many connections."""
 
+open_backends: Final[dict[tuple[str, int], dict[int, int]]] = {}
+"""The PIDs of this process's backends, by the server's host and port, and then by the `id` of the connection."""
+
 
 class ServerUnavailableError(Exception):
     """The server is unreachable, not ready, or not in the expected role. The caller may retry."""
@@ -226,6 +229,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._mark_lost(str(exc) if exc is not None else "the server closed the connection")
         self.has_ended = True
+        open_backends.get((self.target.host, self.target.port), {}).pop(id(self), None)
         if self._dead_peer_timer is not None:
             self._dead_peer_timer.cancel()
         if self.on_end is not None:
@@ -378,6 +382,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
                 self.process_id = int.from_bytes(body[:4], "big")
                 self.cancel_key = body[4:]
                 self.backend_state.process_id = self.process_id
+                if not self.has_ended:
+                    open_backends.setdefault((self.target.host, self.target.port), {})[id(self)] = self.process_id
             elif kind == m.AUTHENTICATION and len(body) >= 4:
                 self._authenticate(body, scram, parameters["user"], users, credentials)
             else:

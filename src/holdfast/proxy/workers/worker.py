@@ -104,6 +104,7 @@ class _Worker:
         proxy = self._proxy
         self._restore(state)
         proxy.start_worker(self._resources.sockets)
+        proxy.start_process_services()
         self._supervisor.call("started", None)
         collect_garbage = proxy.services.run(partial(collect_garbage_when_idle, proxy.is_quiet))
         services = (self._supervisor.run(), self._limits.run(), self._send_heartbeats(), collect_garbage)

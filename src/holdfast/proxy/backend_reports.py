@@ -1,0 +1,63 @@
+"""Reports of this process's backends to the agents, which end them if the process is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import aiohttp
+import structlog
+
+from holdfast.core.config.timeouts import BACKEND_REPORT_DELAY_S, BACKEND_REPORT_INTERVAL_S, LOST_PROXY_S
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends
+from holdfast.proxy.pool.server_connection import open_backends
+from holdfast.proxy.routing.router import Routing
+from holdfast.system.security.http_client import create_session
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _SentReport:
+    pids: frozenset[int]
+    repeat_at_s: float = math.inf
+    """Infinite while the request is in progress."""
+
+
+async def report_backends(get_cluster: Callable[[], tuple[Routing, str]]) -> None:
+    """Report until cancelled. ``get_cluster`` returns the routing of the served cluster, and the process's ID there."""
+    while True:
+        routing, process_id = get_cluster()
+        tls = routing.agent_tls
+        sent: dict[str, _SentReport] = {}
+        timeout = aiohttp.ClientTimeout(LOST_PROXY_S / 2)
+        async with create_session(tls, timeout) as session, asyncio.TaskGroup() as requests:
+            while get_cluster()[0] is routing and routing.agent_tls == tls:
+                for server, url in routing.get_agent_urls_by_server().items():
+                    pids = frozenset(open_backends.get(server, {}).values())
+                    if pids and routing.agent_token.headers and _is_due(sent.get(url), pids):
+                        sent[url] = _SentReport(pids)
+                        requests.create_task(_send(session, routing, url, process_id, sent[url]))
+                await asyncio.sleep(BACKEND_REPORT_DELAY_S)
+
+
+def _is_due(last: _SentReport | None, pids: frozenset[int]) -> bool:
+    if last is None:
+        return True
+    return last.repeat_at_s != math.inf and (not pids <= last.pids or time.monotonic() >= last.repeat_at_s)
+
+
+async def _send(session: aiohttp.ClientSession, routing: Routing, url: str, process_id: str, sent: _SentReport) -> None:
+    body = ProxyBackends(process_id=process_id, pids=sent.pids).model_dump(mode="json")
+    headers = routing.agent_token.headers
+    try:
+        async with session.post(build_api_url(url, PROXY_BACKENDS_PATH), json=body, headers=headers) as response:
+            await response.read()
+            response.raise_for_status()
+    except (aiohttp.ClientError, OSError) as error:  # an agent of an earlier version lacks the route
+        log.debug("backends.not_reported", agent=url, reason=str(error) or "timeout")
+    sent.repeat_at_s = time.monotonic() + BACKEND_REPORT_INTERVAL_S
