@@ -19,6 +19,7 @@ from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent.crash_reporter import CrashReporter
 from holdfast.agent.dcs_leader_service import DcsLeaderService
+from holdfast.agent.dcs_member_watchdog import DcsMemberWatchdog
 from holdfast.agent.dependencies import AgentDependencies
 from holdfast.agent.durability_monitor import DurabilityMonitor
 from holdfast.agent.feature_hooks import FeatureHooks
@@ -206,7 +207,8 @@ async def run_node(
         metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
         api = _create_node_api(agent, server, token, routes, *metrics, scheduler.render_metrics)
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
-        return await _run_until_stopped(process, api, remove_request, *(service.run for service in services))
+        tasks = _create_watchdogs(process, dcs)
+        return await _run_until_stopped(process, api, remove_request, *tasks, *(service.run for service in services))
     finally:
         await outcomes.close()
 
@@ -533,7 +535,16 @@ async def run_witness(
     identity = settings.witness
     zones = ZoneService(identity.name, identity.zone, witness.control, witness.findings, settings.timeouts)
     services = zones, rehearsals, HealthChecker(settings, witness, dcs), CertificateMonitor(settings, witness.findings)
-    return await _run_until_stopped(process, api, *(service.run for service in services))
+    return await _run_until_stopped(
+        process, api, *_create_watchdogs(process, dcs), *(service.run for service in services)
+    )
+
+
+def _create_watchdogs(process: ProcessControl, dcs: Dcs) -> list[Callable[[], Coroutine[object, object, None]]]:
+    def is_paused() -> bool:
+        return process.voter.control.policy().paused
+
+    return [partial(systemd.feed_watchdog, is_paused), DcsMemberWatchdog(process.settings, dcs, is_paused).run]
 
 
 async def _run_until_stopped(

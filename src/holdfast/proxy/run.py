@@ -327,7 +327,12 @@ class Proxy:
 
     def start_process_services(self) -> None:
         """Start the tasks of which a process has one each. Call this after `start` or `start_worker`."""
-        services: list[Service] = [partial(report_backends, lambda: (self.active.routing, self.active._process_name))]
+        supervisor = self.group.supervisor
+        set_watchdog = systemd.set_watchdog if supervisor is None else partial(supervisor.call, "set_watchdog")
+        services: list[Service] = [
+            partial(report_backends, lambda: (self.active.routing, self.active._process_name)),
+            partial(systemd.feed_watchdog, lambda: self.active.routing.policy.paused, set_watchdog),
+        ]
         self._service_tasks += [asyncio.create_task(self.services.run(service)) for service in services]
 
     def start_guest(self, settings: ProxySettings, dcs: Dcs) -> Proxy:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from array import array
 from collections.abc import Callable, Sequence
 
 import structlog
+
+from holdfast.core.config.timeouts import HUNG_PROCESS_CHECK_INTERVAL_S, HUNG_PROCESS_S
 
 log = structlog.get_logger(__name__)
 
@@ -48,6 +51,24 @@ def delegate_status(report: Callable[[str], object]) -> None:
     """Make `set_status` call ``report``, in a child process. The manager listens only to the main process."""
     global _report_to_main
     _report_to_main = report
+
+
+def set_watchdog(timeout_s: int) -> None:
+    """Have the manager restart the service unless this is called again within ``timeout_s``. 0 disables that.
+
+    With ``WatchdogSec`` in the unit instead, an earlier version would be killed after a rollback.
+    """
+    _send(f"WATCHDOG_USEC={timeout_s * 1_000_000}\nWATCHDOG=1")
+
+
+async def feed_watchdog(is_paused: Callable[[], bool], set_timeout: Callable[[int], object] = set_watchdog) -> None:
+    """Keep the watchdog from expiring while the event loop runs. It is disabled while paused, and on cancellation."""
+    try:
+        while True:
+            set_timeout(0 if is_paused() else HUNG_PROCESS_S)
+            await asyncio.sleep(HUNG_PROCESS_CHECK_INTERVAL_S)
+    finally:
+        set_timeout(0)
 
 
 def store_sockets(sockets: Sequence[socket.socket]) -> None:

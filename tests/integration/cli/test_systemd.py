@@ -53,7 +53,10 @@ def test_daemon_survives_early_sighup_and_reports_why_it_waits_for_etcd(tmp_path
                     daemon.send_signal(signal.SIGHUP)
                     config.unlink()  # so that the reload fails
                     pipe.write(text)
-                ready, status = sorted(manager.recv(4096).decode() for _ in range(2))
+                messages: set[str] = set()
+                while len(messages) < 3:
+                    messages.add(manager.recv(4096).decode())
+                ready, status, watchdog = sorted(messages)
                 log = ""
                 while daemon.stderr is not None and "reload_failed" not in log and (line := daemon.stderr.readline()):
                     log += line
@@ -65,6 +68,7 @@ def test_daemon_survives_early_sighup_and_reports_why_it_waits_for_etcd(tmp_path
         assert ready == "READY=1"
         assert status.startswith("STATUS=waiting for etcd: ")
         assert endpoint in status
+        assert watchdog == "WATCHDOG_USEC=60000000\nWATCHDOG=1"
         assert "dcs.waiting" in log
         assert "reload_failed" in log
         assert daemon.returncode == 0, log

@@ -45,6 +45,10 @@ BACKEND_REPORT_INTERVAL_S = 10.0
 LOST_PROXY_S = 40.0
 """Time without a read lease, a report or a new statement after which a proxy's sessions are ended."""
 LOST_PROXY_CHECK_INTERVAL_S = 2.0
+HUNG_PROCESS_S = 60
+"""Time for which an event loop may stall, or an etcd member not respond, before the process is restarted."""
+HUNG_PROCESS_CHECK_INTERVAL_S = 2.0
+DCS_MEMBER_CHECK_INTERVAL_S = 10.0
 PROXY_RECORD_LEASE_S = 600
 """Time for which commands still list, and report as unresponsive, a proxy that ended without a clean shutdown."""
 BALANCED_PROXY_RECORD_LEASE_S = 30

@@ -177,6 +177,7 @@ class _WorkerSupervisor:
         return {
             "started": partial(self._on_started, slot),
             "set_status": self._set_status,
+            "set_watchdog": self._set_watchdog,
             "relay": partial(self._relay, slot),
             "shares": partial(self._grant_shares, slot),
             "tokens": self._grant_tokens,
@@ -197,6 +198,10 @@ class _WorkerSupervisor:
 
     async def _set_status(self, text: str) -> None:
         systemd.set_status(text)
+
+    async def _set_watchdog(self, timeout_s: int) -> None:
+        """Pass on any worker's call, so that the service is restarted only if this process or all workers hang."""
+        systemd.set_watchdog(timeout_s)
 
     async def _answer_peer(self, worker: int, request: PeerRequest) -> PeerReply:
         replies: list[PeerReply] = await self._relay(None, worker, PEER_HANDLER, [request])
