@@ -47,7 +47,7 @@ class SimulatedDataDirectory:
         """False during a rewind."""
         self.has_foreign_wal = False
         self.defect: str | None = None
-        """What fails because the files are damaged; see `SimulatedPostgres.has_defect`."""
+        """The part that fails because the files are damaged; see `SimulatedPostgres.has_defect`."""
         self.can_stream = True
         """False once the other nodes have removed the WAL that this directory needs next."""
         self.wal: list[SimulatedWalRecord] = []

@@ -1,4 +1,4 @@
-"""What agents tell each other about servers that do not do their job (`holdfast.ha.repair_ladder`)."""
+"""The reports of agents about servers that do not do their job (`holdfast.ha.repair_ladder`)."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from holdfast.api.client import ClusterClient
 from holdfast.cluster.ops.status import read_status
 from holdfast.system.tasks import cancel_and_wait
 
-COMPONENT_CODES: Final = frozenset({"component_missing", "rehearsal_failed"})
+COMPONENT_CODES: Final = frozenset({"component_missing", "rehearsal_failed", "server_failing"})
 _INTERVAL_S: Final = 2
 
 
