@@ -21,7 +21,7 @@ from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_resp
 from holdfast.core.config.timeouts import LOST_PROXY_CHECK_INTERVAL_S, LOST_PROXY_S
 from holdfast.core.model.backend_waits import BackendWait, classify_wait
 from holdfast.core.model.errors import ConfigurationError, PostgresError
-from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends
+from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends, derive_process_id
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
@@ -72,8 +72,9 @@ class LostProxyService:
 
     def accept(self, report: ProxyBackends, address: str, *, is_local: bool) -> None:
         """Store a report from the IP ``address``, unless the DCS has never shown the process."""
-        if report.process_id in self._proxies or report.process_id in self._dcs_cache.list_leased_proxies():
-            self._proxies[report.process_id] = _ReportedProxy(report.pids, address, is_local, time.time())
+        process_id = derive_process_id(report.secret)
+        if process_id in self._proxies or process_id in self._dcs_cache.list_leased_proxies():
+            self._proxies[process_id] = _ReportedProxy(report.pids, address, is_local, time.time())
 
     async def run(self) -> None:
         while True:
@@ -129,7 +130,7 @@ def build_route(service: LostProxyService | None) -> ServiceRoute:
         try:
             report = ProxyBackends.model_validate_json(await request.read())
         except ValidationError:
-            return build_error_response(ConfigurationError("the request must have a process_id and a list of pids"))
+            return build_error_response(ConfigurationError("the request must have a secret and a list of pids"))
         address = (request.remote or "").partition("%")[0]
         own_address, *_ = request.get_extra_info("sockname", ("",))
         service.accept(report, address, is_local=address == own_address or ip_address(address).is_loopback)

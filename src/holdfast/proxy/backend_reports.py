@@ -29,9 +29,9 @@ class _SentReport:
 
 
 async def report_backends(get_cluster: Callable[[], tuple[Routing, str]]) -> None:
-    """Report until cancelled. ``get_cluster`` returns the routing of the served cluster, and the process's ID there."""
+    """Report until cancelled. ``get_cluster`` returns the served cluster's routing, and the process's secret there."""
     while True:
-        routing, process_id = get_cluster()
+        routing, secret = get_cluster()
         tls = routing.agent_tls
         sent: dict[str, _SentReport] = {}
         timeout = aiohttp.ClientTimeout(LOST_PROXY_S / 2)
@@ -41,7 +41,7 @@ async def report_backends(get_cluster: Callable[[], tuple[Routing, str]]) -> Non
                     pids = frozenset(open_backends.get(server, {}).values())
                     if pids and routing.agent_token.headers and _is_due(sent.get(url), pids):
                         sent[url] = _SentReport(pids)
-                        requests.create_task(_send(session, routing, url, process_id, sent[url]))
+                        requests.create_task(_send(session, routing, url, secret, sent[url]))
                 await asyncio.sleep(BACKEND_REPORT_DELAY_S)
 
 
@@ -51,8 +51,8 @@ def _is_due(last: _SentReport | None, pids: frozenset[int]) -> bool:
     return last.repeat_at_s != math.inf and (not pids <= last.pids or time.monotonic() >= last.repeat_at_s)
 
 
-async def _send(session: aiohttp.ClientSession, routing: Routing, url: str, process_id: str, sent: _SentReport) -> None:
-    body = ProxyBackends(process_id=process_id, pids=sent.pids).model_dump(mode="json")
+async def _send(session: aiohttp.ClientSession, routing: Routing, url: str, secret: str, sent: _SentReport) -> None:
+    body = ProxyBackends(secret=secret, pids=sent.pids).model_dump(mode="json")
     headers = routing.agent_token.headers
     try:
         async with session.post(build_api_url(url, PROXY_BACKENDS_PATH), json=body, headers=headers) as response:

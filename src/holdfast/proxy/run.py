@@ -8,7 +8,6 @@ import math
 import secrets
 import socket
 import time
-import uuid
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -32,6 +31,7 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError,
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.latency import LATENCY_BOUNDS_S
+from holdfast.core.model.proxy_backends import derive_process_id
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.core.model.proxy_status import HistogramStatus, LatencyStatus, ProxyStatus
 from holdfast.core.model.ramp import RampAction, RampRequest
@@ -132,8 +132,8 @@ class Proxy:
         self.observer = StatementObserver(spans, self.errors)
         self._load_credentials(settings)
         keys = DcsKeys(settings.cluster.name)
-        process_name = uuid.uuid4().hex
-        self._process_name = process_name
+        self._process_secret = secrets.token_hex(16)
+        process_name = derive_process_id(self._process_secret)
         self._health_record = LeasedRecord(dcs, settings.timeouts)
         self._address = AddressPublisher(
             settings, dcs, home.settings if home else None, process_name, self.group.number
@@ -330,7 +330,7 @@ class Proxy:
         supervisor = self.group.supervisor
         set_watchdog = systemd.set_watchdog if supervisor is None else partial(supervisor.call, "set_watchdog")
         services: list[Service] = [
-            partial(report_backends, lambda: (self.active.routing, self.active._process_name)),
+            partial(report_backends, lambda: (self.active.routing, self.active._process_secret)),
             partial(systemd.feed_watchdog, lambda: self.active.routing.policy.paused, set_watchdog),
         ]
         self._service_tasks += [asyncio.create_task(self.services.run(service)) for service in services]

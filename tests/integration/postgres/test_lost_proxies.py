@@ -10,7 +10,7 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.lost_proxies import LostProxyService
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_state import Quorum
-from holdfast.core.model.proxy_backends import ProxyBackends
+from holdfast.core.model.proxy_backends import ProxyBackends, derive_process_id
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.postgres.lab import Lab
 from tests.support.proxy.cluster import KEYS, member
@@ -33,7 +33,7 @@ async def test_only_sessions_of_a_silent_proxy_outside_a_commit_are_ended(lab: L
     for event in ("SyncRep", "PgSleep"):
         await lab.until_rows("a", f"SELECT 1 FROM pg_stat_activity WHERE wait_event = '{event}'")
     pids = [connection.info.backend_pid for connection in (idle, running, committing)]
-    report = ProxyBackends(process_id="p", pids=frozenset(pids))
+    process_id = derive_process_id("secret")
 
     async def count_ended(
         *,
@@ -43,12 +43,14 @@ async def test_only_sessions_of_a_silent_proxy_outside_a_commit_are_ended(lab: L
         is_paused: bool = False,
         address: str = "127.0.0.1",
         timeout_s: float = 0,
+        secret: str = "secret",
     ) -> int:
+        report = ProxyBackends(secret=secret, pids=frozenset(pids))
         ended: list[int] = []
         cache = DcsCache(MemoryDcs("main"), KEYS, lambda: None)
         cache.connected = has_dcs
         cache.policy = Policy(paused=is_paused)
-        cache.proxy_epochs[f"{KEYS.proxy_epoch('p')}/1"] = 1
+        cache.proxy_epochs[f"{KEYS.proxy_epoch(process_id)}/1"] = 1
         service = LostProxyService(cache, primary.instance, lambda _, count: ended.append(count), timeout_s)
         service.accept(report, address, is_local=False)
         if not has_lease:
@@ -59,6 +61,7 @@ async def test_only_sessions_of_a_silent_proxy_outside_a_commit_are_ended(lab: L
                 service.accept(report, address, is_local=False)
         return sum(ended)
 
+    assert await count_ended(secret=process_id) == 0  # a reader of etcd knows no more than this
     assert await count_ended(has_lease=True) == 0
     assert await count_ended(reports=True) == 0
     assert await count_ended(has_dcs=False) == 0

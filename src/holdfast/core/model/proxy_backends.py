@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 PROXY_BACKENDS_PATH: Final = "/proxy-backends"
 
 
-class ProxyBackends(BaseModel, frozen=True):
-    """All backends of one proxy process on one server. ``process_id`` is the name of the process's read lease."""
+def derive_process_id(secret: str) -> str:
+    """Return the public name of a proxy's read lease, from which no other process can learn the ``secret``."""
+    return hashlib.sha256(secret.encode()).hexdigest()[:32]
 
-    process_id: str
+
+class ProxyBackends(BaseModel, frozen=True):
+    """All backends of one proxy process on one server. ``secret`` proves that the process itself reports."""
+
+    secret: str = Field(repr=False)
     pids: frozenset[int]
