@@ -13,7 +13,7 @@ from holdfast.core.model.components import Component, ComponentKind, LossForecas
 from holdfast.core.model.rehearsal import RehearsalKind
 from holdfast.ha.durability import compute_num_sync, is_async
 from holdfast.ha.failover_forecast import ClusterSnapshot, forecast_primary_loss
-from holdfast.ha.health_checks import is_receiving
+from holdfast.ha.health_checks import HealthCondition, find_finding, is_receiving
 from holdfast.ha.quorum import FaultTolerance, compute_fault_tolerance
 from holdfast.ha.zones import ZoneRule, is_confirmed_outside
 
@@ -99,6 +99,9 @@ class _Loss:
 
     def find_problems(self) -> tuple[str, ...]:
         """Return the reasons why the clients' writes would neither continue nor resume without the operator."""
+        report = self._snapshot.reports.get(self._primary)
+        if report is not None and find_finding(report, {HealthCondition.SERVER_FAILING}) is not None:
+            return (f"{self._primary} fails its clients already, and its standbys may share the fault",)
         problems = self._check_failover() if self._primary in self._nodes else self._check_replication()
         return tuple(dict.fromkeys((*problems, *self._check_client_address())))
 

@@ -16,7 +16,9 @@ from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRec
 from holdfast.ha.components import ProxyFacts, describe_components, list_components, list_new_proxy_hosts
 from holdfast.ha.failover_forecast import ClusterSnapshot
 from holdfast.ha.fault_tolerance import assess_tolerance
+from holdfast.ha.health_checks import HealthCondition
 from tests.support.ha.builders import N1, N2, N3, at, make_state, report
+from tests.support.ha.components import assess_voters
 
 HOSTS = {"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}
 ADDRESSES = {name: AgentAddress(f"https://{host}:8008", 5432) for name, host in HOSTS.items()}
@@ -79,6 +81,13 @@ def cluster() -> Cluster:
 def test_sound_cluster_tolerates_the_loss_of_each_host(cluster: Cluster) -> None:
     assert cluster.list_essential_hosts() == {}
     assert cluster.list_messages() == []
+
+
+def test_cluster_whose_primary_cannot_commit_tolerates_nothing() -> None:
+    findings = (HealthCondition.SERVER_FAILING.describe(),)
+    primary = report(N1, status=ServerStatus.PRIMARY, streaming=False, findings=findings)
+    snapshot = ClusterSnapshot(make_state(), {"n1": primary, "n2": report(N2), "n3": report(N3)}, DEFAULT_POLICY)
+    assert len(assess_voters(snapshot).untolerated) == 3
 
 
 def test_dead_etcd_member_is_one_finding_and_prevents_a_failover(cluster: Cluster) -> None:
