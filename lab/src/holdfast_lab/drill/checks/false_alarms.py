@@ -9,6 +9,7 @@ from typing import Final
 
 from holdfast.api.client import ClusterClient
 from holdfast.cluster.ops.status import read_status
+from holdfast.ha.repair_ladder import REPAIR_EVENT
 from holdfast.system.tasks import cancel_and_wait
 
 COMPONENT_CODES: Final = frozenset({"component_missing", "rehearsal_failed", "server_failing"})
@@ -17,7 +18,7 @@ _INTERVAL_S: Final = 2
 
 @contextlib.asynccontextmanager
 async def watch_for_false_alarms(cluster: ClusterClient, record_problem: Callable[[str], None]) -> AsyncIterator[None]:
-    """Read the status during the block, and record each such finding once, unless it is about a host that is down."""
+    """Record each repair, and each such finding during the block unless it is about a host that is down."""
     seen = set()
 
     async def watch() -> None:
@@ -38,3 +39,6 @@ async def watch_for_false_alarms(cluster: ClusterClient, record_problem: Callabl
             task.result()
     finally:
         await cancel_and_wait(task)
+    for event in await cluster.events():
+        if event.kind in (REPAIR_EVENT, "proxy.sessions_ended"):
+            record_problem(f"{event.source} recorded {event.kind}, although nothing was broken")
