@@ -110,8 +110,11 @@ class _Trials:
     async def _wait_for_finding(self, fault: LatentFault, hosts: Sequence[Host], outcome: FaultOutcome) -> None:
         names = [name for host in hosts for name in (host.name, host.address)]
         started_s = time.monotonic()
-        while (elapsed_s := time.monotonic() - started_s) <= _REPORT_TIMEOUT_S:
+        while True:
             is_healthy = await self._is_healthy()
+            elapsed_s = time.monotonic() - started_s
+            if elapsed_s > _REPORT_TIMEOUT_S:
+                return
             finding = next((finding for finding in self._findings if fault.is_named_by(finding, names)), None)
             if finding is not None and not is_healthy:
                 outcome.result = "reported"
