@@ -17,7 +17,6 @@ from holdfast.system.clock import monotonic_ms
 
 _MAX_SUSPECTS: Final = 4
 """Limit on the databases that are tested in every round."""
-_UNKNOWN_DATABASE: Final = "3D000"
 
 
 class LoginMonitor:
@@ -28,7 +27,6 @@ class LoginMonitor:
         self._timeouts = timeouts
         self._observation = observation
         self._databases = [DATABASE]
-        self._is_list_current = False
         self._rounds = 0
         self._next_round_ms = 0
         self._postmaster_id: str | None = None
@@ -76,10 +74,8 @@ class LoginMonitor:
         self.working_databases = tuple(name for name in working if name in requested)
 
     async def _list_databases(self) -> None:
-        self._is_list_current = False
         with contextlib.suppress(PostgresError):
             self._databases = await self._server.list_databases() or [DATABASE]
-            self._is_list_current = True
         for name in set(self._suspects).difference(self._databases):
             self._suspects.remove(name)
             self._forget_failure(name)
@@ -98,8 +94,7 @@ class LoginMonitor:
             self._suspects = [name for name in self._suspects if name != database]
             self._forget_failure(database)
             return True
-        may_be_dropped = error.sqlstate == _UNKNOWN_DATABASE and not self._is_list_current
-        if may_be_dropped or repair_ladder.is_refusal(error.sqlstate):
+        if repair_ladder.is_refusal(error.sqlstate):
             self._forget_failure(database)
             return False
         now_ms = monotonic_ms()

@@ -28,10 +28,10 @@ from holdfast.ha.repair_backoff import ATTEMPTS_BEFORE_ALARM, describe_blocked_r
 from holdfast.ha.state_table import has_diverged
 
 REPAIR_EVENT: Final = "repair.started"
-_REFUSAL_CLASSES: Final = ("08", "28", "40", "53", "55", "57")
-"""SQLSTATE classes with which a sound server refuses a login: credentials, limits, locks, startup and shutdown."""
 _DAMAGE_CLASSES: Final = ("58", "XX")
 """System and internal errors. A commit that fails otherwise, as at wraparound, would fail on every node."""
+_FILE_ERRORS: Final = ("22023", "3D000", "42501", "42809")
+"""A login's errors for a wrong PG_VERSION, a missing directory, and a file with wrong permissions or of a wrong type."""
 STALLS: Final = (HealthCondition.WAL_RECEIVE_STALLED, HealthCondition.REPLAY_STALLED)
 _HOST_FAULTS: Final = (
     HealthCondition.CONFIGURATION_INVALID,
@@ -98,8 +98,11 @@ class RepairCase:
 
 
 def is_refusal(sqlstate: str) -> bool:
-    """Return whether a failed login is no evidence against the server."""
-    return sqlstate.startswith(_REFUSAL_CLASSES)
+    """Return whether a failed login is no evidence against the server.
+
+    An unknown error is none, because the owner of a database can cause some with ALTER DATABASE ... SET.
+    """
+    return not sqlstate.startswith(_DAMAGE_CLASSES + _FILE_ERRORS)
 
 
 def list_peer_repairs(o: Observation) -> dict[str, RepairReport]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 import struct
 from typing import Final
 
 from holdfast.core.model.errors import PostgresError, ProtocolViolationError
 from holdfast.core.model.repair import LoginError
+from holdfast.core.model.session_options import build_parameters
 from holdfast.core.pgwire import messages
 from holdfast.core.pgwire.scram import MECHANISM, ScramClient, derive_keys
 from holdfast.postgres.instance import Instance
@@ -22,13 +24,13 @@ _SASL: Final = 10
 _SASL_CONTINUE: Final = 11
 _SASL_FINAL: Final = 12
 _LOGIN_TRIGGER_MAJOR: Final = 17
+_UNKNOWN_DATABASE: Final = "3D000"
+_DATABASE_DIRECTORY: Final = re.compile(r"(base|pg_tblspc)/\d+")
 _PARAMETERS: Final = {
     "user": "postgres",
     "application_name": APPLICATION_NAME,
     "lc_messages": "C",
-    # The owner of a database must be able neither to make the login fail, nor to run code in it.
-    "role": "none",
-    "local_preload_libraries": "",
+    "log_min_messages": "error",  # an obsolete setting of a database causes a warning at each login
     "session_preload_libraries": "",
     "client_encoding": "SQL_ASCII",
 }
@@ -48,9 +50,10 @@ async def list_databases(instance: Instance) -> list[str]:
 async def try_login(instance: Instance, database: str) -> LoginError | None:
     """Log in as the superuser and disconnect, without running a statement. Return the server's error, if any.
 
-    Raises `PostgresError` if the server gives no answer.
+    Raises `PostgresError` if the server gives no answer, or the database has been dropped or renamed.
     """
-    parameters = {**_PARAMETERS, "database": database}
+    # These override the settings with which the owner of a database could end the login, or run code in it.
+    parameters = build_parameters({**_PARAMETERS, "database": database}, major=instance.installation.major)
     if instance.installation.major >= _LOGIN_TRIGGER_MAJOR:
         parameters["event_triggers"] = "off"
     try:
@@ -73,6 +76,8 @@ async def _authenticate(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
         body = await reader.readexactly(max(0, length - 4))
         if kind == b"E":
             report = messages.read_error_report(body)
+            if report.sqlstate == _UNKNOWN_DATABASE and not _DATABASE_DIRECTORY.search(report.detail or ""):
+                raise PostgresError(f"PostgreSQL: {report.text}")
             return LoginError(report.sqlstate, report.text, is_panic=report.severity == "PANIC")
         if kind == b"Z":
             writer.write(messages.message(ord("X")))

@@ -7,7 +7,7 @@ import contextlib
 import psycopg
 import pytest
 
-from holdfast.core.model.errors import HoldfastError, RecoveryError
+from holdfast.core.model.errors import HoldfastError, PostgresError, RecoveryError
 from holdfast.ha.repair_ladder import is_refusal
 from tests.support.postgres.lab import Lab
 
@@ -53,3 +53,31 @@ async def test_start_that_fails_on_data_is_told_from_one_that_fails_on_settings(
     control.write_bytes(damaged)
     with pytest.raises(RecoveryError, match="checksum"):
         await server.start(standby=True)
+
+
+async def test_owner_of_a_database_cannot_make_the_server_seem_damaged(lab: Lab) -> None:
+    server = await lab.primary("a")
+    owner = await lab.connect("a")
+    await owner.execute("CREATE ROLE owner CREATEDB; SET SESSION AUTHORIZATION owner")
+    await owner.execute("CREATE DATABASE shop")
+    await owner.execute("ALTER DATABASE shop SET default_tablespace = missing")
+    assert await server.try_login("shop") is None
+
+    await owner.execute("ALTER DATABASE shop SET default_text_search_config = 'postgres.pg_catalog.english'")
+    error = await server.try_login("shop")
+    assert error is not None
+    assert is_refusal(error.sqlstate)
+    await lab.until_log("a", "cross-database references")
+    assert "invalid value for parameter" not in lab.server_log("a")
+
+    await owner.execute("ALTER DATABASE shop RENAME TO store")
+    with pytest.raises(PostgresError, match="does not exist"):
+        await server.try_login("shop")
+
+    ((oid,),) = await lab.execute("a", "SELECT oid FROM pg_database WHERE datname = 'store'")
+    directory = lab.data_dir("a") / f"base/{oid}"
+    for path in (directory / "PG_VERSION", directory):
+        path.rename(path.with_name("moved"))
+        error = await server.try_login("store")
+        assert error is not None
+        assert not is_refusal(error.sqlstate)
