@@ -34,10 +34,18 @@ _PARAMETERS: Final = {
     "session_preload_libraries": "",
     "client_encoding": "SQL_ASCII",
 }
+HAS_NO_LOGIN_LOCK: Final = """
+NOT ARRAY[0, pg_database.oid] && ARRAY(
+  SELECT CASE locktype WHEN 'object' THEN objid ELSE database END FROM pg_locks
+   WHERE mode = 'AccessExclusiveLock'
+     AND (locktype = 'relation' AND relation < 16384 OR locktype = 'object' AND classid = 'pg_database'::regclass))
+"""
+"""Condition on pg_database. A login that waits for a catalog or its database keeps its slot after the client has left."""
 # A session in a template blocks CREATE DATABASE. A name that is not ASCII has no known encoding.
-_DATABASES_QUERY: Final = """
+_DATABASES_QUERY: Final = f"""
 SELECT datname FROM pg_database
- WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND datname ~ '^[ -~]+$' ORDER BY oid
+ WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND datname ~ '^[ -~]+$' AND {HAS_NO_LOGIN_LOCK}
+ ORDER BY oid
 """
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from holdfast.core.model.errors import HoldfastError, PostgresError, RecoveryError
 from holdfast.ha.repair_ladder import is_refusal
+from holdfast.postgres.relation_names import RelationNames
 from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live
@@ -81,3 +82,14 @@ async def test_owner_of_a_database_cannot_make_the_server_seem_damaged(lab: Lab)
         error = await server.try_login("store")
         assert error is not None
         assert not is_refusal(error.sqlstate)
+
+
+async def test_no_login_is_left_waiting_for_a_lock(lab: Lab) -> None:
+    server = await lab.primary("a")
+    await lab.execute("a", "CREATE DATABASE shop")
+    for database, statement in (("postgres", "ALTER DATABASE shop RENAME TO store"), ("shop", "LOCK pg_class")):
+        async with await lab.connect("a", dbname=database) as holder, holder.transaction(force_rollback=True):
+            await holder.execute(statement.encode())
+            assert await RelationNames(server.instance).describe([("shop", 1259)]) == {("shop", 1259): "relation 1259"}
+            assert await lab.execute("a", "SELECT pid FROM pg_locks WHERE NOT granted") == []
+            assert await server.list_databases() == ["postgres"]
