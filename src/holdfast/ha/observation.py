@@ -120,8 +120,6 @@ class Observation:
     """True if `holdfast.ha.repair_ladder` asks for a clone."""
     needs_restart: bool = False
     """True if the ladder asks for the server to be stopped. The usual rules then restart or replace it."""
-    is_damaged: bool = False
-    """True if the reason for that request is not merely that the standby does not stream."""
     has_followed_leader: bool = False
     """During a repair: True if the standby has streamed in this epoch, so that the primary has all of its WAL."""
     barrier_lsn: Lsn | None = None

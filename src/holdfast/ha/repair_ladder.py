@@ -290,7 +290,6 @@ class RepairLadder:
             o,
             needs_restart=self.step is not RepairStep.CLONE,
             needs_reinit=self.step is RepairStep.CLONE,
-            is_damaged=self.symptom is not Symptom.STREAM,
             has_followed_leader=self._has_followed_leader(o),
         )
 

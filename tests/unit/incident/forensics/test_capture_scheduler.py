@@ -15,10 +15,8 @@ from tests.support.ha.builders import at
 from tests.unit.ha.test_state_table import served_by_n2
 
 
-@pytest.mark.parametrize(("end", "is_due"), [(at(1, 100), False), (at(1, 101), True), (None, True)])
-def test_node_that_cannot_stream_is_captured_unless_the_primary_has_all_its_wal(
-    end: WalPosition | None, is_due: bool
-) -> None:
+@pytest.mark.parametrize("end", [at(1, 100), at(1, 101), None])
+def test_standby_is_captured_before_every_clone(end: WalPosition | None) -> None:
     manager = CaptureManager(Mock(settings=Mock(capture=CaptureSettings())), Mock())
     o = replace(served_by_n2(), stopped_end_of_wal=end, needs_reinit=True)
-    assert manager.is_due(CaptureTrigger.CLONE, o) is is_due
+    assert manager.is_due(CaptureTrigger.CLONE, o)

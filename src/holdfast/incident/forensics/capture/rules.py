@@ -10,7 +10,6 @@ from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.observation import Observation
-from holdfast.ha.region import is_on_remote_history
 
 KIND_PRIORITY = tuple(CaptureFileKind)
 CONTIGUOUS_KINDS = frozenset({CaptureFileKind.DIVERGENT_WAL, CaptureFileKind.EARLIER_WAL})
@@ -201,13 +200,6 @@ def detect_primary_failure(o: Observation, previous: Observation | None) -> str 
 def _get_local_failure(o: Observation) -> HealthState | None:
     is_own = o.health_status is not None and o.health_status.member == o.member and o.health_status.is_unhealthy
     return o.health_status.state if o.health_status is not None and is_own else None
-
-
-def is_only_behind(o: Observation) -> bool:
-    """Return True if the node must be cloned only because it does not stream, and has no WAL that the primary lacks."""
-    is_standby_region = o.cluster_state is not None and o.cluster_state.phase is EpochPhase.STANDBY
-    on_history = is_on_remote_history(o) if is_standby_region else o.is_on_leader_history()
-    return o.needs_reinit and not o.is_damaged and on_history is True
 
 
 def is_needed_by_cluster(o: Observation) -> bool:

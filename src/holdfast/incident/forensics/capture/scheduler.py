@@ -14,7 +14,7 @@ from holdfast.api.service import AgentContext
 from holdfast.core.model.capture import CaptureManifest, CaptureRequest, CaptureTrigger, VolumeSnapshotResult
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.ha.observation import Observation
-from holdfast.incident.forensics.capture.rules import detect_primary_failure, is_needed_by_cluster, is_only_behind
+from holdfast.incident.forensics.capture.rules import detect_primary_failure, is_needed_by_cluster
 from holdfast.incident.forensics.capture.symptoms import detect_symptoms, encode_symptoms
 from holdfast.incident.forensics.capture.upload import CaptureUploader, create_uploader
 from holdfast.system.clock import monotonic_ms
@@ -70,7 +70,7 @@ class CaptureManager:
 
         While the cluster needs this node, only a rewind or clone is preceded by a capture, of the essential files.
         """
-        if self._finished or o.cluster_state is None or o.policy.capture_timeout_s == 0 or is_only_behind(o):
+        if self._finished or o.cluster_state is None or o.policy.capture_timeout_s == 0:
             return False
         return trigger is not CaptureTrigger.START or not is_needed_by_cluster(o)
 
