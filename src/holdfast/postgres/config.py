@@ -445,7 +445,9 @@ def add_known_addresses(upstream: Upstream) -> Upstream:
     """Return ``upstream`` with the addresses that this process knows, so that libpq does not depend on DNS."""
     if upstream.ip_address is not None:
         return upstream
-    return replace(upstream, known_addresses=address_cache.get(upstream.host))
+    if addresses := address_cache.get(upstream.host):
+        address_cache.refresh(upstream.host)  # nothing else looks up a proxy of another region again
+    return replace(upstream, known_addresses=addresses)
 
 
 def parse_upstream(options: Mapping[str, object]) -> Upstream:

@@ -37,7 +37,6 @@ async def test_standby_streams_from_known_addresses_and_follows_their_change(
     await lab.until(standby, lambda view: view.uses_own_slot and not view.streaming)
 
     addresses.append("127.0.0.1")
-    await resolver.address_cache.resolve(NAME)
     await lab.until(standby, lambda view: not view.uses_own_slot)
     await follow(standby.instance, upstream, member)
     view = await lab.until(standby, lambda view: view.uses_own_slot and view.streaming)
