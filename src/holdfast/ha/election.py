@@ -261,11 +261,20 @@ def _choose(o: Observation, state: ClusterState) -> tuple[Action, ...]:
         grace_ms = o.timeouts.leader_restart_grace_ms  # a node that is about to join may allow a better choice
     if missing and is_async(state.committed.quorum) and {leader, choice.candidate} & o.unverified_members:
         grace_ms = o.timeouts.election_timeout_ms  # a standby may have WAL that a restarted node has lost
+    if choice.reason is ChoiceReason.WITHIN_LAG and leader in missing and _is_under_repair(o, leader):
+        grace_ms = max(grace_ms, o.timeouts.rejoin_timeout_ms)  # it was stopped on purpose, and has every commit
     if choice.candidate != o.member:
         grace_ms += o.timeouts.election_grace_ms
     if waited_ms < grace_ms:
         return ()
     return (ChooseCandidate(choice.candidate, choice.reason),)
+
+
+def _is_under_repair(o: Observation, member: Member) -> bool:
+    if member == o.member:
+        return o.is_repairing
+    report = region.get_fresh_report(o, member.node)
+    return report is not None and report.repair is not None and report.repair.is_repairing
 
 
 def _is_superseded(o: Observation, state: ClusterState) -> bool:

@@ -120,6 +120,8 @@ class Observation:
     """True if `holdfast.ha.repair_ladder` asks for a clone."""
     needs_restart: bool = False
     """True if the ladder asks for the server to be stopped. The usual rules then restart or replace it."""
+    is_repairing: bool = False
+    """True from the beginning of a step of that ladder until its outcome is known."""
     has_followed_leader: bool = False
     """During a repair: True if the standby has streamed in this epoch, so that the primary has all of its WAL."""
     barrier_lsn: Lsn | None = None

@@ -31,7 +31,7 @@ REPAIR_EVENT: Final = "repair.started"
 _DAMAGE_CLASSES: Final = ("58", "XX")
 """System and internal errors. A commit that fails otherwise, as at wraparound, would fail on every node."""
 _FILE_ERRORS: Final = ("22023", "3D000", "42501", "42809")
-"""A login's errors for a wrong PG_VERSION, a missing directory, and a file with wrong permissions or of a wrong type."""
+"""A login's errors for a wrong PG_VERSION, a missing directory, and a file's wrong permissions or type."""
 STALLS: Final = (HealthCondition.WAL_RECEIVE_STALLED, HealthCondition.REPLAY_STALLED)
 _HOST_FAULTS: Final = (
     HealthCondition.CONFIGURATION_INVALID,
@@ -282,6 +282,8 @@ class RepairLadder:
         if case is not None and self.step is None and has_waited and self._has_turn(o, case.state):
             self._begin(case)
         self.report = self._build_report(is_due=is_due)
+        if self._is_repairing:
+            o = replace(o, is_repairing=True)
         if self.step is None:
             # Another start would hide the symptom before the turn can be granted.
             is_waiting = is_due and not self._has_lasted(o, "due", is_due, o.timeouts.rejoin_timeout_ms)

@@ -40,7 +40,7 @@ NOT ARRAY[0, pg_database.oid] && ARRAY(
    WHERE mode = 'AccessExclusiveLock'
      AND (locktype = 'relation' AND relation < 16384 OR locktype = 'object' AND classid = 'pg_database'::regclass))
 """
-"""Condition on pg_database. A login that waits for a catalog or its database keeps its slot after the client has left."""
+"""Condition on pg_database. A login that waits for such a lock keeps its slot after the client has left."""
 # A session in a template blocks CREATE DATABASE. A name that is not ASCII has no known encoding.
 _DATABASES_QUERY: Final = f"""
 SELECT datname FROM pg_database

@@ -12,6 +12,7 @@ from holdfast.core.model.cluster_state import EpochPhase, Quorum
 from holdfast.core.model.lease import LeaseRecord
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import HealthState
+from holdfast.core.model.repair import RepairReport
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha import actions as a
 from holdfast.ha.candidate_selection import ChoiceReason
@@ -262,6 +263,18 @@ def test_old_leader_lease_is_revoked_and_must_expire() -> None:
     assert rule_and_actions(async_election(revoked, over_ms + 1))[0] == "epoch.idle"
     rule, (chosen,) = rule_and_actions(async_election(revoked, over_ms, now_ms=NOW_MS + 200))
     assert (rule, chosen) == ("epoch.choose", a.ChooseCandidate(N2, ChoiceReason.WITHIN_LAG))
+
+
+def test_no_wal_is_given_up_while_a_primary_under_repair_is_about_to_join() -> None:
+    o = async_election(RENEWED.revoke(2, 7), NOW_MS - 60_000, candidate_ready_since_ms=NOW_MS - 1000)
+    lossy = ("epoch.choose", (a.ChooseCandidate(N2, ChoiceReason.WITHIN_LAG),))
+    assert rule_and_actions(replace(o, peers={"n1": peer(N1)})) == lossy
+    on_standby = replace(o, peers={"n1": peer(N1, repair=RepairReport(is_repairing=True))})
+    on_primary = replace(o, node="n1", member=N1, is_repairing=True)
+    overdue_ms = NOW_MS - 2 * TIMEOUTS.rejoin_timeout_ms
+    for waiting in (on_standby, on_primary):
+        assert rule_and_actions(waiting) == ("epoch.choose", ())
+        assert rule_and_actions(replace(waiting, candidate_ready_since_ms=overdue_ms)) == lossy
 
 
 def test_unknown_or_excessive_wal_loss_prevents_choice() -> None:
