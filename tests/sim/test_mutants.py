@@ -53,6 +53,7 @@ SCRIPT_BY_RULE = {
     "repair-quorum": ("at 1000 crash-host n3 for 25000", "at 6000 defect n2 login process"),
     "repair-copy": ("at 1500 defect n2 login files",),
     "repair-unread": ("at 1500 isolate n1 for 4000", "at 3000 defect n1 wal host for 25000"),
+    "repair-partial": ("at 1000 crash-host n3 for 25000", "at 6000 defect n1 database host for 15000"),
     "repair-once": ("at 1500 defect n2 recovery host for 35000",),
 }
 """Faults on three nodes, for the rules that few seeds need."""

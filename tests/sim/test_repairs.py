@@ -59,6 +59,19 @@ def test_fault_that_no_step_cures_is_only_reported(defect: str, error: str) -> N
     assert error in join_alarms(result)
 
 
+@pytest.mark.parametrize(
+    ("condition", "steps"),
+    [
+        ("policy durability=strict", ["replace n1"]),
+        ("policy durability=asynchronous", ["replace n1"]),
+        ("policy promotion=approved", []),
+    ],
+)
+def test_primary_with_one_failing_database_is_stopped_only_for_a_failover(condition: str, steps: list[str]) -> None:
+    result = simulate(f"at 700 {condition}", "at 1500 defect n1 database process for 25000")
+    assert list_steps(result) == steps
+
+
 def test_fault_that_returns_much_later_begins_at_the_first_step() -> None:
     result = simulate("at 1500 defect n2 login process", "at 40000 defect n2 login process")
     assert list_steps(result) == ["restart n2", "restart n2"]

@@ -38,6 +38,7 @@ class LoginMonitor:
         """PostgreSQL's message for each database whose logins have failed for ``hang_timeout_ms``."""
         self.working_databases: tuple[str, ...] = ()
         """The databases that fail on another node, and not here."""
+        self.accepts_other_logins = False
 
     def reset(self) -> None:
         """Discard the results, because a repair may have changed them."""
@@ -61,6 +62,8 @@ class LoginMonitor:
     async def _test_databases(self, o: Observation) -> None:
         requested = [name for peer in repair_ladder.list_peer_repairs(o).values() for name in peer.failing_databases]
         names = [*self._suspects, *requested]
+        if self._suspects:
+            names.append(DATABASE)  # it shows whether the whole server fails
         is_round_due = monotonic_ms() >= self._next_round_ms
         if names or is_round_due:
             await self._list_databases()
@@ -72,6 +75,7 @@ class LoginMonitor:
             names.append(self._databases[self._rounds % len(self._databases)])
         working = [name for name in dict.fromkeys(names) if name in self._databases and await self._test(name, o)]
         self.working_databases = tuple(name for name in working if name in requested)
+        self.accepts_other_logins = DATABASE in working
 
     async def _list_databases(self) -> None:
         with contextlib.suppress(PostgresError):

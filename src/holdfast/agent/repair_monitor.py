@@ -51,6 +51,7 @@ class RepairMonitor:
         return RepairEvidence(
             login_errors=dict(self.logins.errors),
             working_databases=self.logins.working_databases,
+            accepts_other_logins=self.logins.accepts_other_logins,
             heartbeat=health.local_heartbeat if health.local_heartbeat.error else health.quorum_heartbeat,
             finding_codes=codes,
             is_replay_busy=not codes.isdisjoint(STALLS) and await self._server.is_replay_busy(),

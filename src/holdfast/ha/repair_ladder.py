@@ -20,6 +20,7 @@ from holdfast.core.model.node_health import HeartbeatStats
 from holdfast.core.model.repair import RepairReport, Symptom
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.discard_wal import is_removal_blocked, may_replace_data
+from holdfast.ha.election import find_available_members, prevote_passes
 from holdfast.ha.health_checks import HealthCondition
 from holdfast.ha.health_evidence import max_report_age_ms
 from holdfast.ha.observation import Observation
@@ -60,6 +61,7 @@ class RepairBlocker(Enum):
     HOST = "the node has a fault of its configuration or its host, which must be corrected first"
     NO_SOURCE = "this node cannot log in to a working primary"
     QUORUM = "the quorum cannot do without this standby"
+    NO_FAILOVER = "other databases work, and the other nodes could not take over by themselves"
     ONLY_COPY = "its WAL cannot be read, and may have commits that the primary lacks"
     EXHAUSTED = "the previous repairs have not helped"
 
@@ -71,6 +73,8 @@ class RepairEvidence:
     login_errors: Mapping[str, str] = field(default_factory=dict)
     """PostgreSQL's message for each database to which logins keep failing."""
     working_databases: tuple[str, ...] = ()
+    accepts_other_logins: bool = False
+    """True if logins to database ``postgres`` succeed in spite of ``login_errors``."""
     heartbeat: HeartbeatStats = _NO_HEARTBEAT
     finding_codes: frozenset[str] = frozenset()
     is_replay_busy: bool = False
@@ -162,6 +166,17 @@ def _is_needed_by_quorum(case: RepairCase) -> bool:
     return (confirms_commits or case.step is RepairStep.CLONE) and is_removal_blocked(case.o, case.state)
 
 
+def _risks_working_databases(case: RepairCase) -> bool:
+    """Return whether the databases that still work would depend on another start of this damaged primary."""
+    is_partial = case.symptom is Symptom.LOGIN and case.evidence.accepts_other_logins
+    if case.step is not RepairStep.REPLACE or case.has_begun or not is_partial:
+        return False
+    o = case.o
+    others = find_available_members(o, case.state, o.now_ms - max_report_age_ms(o.timeouts))
+    others -= {case.state.committed.leader}
+    return o.policy.needs_approval or not prevote_passes(o, case.state, others)
+
+
 def _may_be_only_copy(case: RepairCase) -> bool:
     o = case.o
     stopped_ms = 0 if o.stopped_ms is None else o.now_ms - o.stopped_ms
@@ -181,6 +196,7 @@ GUARDS: Final[Mapping[RepairBlocker, Callable[[RepairCase], bool]]] = {
     RepairBlocker.HOST: _has_host_fault,
     RepairBlocker.NO_SOURCE: _lacks_source,
     RepairBlocker.QUORUM: _is_needed_by_quorum,
+    RepairBlocker.NO_FAILOVER: _risks_working_databases,
     RepairBlocker.ONLY_COPY: _may_be_only_copy,
     RepairBlocker.EXHAUSTED: _is_exhausted,
 }
@@ -471,6 +487,8 @@ class RepairLadder:
             return "Follow the repair with `holdfast incident events`."
         if self.blocker in (RepairBlocker.HOST, RepairBlocker.NO_SOURCE):
             return "Run `holdfast check setup` on this host, and see the other findings of `holdfast status`."
+        if self.blocker is RepairBlocker.NO_FAILOVER:
+            return "Run `holdfast check failover`. `holdfast switchover --force` moves the primary."
         is_primary = o.server.status is ServerStatus.PRIMARY
         if self.symptom is Symptom.COMMIT and is_primary:
             return None

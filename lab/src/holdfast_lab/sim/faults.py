@@ -261,6 +261,7 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
     The parts are ``login``, ``commit``, ``recovery``, ``wal`` (it is unreadable), ``wraparound``, ``connections`` (the
     limit is reached), ``password`` (of the replication role) and ``settings`` (the postmaster rejects them). A restart
     cures a defect of the ``process``, a clone one of the ``files``, and only the end of the fault one of the ``host``.
+    The part ``database`` is like ``login``, but spares database ``postgres``.
     """
     node, name, place = args
     servers = list(world.servers.values()) if node == "all" else [world.servers[node]]

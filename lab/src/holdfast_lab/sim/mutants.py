@@ -412,6 +412,12 @@ class CloneUnreadableWal(Mutant):
     patches = ((RepairLadder, "_has_followed_leader", lambda self, o: True),)
 
 
+class StopNeededPrimary(Mutant):
+    """Stop a primary for one damaged database, although the other nodes cannot take over."""
+
+    patches = (_omit_guard(RepairBlocker.NO_FAILOVER),)
+
+
 class EndlessRepairs(Mutant):
     """Repeat a clone or a failover that has not helped."""
 
@@ -456,6 +462,7 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "repair-quorum": RepairLastStandby,
     "repair-copy": CloneQuorumMember,
     "repair-unread": CloneUnreadableWal,
+    "repair-partial": StopNeededPrimary,
     "repair-once": EndlessRepairs,
 }
 """Mutants by the name of the omitted rule. Safety rules have the same names as in the protocol model."""

@@ -90,6 +90,8 @@ class RepairChecker:
         is_confirming = server.status is ServerStatus.STANDBY and server.view().streaming
         if is_confirming and self._redundant_s < noticed_s:
             return "although no other standby confirms commits"
+        if server.has_defect("database") and detail["step"] == "replace" and self._redundant_s < noticed_s:
+            return "although other databases work, and no other node could commit without it"
         limit = MAX_REPLACEMENTS if detail["step"] == "replace" else 1
         if self._futile_steps.count((world.hosts[node].agent, detail["step"])) >= limit:
             return "again, although that has not helped"

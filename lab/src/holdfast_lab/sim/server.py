@@ -94,7 +94,7 @@ class SimulatedServer:
         return None
 
     async def list_databases(self) -> list[str]:
-        return ["app"]
+        return ["app", "postgres"] if self.postgres.has_defect("database") else ["app"]
 
     async def try_login(self, database: str) -> LoginError | None:
         postgres = self.postgres
@@ -102,7 +102,8 @@ class SimulatedServer:
             raise PostgresError("the test login got no answer")
         if postgres.has_defect("connections"):
             return LoginError("53300", "sorry, too many clients already")
-        return LoginError("58P01", "could not open file") if postgres.has_defect("login") else None
+        fails = postgres.has_defect("login") or (database == "app" and postgres.has_defect("database"))
+        return LoginError("58P01", "could not open file") if fails else None
 
     async def is_replay_busy(self) -> bool:
         return self.postgres.is_replaying
