@@ -21,6 +21,7 @@ from holdfast.core.model.repair import RepairReport, Symptom
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.discard_wal import is_removal_blocked, may_replace_data
 from holdfast.ha.election import find_available_members, prevote_passes
+from holdfast.ha.failover_blockers import is_rebuilding
 from holdfast.ha.health_checks import HealthCondition
 from holdfast.ha.health_evidence import max_report_age_ms
 from holdfast.ha.observation import Observation
@@ -40,6 +41,7 @@ _HOST_FAULTS: Final = (
     HealthCondition.LOCALE_MISSING,
     HealthCondition.STORAGE_STALLED,
 )
+_REPLAY_HOLDS: Final = (HealthCondition.REPLAY_PAUSED, HealthCondition.REPLAY_DELAYED)
 MAX_REPLACEMENTS: Final = 3
 """An election can choose a failing node again before it has been cloned."""
 _NO_HEARTBEAT: Final = HeartbeatStats()
@@ -145,7 +147,9 @@ def _is_damage(heartbeat: HeartbeatStats) -> bool:
 
 def _has_host_fault(case: RepairCase) -> bool:
     would_stay_down = case.symptom is not Symptom.START and not case.evidence.could_start
-    return would_stay_down or not case.evidence.finding_codes.isdisjoint(_HOST_FAULTS)
+    # A standby connects only at the end of its local WAL, and a repair would destroy the state that is being held.
+    is_held = case.symptom is Symptom.STREAM and not case.evidence.finding_codes.isdisjoint(_REPLAY_HOLDS)
+    return would_stay_down or is_held or not case.evidence.finding_codes.isdisjoint(_HOST_FAULTS)
 
 
 def _lacks_source(case: RepairCase) -> bool:
@@ -188,6 +192,14 @@ def _is_exhausted(case: RepairCase) -> bool:
     # Only a promotion shows whether another node can commit, and one such trial is enough.
     was_tried = case.symptom is Symptom.COMMIT and any(p.was_replaced for p in list_peer_repairs(case.o).values())
     return case.is_step_spent or (was_tried and case.step is RepairStep.REPLACE)
+
+
+def _awaits_other_rebuild(case: RepairCase) -> bool:
+    """Return whether a clone must wait for one that needs no turn: a rejoin, `node reinit` or an earlier version's."""
+    if case.step is not RepairStep.CLONE or case.has_begun:
+        return False
+    reports = (get_fresh_report(case.o, name) for name in case.state.data_nodes if name != case.o.node)
+    return any(report is not None and is_rebuilding(report) for report in reports)
 
 
 GUARDS: Final[Mapping[RepairBlocker, Callable[[RepairCase], bool]]] = {
@@ -288,7 +300,7 @@ class RepairLadder:
             self._track_outcome(o)
         case = self._build_case(o, state)
         self.blocker = None if case is None else next((b for b, holds in GUARDS.items() if holds(case)), None)
-        is_due = case is not None and self.blocker is None
+        is_due = case is not None and self.blocker is None and not _awaits_other_rebuild(case)
         if self.blocker is not None and not o.rebuilding:
             self.step = None
             self._is_repairing = False

@@ -29,6 +29,7 @@ class Standby:
         self.now_ms = NOW_MS
         self.primary: RepairReport | None = RepairReport(turn="n2")
         self.other = RepairReport()
+        self.other_state = "attached"
 
     def run(
         self, server: ServerView, evidence: RepairEvidence = NOTHING, duration_ms: int = LIMIT_MS + 5000
@@ -45,7 +46,7 @@ class Standby:
                 replicas=replicas,
                 repair=self.primary,
             )
-            peers = {"n1": primary, "n3": peer(N3, self.now_ms, repair=self.other)}
+            peers = {"n1": primary, "n3": peer(N3, self.now_ms, repair=self.other, observed_state=self.other_state)}
             o = observation(now_ms=self.now_ms, server=server, peers=peers, has_streamed_wal=server.streaming)
             self.ladder.observe(o, evidence)
             if self.ladder.step is not None:
@@ -134,3 +135,18 @@ def test_standby_whose_recovery_keeps_failing_is_cloned(is_rewound: bool, starts
     for _ in range(starts):
         node.ladder.on_recovery_attempted()
     assert node.run(replace(STOPPED, is_rewound=is_rewound)) == step
+
+
+def test_clone_waits_for_a_rebuild_outside_the_ladder_without_keeping_the_turn() -> None:
+    node = Standby()
+    node.other_state = "rebuilding"
+    node.restart()
+    assert node.run(DISCONNECTED, NO_STREAM) is None
+    assert not node.ladder.report.wants_turn
+    node.other_state = "attached"
+    assert node.run(DISCONNECTED, NO_STREAM) is RepairStep.CLONE
+
+
+@pytest.mark.parametrize("code", ["replay_paused", "replay_delayed"])
+def test_standby_whose_replay_the_operator_holds_is_kept(code: str) -> None:
+    assert Standby().run(DISCONNECTED, replace(NO_STREAM, finding_codes=frozenset({code}))) is None
