@@ -33,7 +33,7 @@ class LoginMonitor:
         self._suspects: list[str] = []
         """The databases without a successful login since one has failed."""
         self._failing_since_ms: dict[str, int] = {}
-        self._crashed_ms: dict[str, int] = {}
+        self._crashes_ms: dict[str, list[int]] = {}
         self.errors: dict[str, str] = {}
         """PostgreSQL's message for each database whose logins have failed for ``hang_timeout_ms``."""
         self.working_databases: tuple[str, ...] = ()
@@ -42,7 +42,7 @@ class LoginMonitor:
 
     def reset(self) -> None:
         """Discard the results, because a repair may have changed them."""
-        self._crashed_ms.clear()
+        self._crashes_ms.clear()
         self._failing_since_ms.clear()
         self.errors = {}
         self.working_databases = ()
@@ -54,7 +54,7 @@ class LoginMonitor:
             if postmaster_id != self._postmaster_id:
                 self._postmaster_id = postmaster_id
                 self._next_round_ms = 0
-                if not self._crashed_ms:
+                if not self._crashes_ms:
                     self.reset()
             if postmaster_id is not None and (o := self._observation()) is not None:
                 await self._test_databases(o)
@@ -82,12 +82,13 @@ class LoginMonitor:
             self._databases = await self._server.list_databases() or [DATABASE]
         for name in set(self._suspects).difference(self._databases):
             self._suspects.remove(name)
+            self._crashes_ms.pop(name, None)
             self._forget_failure(name)
 
     async def _test(self, database: str, o: Observation) -> bool:
         """Try one login, record its outcome, and return whether it has succeeded."""
-        crashed_ms = self._crashed_ms.get(database)
-        if crashed_ms is not None and monotonic_ms() - crashed_ms < self._timeouts.test_login_timeout_ms:
+        crashes = self._crashes_ms.get(database)
+        if crashes and monotonic_ms() - crashes[-1] < self._timeouts.test_login_timeout_ms << (len(crashes) - 1):
             return False  # each attempt would end all sessions
         try:
             error = await self._server.try_login(database)
@@ -95,24 +96,24 @@ class LoginMonitor:
             self._forget_failure(database)
             return False
         if error is None:
+            self._crashes_ms.pop(database, None)
             self._suspects = [name for name in self._suspects if name != database]
             self._forget_failure(database)
             return True
+        if error.is_crash:
+            self._crashes_ms.setdefault(database, []).append(monotonic_ms())
         if repair_ladder.is_refusal(error.sqlstate):
             self._forget_failure(database)
             return False
         now_ms = monotonic_ms()
         if database not in self._suspects:
             self._suspects.append(database)
-        if error.is_panic:
-            self._crashed_ms[database] = now_ms
         failing_ms = now_ms - self._failing_since_ms.setdefault(database, now_ms)
-        if error.is_panic or failing_ms >= o.timeouts.hang_timeout_ms:
+        if error.is_crash or failing_ms >= o.timeouts.hang_timeout_ms:
             self.errors[database] = error.message
         pacing.resume()
         return False
 
     def _forget_failure(self, database: str) -> None:
         self._failing_since_ms.pop(database, None)
-        self._crashed_ms.pop(database, None)
         self.errors.pop(database, None)

@@ -80,13 +80,16 @@ async def try_login(instance: Instance, database: str) -> LoginError | None:
 async def _authenticate(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, password: str) -> LoginError | None:
     scram = ScramClient(secrets.token_urlsafe(18))
     while True:
-        kind, length = _HEADER.unpack(await reader.readexactly(_HEADER.size))
+        try:
+            kind, length = _HEADER.unpack(await reader.readexactly(_HEADER.size))
+        except EOFError:  # a backend that is ended by a signal sends no error
+            return LoginError("08006", "server closed the connection unexpectedly", is_crash=True)
         body = await reader.readexactly(max(0, length - 4))
         if kind == b"E":
             report = messages.read_error_report(body)
             if report.sqlstate == _UNKNOWN_DATABASE and not _DATABASE_DIRECTORY.search(report.detail or ""):
                 raise PostgresError(f"PostgreSQL: {report.text}")
-            return LoginError(report.sqlstate, report.text, is_panic=report.severity == "PANIC")
+            return LoginError(report.sqlstate, report.text, is_crash=report.severity == "PANIC")
         if kind == b"Z":
             writer.write(messages.message(ord("X")))
             return None

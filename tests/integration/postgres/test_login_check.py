@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import os
+import signal
 
 import psycopg
 import pytest
@@ -93,3 +96,19 @@ async def test_no_login_is_left_waiting_for_a_lock(lab: Lab) -> None:
             assert await RelationNames(server.instance).describe([("shop", 1259)]) == {("shop", 1259): "relation 1259"}
             assert await lab.execute("a", "SELECT pid FROM pg_locks WHERE NOT granted") == []
             assert await server.list_databases() == ["postgres"]
+
+
+async def test_login_whose_backend_dies_is_a_crash_but_no_proof_of_damage(lab: Lab) -> None:
+    server = await lab.primary("a")
+    await lab.execute("a", "CREATE DATABASE shop")
+    holder = await lab.connect("a")
+    await holder.execute("BEGIN; ALTER DATABASE shop RENAME TO store")
+    login = asyncio.create_task(server.try_login("shop"))
+    waiting = "SELECT pid FROM pg_locks WHERE NOT granted"
+    await lab.until_rows("a", waiting)
+    ((pid,),) = await lab.execute("a", waiting)
+    os.kill(pid, signal.SIGKILL)
+    error = await login
+    assert error is not None
+    assert error.is_crash
+    assert is_refusal(error.sqlstate)

@@ -27,7 +27,7 @@ class LoginError:
 
     sqlstate: str
     message: str
-    is_panic: bool = False
+    is_crash: bool = False
 
 
 @dataclass(frozen=True, slots=True)
