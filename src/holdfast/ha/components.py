@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -119,6 +120,15 @@ def _list_proxies(
 
 
 def _list_vip_services(topology: ClusterTopology, proxies: Sequence[ProxyFacts]) -> Iterator[Component]:
+    # After a major upgrade, the source's proxies serve the target too, at their own virtual address.
+    by_address = defaultdict[str, list[ProxyFacts]](list)
+    for proxy in proxies:
+        by_address[parse_hostname(proxy.record.virtual_write_address or "")].append(proxy)
+    for group in by_address.values():
+        yield from _list_services_of_address(topology, group)
+
+
+def _list_services_of_address(topology: ClusterTopology, proxies: Sequence[ProxyFacts]) -> Iterator[Component]:
     states = {find_proxy_host(topology, p.record): p.virtual_address for p in proxies if p.virtual_address}
     holders = [host for host, state in states.items() if state["is_holder"]]
     # A proxy that does not respond, or has an older version, may be the holder.

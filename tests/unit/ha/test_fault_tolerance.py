@@ -171,3 +171,11 @@ def test_removed_host_is_declared_again_only_by_a_new_process(removed_process: s
     topology = replace(TOPOLOGY, proxies=(make_proxy(HOSTS["n1"]),))
     stored = {"n1": ProxyHost("n1", is_removed=True, removed_process_ids=(removed_process,))}
     assert list_new_proxy_hosts(topology, ["n1"], stored) == declared
+
+
+def test_proxies_of_an_upgraded_cluster_have_a_virtual_address_of_their_own(cluster: Cluster) -> None:
+    guest = replace(make_proxy("10.0.1.1"), virtual_write_address="10.0.1.9:6432", home_cluster="old")
+    cluster.proxies["old"] = ProxyFacts(guest, virtual_address={"is_holder": True, "problem": None})
+    assert cluster.list_messages() == []
+    cluster.set_vip("n2", is_holder=False)
+    assert "host n2 has no working virtual address service" in cluster.list_messages()
