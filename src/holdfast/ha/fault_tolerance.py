@@ -40,6 +40,8 @@ def assess_tolerance(snapshot: ClusterSnapshot, components: Sequence[Component])
     streaming = [r.member for r in snapshot.reports.values() if r and r.member and is_receiving(r)]
     if state.leader is None:
         spare = max(0, len(streaming) - 1) if state.relay is not None else 0
+        if spare and any(_Loss(snapshot, components, [state.upstream_node or ""]).check_dcs()):
+            spare = 0  # the next relay has to be stored
         return ClusterTolerance(FaultTolerance(survives_primary_loss=False, tolerated_standby_losses=spare))
     # Under load, positions sampled at different moments differ by more than the limit. Lasting lag is a finding.
     policy = snapshot.policy.model_copy(update={"max_failover_lag_bytes": _UNLIMITED_BYTES})
@@ -131,7 +133,7 @@ class _Loss:
         reports = self._snapshot.reports
         return [a for a in self._agents if (r := reports.get(a.name)) and r.dcs_connected and self._reaches_dcs(a)]
 
-    def _check_dcs(self) -> Iterator[str]:
+    def check_dcs(self) -> Iterator[str]:
         declared = len(self._list_declared(ComponentKind.DCS))
         working = len(self._list_working(ComponentKind.DCS))
         if declared and working <= declared // 2:
@@ -141,7 +143,7 @@ class _Loss:
 
     def _check_majorities(self) -> Iterator[str]:
         voting = len(self._list_voting())
-        if problems := list(self._check_dcs()):
+        if problems := list(self.check_dcs()):
             yield from problems
         elif voting < self._majority:
             yield f"{voting} of {len(self._state.voters)} voters would be left, and a failover needs {self._majority}"
@@ -154,7 +156,7 @@ class _Loss:
         if compute_num_sync(self._snapshot.policy, confirming) is None:
             yield "writes would wait for a synchronous standby"
         elif confirming < quorum.num_sync:  # the smaller quorum has to be stored first
-            yield from self._check_dcs()
+            yield from self.check_dcs()
 
     def _check_failover(self) -> Iterator[str]:
         if problems := list(self._check_majorities()):
@@ -192,9 +194,13 @@ class _Loss:
 
     def _check_client_address(self) -> Iterator[str]:
         proxies = self._list_working(ComponentKind.PROXY)
-        if self._primary not in self._nodes:
-            proxies = [proxy for proxy in proxies if not proxy.fails(RehearsalKind.SERVER, self._primary)]
         eligible = {service.host for service in self._list_working(ComponentKind.VIP)}
+        if self._primary not in self._nodes:
+            cut_off = [proxy for proxy in proxies if proxy.fails(RehearsalKind.SERVER, self._primary)]
+            proxies = [proxy for proxy in proxies if proxy not in cut_off]
+            for proxy in cut_off:
+                if proxy.host in eligible:
+                    yield f"the proxy {proxy.name} may take the virtual address, but could not use {self._primary}"
         if not proxies:
             yield "no working proxy would be left"
         elif self._list_declared(ComponentKind.VIP) and not any(proxy.host in eligible for proxy in proxies):

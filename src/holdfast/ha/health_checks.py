@@ -143,6 +143,7 @@ CANNOT_PARTICIPATE = CANNOT_VOTE | {
     _C.STORAGE_STALLED,
     _C.LOCALE_MISSING,
     _C.SERVER_FAILING,
+    "tablespace_missing",
 }
 """A failover cannot rely on the standby. Pauses and conflicts are not included, because an election ends them."""
 STALE_DATA = frozenset(

@@ -8,8 +8,10 @@ import pytest
 
 from holdfast.cluster.ops.status import is_healthy
 from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.components import Component, ProxyHost
 from holdfast.core.model.etcd_facts import EtcdMember
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import AgentAddress, ClusterTopology, ProxyRecord
@@ -48,7 +50,7 @@ class Cluster:
     def set_vip(self, name: str, *, is_holder: bool = False, problem: str | None = None) -> None:
         self.proxies[name] = replace(self.proxies[name], virtual_address={"is_holder": is_holder, "problem": problem})
 
-    def _observe(self) -> tuple[ClusterSnapshot, tuple[Component, ...]]:
+    def observe(self) -> tuple[ClusterSnapshot, tuple[Component, ...]]:
         primary = report(N1, status=ServerStatus.PRIMARY, streaming=False, position=at(1, 500))
         members = tuple(self.members.values())
         reports = {
@@ -60,7 +62,7 @@ class Cluster:
         return ClusterSnapshot(make_state(), reports, policy), components
 
     def list_essential_hosts(self) -> dict[str, str]:
-        snapshot, components = self._observe()
+        snapshot, components = self.observe()
         tolerance = assess_tolerance(snapshot, components)
         essential = {loss.name: "; ".join(loss.problems) for loss in tolerance.hosts if loss.problems}
         assert tolerance.summary.survives_primary_loss == ("n1" not in essential)
@@ -70,7 +72,7 @@ class Cluster:
         return essential
 
     def list_messages(self) -> list[str]:
-        return [finding.message for finding in describe_components(self._observe()[1])]
+        return [finding.message for finding in describe_components(self.observe()[1])]
 
 
 @pytest.fixture
@@ -179,3 +181,25 @@ def test_proxies_of_an_upgraded_cluster_have_a_virtual_address_of_their_own(clus
     assert cluster.list_messages() == []
     cluster.set_vip("n2", is_holder=False)
     assert "host n2 has no working virtual address service" in cluster.list_messages()
+
+
+def test_virtual_address_may_move_to_a_proxy_that_cannot_use_the_primary(cluster: Cluster) -> None:
+    cluster.proxies["n3"] = replace(cluster.proxies["n3"], failures=(make_failure(RehearsalKind.SERVER, "n1"),))
+    problem = "the proxy 10.0.0.3:6432 may take the virtual address, but could not use n1"
+    assert cluster.list_essential_hosts() == {"n2": problem}
+
+
+def test_standby_without_a_tablespace_is_not_relied_on(cluster: Cluster) -> None:
+    snapshot, components = cluster.observe()
+    damaged = replace(report(N2, position=at(1, 500)), findings=(Finding("tablespace_missing", Severity.ALARM, ""),))
+    snapshot = replace(snapshot, reports={**snapshot.reports, "n2": damaged})
+    assert not assess_tolerance(snapshot, components).summary.survives_primary_loss
+
+
+@pytest.mark.parametrize(("dead_members", "spare"), [((), 1), (("n2",), 0)])
+def test_relay_can_be_replaced_only_with_etcd(cluster: Cluster, dead_members: tuple[str, ...], spare: int) -> None:
+    for failures in cluster.failures.values():
+        failures += [make_failure(RehearsalKind.DCS, name) for name in dead_members]
+    snapshot, components = cluster.observe()
+    snapshot = replace(snapshot, cluster_state=make_state().demote_region(Region(0, 1, "main", "id", ())))
+    assert assess_tolerance(snapshot, components).summary.tolerated_standby_losses == spare
