@@ -110,3 +110,16 @@ async def test_process_with_an_open_port_may_be_slow_but_not_silent(
         for _ in range(3):
             await port_tests.get()
         assert await target.list_errors_after(0) == expected
+
+
+@in_simulated_time
+async def test_unexpected_exception_is_a_failure_whose_text_is_not_quoted() -> None:
+    async def attempt(is_thorough: bool) -> None:
+        raise ValueError("sesame")
+
+    target = Target()
+    target.plan = [replace(target.plan[0], attempt=attempt)]
+    async with running(target.scheduler.run()):
+        (error,) = await target.list_errors_after(20)
+    assert "ValueError" in error
+    assert "sesame" not in error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
+import traceback
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -93,7 +94,7 @@ class RehearsalScheduler:
         return tuple(progress.failure for progress in self._progress.values() if progress.failure is not None)
 
     async def run(self) -> None:
-        """Rehearse until cancelled. An unexpected exception of an attempt is raised in an `ExceptionGroup`."""
+        """Rehearse until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
                 self._follow_plan()
@@ -188,6 +189,9 @@ async def _find_error(rehearsal: Rehearsal, is_thorough: bool) -> str | None:
         await attempt
     except (HoldfastError, OSError, aiohttp.ClientError) as error:
         return " ".join(str(error).split())[:_MAX_ERROR_LENGTH] or type(error).__name__
+    except Exception as error:  # noqa: BLE001 - the real operation would fail too; the message may quote a secret
+        place = traceback.extract_tb(error.__traceback__)[-1]
+        return f"unexpected {type(error).__name__} in {Path(place.filename).name}, line {place.lineno}"
     finally:
         await cancel_and_wait(attempt)
     return None
