@@ -366,6 +366,12 @@ class ConfigWriter:
             return HbaState.MANAGED_RULES_CHANGED
         return HbaState.UNCHANGED if rules == _list_rules(self.render_hba()) else HbaState.EDITED
 
+    def list_manual_hba(self) -> list[str]:
+        """Return the rules for clients that were added to ``pg_hba.conf`` by hand. Raises OSError."""
+        known = {*_list_rules(self.render_hba()), SCRAM_RULE, PEER_RULE}
+        rules = _list_rules(self._hba_file.read_text(errors="replace").replace("\\\n", ""))
+        return [rule for rule in rules if rule not in known and REPLICATION_ROLE not in rule.split()]
+
     def restore_managed_hba(self) -> None:
         """Put Holdfast's own rules first in ``pg_hba.conf``, keeping the operator's. Raises OSError."""
         managed = [line.encode() for line in self._build_managed_hba()]

@@ -7,7 +7,7 @@ import os
 import stat
 import time
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final
@@ -130,7 +130,10 @@ class ServerInspector:
             requires_tls = instance.settings.tls is not None and instance.settings.require_tls
             hba = (*(["hostnossl all all all reject"] if requires_tls else []), *files.hba)
             libraries = [name.removesuffix(".so") for name in os.listdir(library_dir) if name.endswith(".so")]
-            return build_profile(version, hba, files.ident, parameters, libraries, key)
+            manual_hba = []
+            with suppress(OSError):  # reported as upkeep_failed
+                manual_hba = instance.configuration.list_manual_hba()
+            return build_profile(version, hba, files.ident, parameters, libraries, key, manual_hba)
 
         async with self._profile_lock:
             return await instance.disk.call("profile", read, None)

@@ -69,7 +69,7 @@ async def test_start_is_tried_once_for_each_change_of_a_file(lab: Lab) -> None:
 async def test_profiles_differ_only_in_what_clients_would_notice(lab: Lab) -> None:
     common = "host all all all scram-sha-256"
     primary = inspect((await lab.primary(hba=(f"{LDAP}sesame", common))).instance, [])
-    equivalent = "host replication all 10.0.0.1/32 md5", f"{LDAP}sesame", f"{common}  # a comment"
+    equivalent = "host replication all 10.0.0.1/32 md5", f"{LDAP}sesame", f"{common}  # a comment", "local all bi peer"
     server, _ = await lab.standby("b", hba=equivalent, parameters={"work_mem": "1MB", "row_security": "true"})
     instance = server.instance
     standby = inspect(instance, [])
@@ -83,10 +83,15 @@ async def test_profiles_differ_only_in_what_clients_would_notice(lab: Lab) -> No
     assert await compare() == []
     instance.settings = instance.settings.model_copy(update={"hba": (f"{LDAP}other", common)})
     (lab.data_dir("a") / "pg_ident.conf").write_text("staff alice app\n")
+    for name in ("a", "b"):
+        with (lab.data_dir(name) / "pg_hba.conf").open("a") as file:
+            file.write(f"{LDAP.replace('app', 'shop')}\\\nsesame\n")
     await lab.execute("a", "ALTER SYSTEM SET shared_preload_libraries = plpgsql")
     await lab.execute("b", "ALTER SYSTEM SET default_transaction_read_only = on")
     assert await compare() == [
         'HBA rule "host all app all ldap ..." has other options',
+        'HBA rule "host all shop all ldap ..." was added by hand to the pg_hba.conf of the primary: '
+        "move it to postgres.hba",
         "the standby's pg_ident.conf lacks lines of map staff",
         "default_transaction_read_only is 'on' on the standby and 'off' on the primary",
         "the standby lacks preloaded library plpgsql",

@@ -57,6 +57,8 @@ class ServerProfile(JsonRecord):
     """Capabilities of which a standby may have more."""
     libraries: tuple[str, ...]
     """The installed modules, without a directory or suffix."""
+    manual_hba: tuple[str, ...] = ()
+    """The rules that are only in ``pg_hba.conf``, without their options. A promotion overwrites that file."""
 
 
 def list_preloaded(parameters: Mapping[str, str]) -> list[str]:
@@ -73,10 +75,10 @@ def build_profile(
     parameters: Mapping[str, str],
     libraries: Iterable[str],
     key: bytes,
+    manual_hba: Iterable[str] = (),
 ) -> ServerProfile:
     """Normalize a configuration. Only profiles with the same secret ``key`` can be compared."""
-    # Rules for physical replication usually name the other nodes, and a repeated rule has no effect.
-    rules = [rule for rule in dict.fromkeys(map(normalize_rule, hba)) if rule.split()[1:2] != ["replication"]]
+    rules = _select_rules(hba)
     features = [f"{name} = {on}" for name, on in _FEATURES.items() if _normalize(parameters.get(name, "")) == on]
     features += [f"preloaded library {name.rpartition('/')[2]}" for name in list_preloaded(parameters)]
     return ServerProfile(
@@ -86,7 +88,13 @@ def build_profile(
         {name: _normalize(parameters.get(name, default)) for name, default in _SESSION_DEFAULTS.items()},
         tuple(features),
         tuple(sorted(libraries)),
+        tuple(_OPTIONS.sub("...", rule) for rule in _select_rules(manual_hba) if rule not in rules),
     )
+
+
+def _select_rules(hba: Iterable[str]) -> list[str]:
+    # Rules for physical replication usually name the other nodes, and a repeated rule has no effect.
+    return [rule for rule in dict.fromkeys(map(normalize_rule, hba)) if rule.split()[1:2] != ["replication"]]
 
 
 def _normalize(value: str) -> str:
@@ -96,7 +104,8 @@ def _normalize(value: str) -> str:
 
 def list_differences(standby: ServerProfile, primary: ServerProfile) -> Iterator[str]:
     """Describe what the promotion of ``standby`` would change for clients, without secrets and except for libraries."""
-    for own, other in zip_longest(standby.hba, primary.hba):
+    # The first matching rule decides, so further rules at the end affect no client of the primary.
+    for own, other in zip_longest(standby.hba[: len(primary.hba)], primary.hba):
         if own == other:
             continue
         if own is not None and other is not None and own.text == other.text:
@@ -104,6 +113,8 @@ def list_differences(standby: ServerProfile, primary: ServerProfile) -> Iterator
         else:
             yield f"the standby has {_quote(own)} where the primary has {_quote(other)}"
         break
+    for rule in primary.manual_hba:
+        yield f'HBA rule "{rule}" was added by hand to the pg_hba.conf of the primary: move it to postgres.hba'
     if maps := sorted({line.split()[0] for line in primary.ident if line not in standby.ident}):
         yield f"the standby's pg_ident.conf lacks lines of map {', '.join(maps)}"
     for name, value in standby.parameters.items():
