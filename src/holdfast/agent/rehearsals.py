@@ -73,7 +73,15 @@ class LocalServerRehearsals:
             f"Copy the file from {name}, for example with `scp -p`. The agent needs no reload.",
             lambda is_thorough: self.inspector.check_passwords(),
         )
-        if o.policy.is_promotable(o.node):
+        if o.policy.is_promotable(o.node) and o.cluster_state is not None:
+            standbys = [node for node in o.cluster_state.data_nodes if node != o.node]
+            yield Rehearsal(
+                RehearsalKind.AGREEMENT,
+                name,
+                "after a promotion, the other nodes could not stream from this one",
+                f"Drop unused slots on {o.node}, or raise the parameter and run `holdfast node restart {o.node}`.",
+                lambda is_thorough: self.inspector.check_slots(standbys),
+            )
             yield Rehearsal(
                 RehearsalKind.AGREEMENT,
                 name,

@@ -18,7 +18,7 @@ from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.config.timeouts import RehearsalTimeouts
 from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.server_profile import ServerProfile, build_profile, list_preloaded
-from holdfast.postgres.config import REPLICATION_ROLE, read_secret
+from holdfast.postgres.config import REPLICATION_ROLE, get_slot_name, read_secret
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.operator_files import has_access
@@ -26,6 +26,7 @@ from holdfast.postgres.process import Postmaster
 from holdfast.postgres.role_repair import SUPERUSER, password_matches
 from holdfast.postgres.session import DATABASE, connect, format_error
 from holdfast.postgres.tls import build_verification_options
+from holdfast.postgres.wal.retention import REWIND_SLOT
 from holdfast.system.security.file_cache import read_version
 
 _SPARE_WAL_SENDERS: Final = 4
@@ -33,6 +34,10 @@ _SPARE_WAL_SENDERS: Final = 4
 _FREE_WAL_SENDERS_QUERY: Final = (
     "SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_get_wal_senders()"
 )
+_SLOTS_QUERY: Final = """
+SELECT current_setting('max_replication_slots')::int, count(*)
+  FROM pg_replication_slots WHERE NOT temporary AND slot_name <> ALL (%s)
+"""
 _USED_LIBRARIES_QUERY: Final = r"""
 SELECT DISTINCT name FROM pg_proc, regexp_replace(probin, '^\$libdir/|\.so$', '', 'g') AS name WHERE name = ANY (%s)
 """
@@ -117,6 +122,14 @@ class ServerInspector:
             path = getattr(self._instance.settings, names[role])
             if not await asyncio.to_thread(_password_matches, stored, read_secret(path, setting)):
                 raise ConfigurationError(f'{setting} ({path}) does not contain the password of role "{role}"')
+
+    async def check_slots(self, standbys: Collection[str]) -> None:
+        """Check that the server could create a primary's slots. PostgreSQL itself compares only ``max_wal_senders``."""
+        names = [REWIND_SLOT, *map(get_slot_name, standbys)]
+        ((limit, others),) = await self._instance.get_session("configuration").fetch(_SLOTS_QUERY, (names,))
+        needed = len(names) + others
+        if limit < needed:
+            raise ConfigurationError(f"max_replication_slots is {limit}, but {needed} slots would be needed")
 
     async def read_profile(self, key: bytes) -> ServerProfile:
         """Return the configuration without isolation, a canary's parameters and the agent's own rules."""

@@ -102,3 +102,11 @@ async def test_profiles_differ_only_in_what_clients_would_notice(lab: Lab) -> No
     await lab.execute("a", "ALTER ROLE holdfast_replication PASSWORD 'changed'")
     with pytest.raises(ConfigurationError, match="replication_password_file"):
         await primary.check_passwords()
+
+
+async def test_slots_of_a_primary_must_fit_beside_the_others(lab: Lab) -> None:
+    inspector = inspect((await lab.primary(parameters={"max_replication_slots": "3"})).instance, [])
+    await inspector.check_slots(["b", "c"])
+    await lab.execute("a", "SELECT pg_create_physical_replication_slot('other')")
+    with pytest.raises(ConfigurationError, match="is 3, but 4 slots"):
+        await inspector.check_slots(["b", "c"])
