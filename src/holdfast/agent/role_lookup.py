@@ -126,7 +126,8 @@ class RoleReader:
         async def read(request: web.Request) -> BaseModel:
             if not (name := request.query.get("name")) or "\0" in name:
                 raise ConfigurationError("the query parameter name must be the name of a role")
-            return await self.read(name)
+            lookup = await self.read(name)
+            return lookup.model_copy(update={"caller_address": request.remote})
 
         async def check(request: web.Request) -> BaseModel:
             try:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from ipaddress import ip_address
 
-from holdfast.api.rehearsal.agents import TokenUse, plan_agent
+from holdfast.api.rehearsal.agents import TokenUse, parse_address, plan_agent
 from holdfast.api.rehearsal.etcd import EtcdRehearsals
 from holdfast.api.rehearsal.process_start import ProcessStart
 from holdfast.api.rehearsal.scheduler import Rehearsal
 from holdfast.core.config.settings import ProxySettings
+from holdfast.core.model.cluster_state import NodeRecord
+from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.rehearsal import RehearsalKind
-from holdfast.core.model.role_lookup import ROLE_PATH
+from holdfast.core.model.role_lookup import ROLE_PATH, RoleLookup, may_admit_host
 from holdfast.core.pgwire.startup import TLS_REQUEST
 from holdfast.dcs.interface import Dcs
 from holdfast.proxy.net.tls import ServerTls, create_frontend_context
@@ -35,6 +38,8 @@ class ProxyRehearsals:
         self._get_settings = get_settings
         self._etcd = EtcdRehearsals(dcs, get_settings().dcs)
         self._start = ProcessStart("proxy", read_settings, _load_files)
+        self._refused_addresses: dict[str, str] = {}
+        """This proxy's address, for each node whose HBA rules do not admit it."""
 
     def plan(self) -> Iterator[Rehearsal]:
         routing = self._routing
@@ -48,6 +53,8 @@ class ProxyRehearsals:
             host = record.postgres_host
             port = record.postgres_port
             yield plan_agent(record, routing.agent_tls, uses, record)
+            if name in self._refused_addresses:
+                yield self._plan_admission(record, uses)
             yield Rehearsal(
                 RehearsalKind.SERVER,
                 name,
@@ -59,13 +66,38 @@ class ProxyRehearsals:
                 is_port_enough=True,
             )
 
+    def _plan_admission(self, record: NodeRecord, uses: Sequence[TokenUse]) -> Rehearsal:
+        name = record.member.node
+
+        async def attempt(is_thorough: bool) -> None:
+            await plan_agent(record, self._routing.agent_tls, uses, record).attempt(is_thorough)
+            if address := self._refused_addresses.get(name):
+                raise ConfigurationError(f'no rule in pg_hba.conf admits an application from host "{address}"')
+
+        message = f"PostgreSQL on {name} would refuse the proxy's logins"
+        hint = "Admit the proxy's address with `holdfast config set --hba RULE`, or in postgres.hba on every node."
+        return Rehearsal(RehearsalKind.SERVER, name, message, hint, attempt, target_state=record)
+
+    def _examine_rules(self, record: NodeRecord, response: str) -> None:
+        name = record.member.node
+        lookup = RoleLookup.model_validate_json(response)
+        self._refused_addresses.pop(name, None)
+        # On another network, PostgreSQL sees another address than its agent does.
+        is_same_path = parse_address(record.api_url)[0] == record.postgres_host
+        if not lookup.caller_address or not is_same_path or name in self._get_settings().proxy.server_sockets:
+            return
+        address = ip_address(lookup.caller_address.removeprefix("::ffff:"))
+        if not may_admit_host(lookup.hba_rules, address, is_encrypted=self._routing.server_tls is not None):
+            self._refused_addresses[name] = str(address)
+
     def _list_token_uses(self) -> Iterator[TokenUse]:
         proxy = self._get_settings().proxy
         path = "/live" if proxy.agent_token_file is None else "/topology"
         yield TokenUse("proxy.agent_token_file", self._routing.agent_token.tokens, "GET", path)
         if proxy.auth_token_file is not None:
             # This role cannot log in, so the response contains no secret.
-            yield TokenUse("proxy.auth_token_file", self._routing.auth_tokens, "GET", f"{ROLE_PATH}?name=pg_monitor")
+            path = f"{ROLE_PATH}?name=pg_monitor"
+            yield TokenUse("proxy.auth_token_file", self._routing.auth_tokens, "GET", path, self._examine_rules)
 
 
 async def connect_without_login(host: str, port: int, tls: ServerTls | None, is_thorough: bool) -> None:

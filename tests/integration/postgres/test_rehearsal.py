@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 
 from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.model.errors import ConfigurationError, PostgresError
+from holdfast.core.model.role_lookup import may_admit_host
 from holdfast.core.model.server_profile import list_differences
+from holdfast.postgres.authentication import RULES_QUERY, build_hba_rules
 from holdfast.postgres.config_check import check_configuration
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.rehearsal import ServerInspector, log_in
@@ -110,3 +113,12 @@ async def test_slots_of_a_primary_must_fit_beside_the_others(lab: Lab) -> None:
     await lab.execute("a", "SELECT pg_create_physical_replication_slot('other')")
     with pytest.raises(ConfigurationError, match="is 3, but 4 slots"):
         await inspector.check_slots(["b", "c"])
+
+
+async def test_host_is_refused_only_if_no_rule_can_admit_an_application(lab: Lab) -> None:
+    hba = "hostnossl all all 10.0.0.2/32 reject", "host all bob 10.0.0.1/32 reject", "host app app 10.0.0.0/24 md5"
+    instance = (await lab.primary(hba=hba)).instance
+    rules = build_hba_rules(await instance.get_session("configuration").fetch(RULES_QUERY))
+    hosts = "10.0.0.1", "10.0.0.2", "10.0.1.1", "127.0.0.1"
+    assert [host for host in hosts if may_admit_host(rules, ip_address(host), is_encrypted=False)] == ["10.0.0.1"]
+    assert may_admit_host(rules, ip_address("10.0.0.2"), is_encrypted=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from urllib.parse import urlsplit
@@ -27,6 +27,8 @@ class TokenUse:
     tokens: Tokens
     method: str
     path: str
+    receive: Callable[[NodeRecord, str], None] | None = None
+    """Function that receives the body of a successful response."""
 
 
 @lru_cache(maxsize=64)
@@ -47,6 +49,8 @@ def plan_agent(record: NodeRecord, tls: TlsSettings | None, uses: Sequence[Token
                     text = await response.text(errors="replace")
                 if not response.ok:
                     raise HoldfastError(f"HTTP status {response.status} with the token in {use.setting}: {text}")
+                if use.receive is not None:
+                    use.receive(record, text)
 
     name = record.member.node
     host, port = parse_address(record.api_url)

@@ -66,6 +66,8 @@ class RoleLookup(BaseModel, frozen=True):
     valid_until_s: float | None
     access: RoleAccess
     hba_rules: tuple[HbaRule, ...]
+    caller_address: str | None = None
+    """The IP address from which the request has arrived, after any NAT."""
 
 
 class ClientTrust(BaseModel, frozen=True):
@@ -195,6 +197,20 @@ def is_checked_by_directory(rules: tuple[HbaRule, ...], attempt: LoginAttempt, d
         if matches:
             break
     return directories == {directory}
+
+
+def may_admit_host(rules: tuple[HbaRule, ...], host: IPv4Address | IPv6Address, *, is_encrypted: bool) -> bool:
+    """Return False if the rules certainly admit no application from ``host``."""
+    types = "host", "hostnogssenc", "hostssl" if is_encrypted else "hostnossl"
+    for rule in rules:
+        if rule.networks is not None and not any(host in network for network in rule.networks):
+            continue
+        if rule.method == "reject":
+            if rule.networks and rule.type in types and "all" in rule.databases and "all" in rule.users:
+                return False
+        elif rule.users != ("holdfast_replication",) and rule.databases != ("replication",):
+            return True
+    return False
 
 
 def may_apply_to_role(rule: HbaRule, user: str, member_of: frozenset[str]) -> bool:
