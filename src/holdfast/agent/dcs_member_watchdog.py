@@ -15,7 +15,7 @@ from holdfast.core.config.timeouts import DCS_MEMBER_CHECK_INTERVAL_S, HUNG_PROC
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.interface import Dcs
-from holdfast.dcs.local_member import LocalMember, find_local_member
+from holdfast.dcs.local_member import LocalMember, find_local_member, find_process
 from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.security.http_client import create_session
 
@@ -47,7 +47,7 @@ class DcsMemberWatchdog:
     async def _check(self, session: aiohttp.ClientSession, local: LocalMember) -> None:
         if await self._is_responsive(session, local):
             if self._process is None or not self._process.is_running():
-                self._process = await asyncio.to_thread(_find_process, local)
+                self._process = await asyncio.to_thread(find_process, local.client_url)
             return
         # A linearizable read proves that the other members have a quorum.
         await self._dcs.get(DcsKeys(self._settings.cluster.name).cluster_state)
@@ -75,12 +75,3 @@ class DcsMemberWatchdog:
             if self._process is not None:
                 return [thread.id for thread in self._process.threads()]
         return []
-
-
-def _find_process(local: LocalMember) -> psutil.Process | None:
-    for pid in psutil.pids():
-        with contextlib.suppress(psutil.Error):
-            process = psutil.Process(pid)
-            if process.name() == "etcd" and process.environ().get("ETCD_ADVERTISE_CLIENT_URLS") == local.client_url:
-                return process
-    return None

@@ -15,6 +15,7 @@ from holdfast.agent.ha_loop import Agent
 from holdfast.agent.process_control import VoterSettings
 from holdfast.agent.witness import Witness
 from holdfast.api.rehearsal.agents import TokenUse, plan_agent
+from holdfast.api.rehearsal.boot import BootRehearsals
 from holdfast.api.rehearsal.etcd import EtcdRehearsals
 from holdfast.api.rehearsal.process_start import ProcessStart, list_files
 from holdfast.api.rehearsal.scheduler import Rehearsal, RehearsalScheduler
@@ -152,6 +153,7 @@ class RehearsalService:
         command = "witness" if server is None else "agent"
         self._read_settings = read_settings or (lambda: settings)
         self._start = ProcessStart(command, self._read_settings, _load_files)
+        self._boot = BootRehearsals(command)
         self._scheduler = RehearsalScheduler(self._plan, list_files(settings))
 
     async def run(self) -> None:
@@ -166,6 +168,7 @@ class RehearsalService:
         if o is None or o.cluster_state is None or o.node not in o.cluster_state.voters:
             return
         yield from self._etcd.plan()
+        yield from self._boot.plan(self._etcd.find_own_url())
         records = self._voter.dcs_cache.nodes
         server = self._server
         is_isolated = server is not None and server.instance.configuration.isolation_hba is not None

@@ -14,6 +14,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import structlog
 
 from holdfast.core.config.settings import DcsSettings
@@ -80,12 +81,27 @@ class LocalMember:
         return path_exists(self.data_dir / _NOT_A_MEMBER)
 
 
+def read_environment_file() -> dict[str, str]:
+    """Return etcd's variables for its next start. Raises `OSError`."""
+    assignments = (line.strip().partition("=") for line in ENVIRONMENT_FILE.read_text(errors="replace").splitlines())
+    return {name.strip(): value.strip(" \"'") for name, _, value in assignments if name.startswith("ETCD_")}
+
+
+def find_process(client_url: str) -> psutil.Process | None:
+    """Return the process of the member with this address, if it runs on this host as this user."""
+    for pid in psutil.pids():
+        with suppress(psutil.Error):
+            process = psutil.Process(pid)
+            if process.name() == "etcd" and process.environ().get("ETCD_ADVERTISE_CLIENT_URLS") == client_url:
+                return process
+    return None
+
+
 def find_local_member(settings: DcsSettings) -> LocalMember | None:
     """Return this host's member of the etcd in ``settings``, if it has one and this process may read its files."""
     if not settings.managed or not os.access(ENVIRONMENT_FILE, os.R_OK):
         return None
-    assignments = (line.partition("=") for line in ENVIRONMENT_FILE.read_text().splitlines())
-    local = LocalMember.from_environment({name: value for name, _, value in assignments})
+    local = LocalMember.from_environment(read_environment_file())
     is_member = local.has_data and not local.was_removed
     return local if is_member and local.client_url in settings.endpoints else None
 

@@ -8,6 +8,7 @@ from functools import partial
 from ipaddress import ip_address
 
 from holdfast.api.rehearsal.agents import TokenUse, parse_address, plan_agent
+from holdfast.api.rehearsal.boot import BootRehearsals
 from holdfast.api.rehearsal.etcd import EtcdRehearsals
 from holdfast.api.rehearsal.process_start import ProcessStart
 from holdfast.api.rehearsal.scheduler import Rehearsal
@@ -37,6 +38,7 @@ class ProxyRehearsals:
         self._routing = routing
         self._get_settings = get_settings
         self._etcd = EtcdRehearsals(dcs, get_settings().dcs)
+        self._boot = BootRehearsals("proxy")
         self._start = ProcessStart("proxy", read_settings, _load_files)
         self._refused_addresses: dict[str, str] = {}
         """This proxy's address, for each node whose HBA rules do not admit it."""
@@ -47,6 +49,7 @@ class ProxyRehearsals:
         if routing.cluster_state is None:
             return
         yield from self._etcd.plan()
+        yield from self._boot.plan()
         uses = list(self._list_token_uses())
         for record in routing.list_serving_records():
             name = record.member.node

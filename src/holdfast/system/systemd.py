@@ -1,12 +1,14 @@
-"""Notifications to the service manager (sd_notify(3)). Without ``NOTIFY_SOCKET``, they do nothing."""
+"""The state of units, and notifications to the service manager (sd_notify(3)), which need ``NOTIFY_SOCKET``."""
 
 from __future__ import annotations
 
 import asyncio
+import glob
 import os
 import socket
 from array import array
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 import structlog
 
@@ -19,6 +21,7 @@ PROTOCOL_VARIABLES = frozenset(
 )
 """Variables for the main process only (systemd.exec(5)). With them, PostgreSQL would report its own state."""
 
+_UNIT_DIRECTORIES = Path("/etc/systemd/system"), Path("/usr/lib/systemd/system")
 _STORE_NAME = "listening"
 _FIRST_PASSED_DESCRIPTOR = 3
 """SD_LISTEN_FDS_START (sd_listen_fds(3))."""
@@ -27,6 +30,23 @@ _MAX_DESCRIPTORS = 253
 
 _last_status = ""
 _report_to_main: Callable[[str], object] | None = None
+
+
+def runs_in_unit(unit: str) -> bool:
+    """Return whether this process belongs to the system service ``unit``, given without its suffix."""
+    try:
+        return f"/system.slice/{unit}.service\n" in Path("/proc/self/cgroup").read_text()
+    except OSError:
+        return False
+
+
+def is_enabled(unit: str) -> bool:
+    """Return whether the service ``unit`` is linked as a dependency of another unit, and is not masked."""
+    name = f"{unit}.service"
+    if os.path.realpath(_UNIT_DIRECTORIES[0] / name) == os.devnull:
+        return False
+    patterns = (f"{directory}/*.{kind}/{name}" for directory in _UNIT_DIRECTORIES for kind in ("wants", "requires"))
+    return any(map(glob.glob, patterns))
 
 
 def notify_ready() -> None:

@@ -90,3 +90,29 @@ async def test_latent_faults_are_reported_refuse_a_switchover_and_clear(cluster:
     third.run(f"cd /etc/holdfast.saved; cp -a {files} /etc/holdfast")
     await cluster.sql("ALTER SYSTEM RESET shared_preload_libraries", "n2")
     await expect(cluster, {}, 20)
+
+
+async def test_faults_that_show_only_after_a_reboot_or_a_move_of_the_clients(cluster: HostCluster) -> None:
+    await cluster.discover()
+    first, second, third = (cluster.hosts[name] for name in ("n1", "n2", "n3"))
+    rule = f"hostssl all all {third.address}/32 reject"
+    assert (await cluster.holdfast("config", "set", "--hba", rule)).returncode == 0
+    first.run("echo 'local all shop peer' >> /var/lib/holdfast/data/pg_hba.conf")
+    first.run("echo '[broken' >> /etc/holdfast/holdfast.toml")
+    second.run("systemctl disable holdfast-agent holdfast-etcd holdfast-proxy")
+    third.run("echo ETCD_ELECTION_TIMEOUT=soon >> /etc/holdfast/etcd.env")
+    expected = {
+        ("n1", "boot", ""): "holdfast.toml",
+        ("n2", "boot", ""): "holdfast-agent, holdfast-etcd",
+        ("proxy n2", "boot", ""): "holdfast-proxy",
+        ("n3", "boot", ""): "since the start: ETCD_ELECTION_TIMEOUT",
+    }
+    expected |= {(name, "agreement", "n1"): '"local all shop peer" was added by hand' for name in ("n2", "n3")}
+    expected |= {("proxy n3", "server", name): third.address for name in cluster.nodes}
+    await expect(cluster, expected, 60)
+
+    first.run("sed -i '$d' /etc/holdfast/holdfast.toml")
+    second.run("systemctl enable holdfast-agent holdfast-etcd holdfast-proxy")
+    third.run("sed -i '$d' /etc/holdfast/etcd.env")
+    assert (await cluster.holdfast("config", "unset", "--hba", rule)).returncode == 0
+    await expect(cluster, {}, 20)

@@ -35,6 +35,11 @@ class EtcdRehearsals:
         counts = Counter(member.name for member in members)
         return tuple(m if m.name and counts[m.name] == 1 else replace(m, name=f"{int(m.id):x}") for m in members)
 
+    def find_own_url(self) -> str | None:
+        """Return the client URL of the managed member on this voter's host, if there is one."""
+        members = self.list_members() if self._settings.managed else ()
+        return next((url for member in members if member.name == self._voter for url in member.client_urls), None)
+
     def plan(self) -> Iterator[Rehearsal]:
         if self._dcs is None:
             return

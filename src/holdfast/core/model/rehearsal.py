@@ -21,6 +21,8 @@ class RehearsalKind(StrEnum):
     """A connection from this host to the peer port of the target etcd member."""
     START = "start"
     """A new start of the process or of its server from the present files. It has no target."""
+    BOOT = "boot"
+    """The start of the host's services at its next boot. It has no target, and a failover does not depend on it."""
     AGREEMENT = "agreement"
     """The equality of what clients depend on between this standby and the target, which is the primary."""
 
