@@ -21,8 +21,9 @@ _TARGET_KINDS: Mapping[str, ComponentKind] = {
     RehearsalKind.DCS_PEER: ComponentKind.DCS,
 }
 _HINTS = {
-    ComponentKind.DCS: "Run `journalctl -u holdfast-etcd` on {host}, or read the log of your own etcd. If the data of "
-    "a member that `holdfast init` has set up is damaged, `holdfast node add {host}` replaces it.",
+    ComponentKind.DCS: "Run `journalctl -u holdfast-etcd` and `systemctl start holdfast-etcd` on {host}, or read the "
+    "log of your own etcd. If the data of a member that `holdfast init` has set up is damaged, stop that service, and "
+    "run `holdfast node add {host}` to replace it.",
     ComponentKind.PROXY: "Run `journalctl -u holdfast-proxy` and `systemctl start holdfast-proxy` on {host}. If that "
     "host is not meant to run a proxy any more, run `holdfast node remove --proxy {host}`.",
     ComponentKind.VIP: "Run `journalctl -u holdfast-vip` and `systemctl restart holdfast-vip` on {host}.",
