@@ -54,6 +54,13 @@ SCRIPT_BY_RULE = {
     "repair-copy": ("at 1500 defect n2 login files",),
     "repair-unread": ("at 1500 isolate n1 for 4000", "at 3000 defect n1 wal host for 25000"),
     "repair-partial": ("at 1000 crash-host n3 for 25000", "at 6000 defect n1 database host for 15000"),
+    "repair-rebuild": (
+        "at 700 policy durability=degrading",
+        "at 1000 defect n3 copy host for 30000",
+        "at 1500 node reinit n3",
+        "at 3000 defect n2 recovery files",
+    ),
+    "repair-held": ("at 1000 report-paused-replay n2 for 20000", "at 1500 remove-needed-wal n2"),
     "repair-once": ("at 1500 defect n2 recovery host for 35000",),
 }
 """Faults on three nodes, for the rules that few seeds need."""

@@ -261,7 +261,7 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
     The parts are ``login``, ``commit``, ``recovery``, ``wal`` (it is unreadable), ``wraparound``, ``connections`` (the
     limit is reached), ``password`` (of the replication role) and ``settings`` (the postmaster rejects them). A restart
     cures a defect of the ``process``, a clone one of the ``files``, and only the end of the fault one of the ``host``.
-    The part ``database`` is like ``login``, but spares database ``postgres``.
+    The part ``database`` is like ``login``, but spares database ``postgres``. With ``copy``, a clone does not end.
     """
     node, name, place = args
     servers = list(world.servers.values()) if node == "all" else [world.servers[node]]
@@ -285,19 +285,27 @@ def _add_defect(world: World, args: tuple[str, ...]) -> Undo:
 
 
 def _fill_disk(world: World, args: tuple[str, ...]) -> Undo:
-    """Raise the alarm of a full disk in the running agent. The simulator runs no health checks that would."""
-    host = world.hosts[args[0]]
+    return _raise_alarm(world, args[0], "disk", HealthCondition.DISK_FULL)
+
+
+def _report_paused_replay(world: World, args: tuple[str, ...]) -> Undo:
+    return _raise_alarm(world, args[0], "paused replay", HealthCondition.REPLAY_PAUSED)
+
+
+def _raise_alarm(world: World, node: str, defect: str, alarm: HealthCondition) -> Undo:
+    """Raise the alarm of a defect in the running agent. The simulator runs no health checks that would."""
+    host = world.hosts[node]
 
     def set_alarm(*conditions: HealthCondition) -> None:
         if host.agent is not None:
             host.agent.findings.replace("agent health", [condition.describe() for condition in conditions])
 
     def undo() -> None:
-        host.postgres.host_defects.discard("disk")
+        host.postgres.host_defects.discard(defect)
         set_alarm()
 
-    host.postgres.host_defects.add("disk")
-    set_alarm(HealthCondition.DISK_FULL)
+    host.postgres.host_defects.add(defect)
+    set_alarm(alarm)
     return undo
 
 
@@ -375,6 +383,7 @@ FAULT_KINDS: dict[str, FaultInjector] = {
     "pause-replay": _pause_replay,
     "defect": _add_defect,
     "fill-disk": _fill_disk,
+    "report-paused-replay": _report_paused_replay,
     "fail-at": _fail_at,
     "slow": _slow_host,
     "slow-replay": _slow_replay,

@@ -418,6 +418,18 @@ class StopNeededPrimary(Mutant):
     patches = (_omit_guard(RepairBlocker.NO_FAILOVER),)
 
 
+class CloneBesideRebuild(Mutant):
+    """Clone a standby while another is cloned outside the ladder."""
+
+    patches = ((repair_ladder, "_awaits_other_rebuild", lambda case: False),)
+
+
+class RepairHeldStandby(Mutant):
+    """Repair a standby whose replay the operator has paused."""
+
+    patches = ((repair_ladder, "_REPLAY_HOLDS", ()),)
+
+
 class EndlessRepairs(Mutant):
     """Repeat a clone or a failover that has not helped."""
 
@@ -463,6 +475,8 @@ MUTANTS: dict[str, Callable[[], Mutant]] = {
     "repair-copy": CloneQuorumMember,
     "repair-unread": CloneUnreadableWal,
     "repair-partial": StopNeededPrimary,
+    "repair-rebuild": CloneBesideRebuild,
+    "repair-held": RepairHeldStandby,
     "repair-once": EndlessRepairs,
 }
 """Mutants by the name of the omitted rule. Safety rules have the same names as in the protocol model."""

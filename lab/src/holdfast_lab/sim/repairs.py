@@ -13,7 +13,7 @@ from holdfast_lab.sim.world import World
 
 _NOTICE_S = 3.0
 """Time for which an agent may be unaware of a change elsewhere."""
-_INCURABLE = ("connections", "password", "settings", "wraparound", "disk")
+_INCURABLE = ("connections", "password", "settings", "wraparound", "disk", "paused replay")
 
 
 class RepairChecker:
@@ -27,6 +27,8 @@ class RepairChecker:
         """The last time at which commits could do without any one standby."""
         self._in_progress: dict[str, float] = {}
         """The start time of each repair whose server does not run again yet."""
+        self._not_rebuilding_s: dict[str, float] = {}
+        """The last time at which each node was neither rewound nor cloned."""
         self._futile_steps: list[tuple[object, JsonValue]] = []
         """The agent processes and their completed steps against a defect of the host."""
         world.env.event_listeners.append(self._on_event)
@@ -42,6 +44,9 @@ class RepairChecker:
             self._unpaused_s = now_s
         if policy.allows_async_commit or any(len(server.walsenders) > 1 for server in world.servers.values()):
             self._redundant_s = now_s
+        for name, host in world.hosts.items():
+            if host.agent is None or host.agent.observation is None or not host.agent.observation.rebuilding:
+                self._not_rebuilding_s[name] = now_s
 
     def _on_event(self, node: str, kind: str, detail: Mapping[str, JsonValue]) -> None:
         world = self._world
@@ -78,6 +83,10 @@ class RepairChecker:
             is_stopped = agent is not None and agent.observation is not None and agent.observation.needs_reinit
             if other != node and (started_s > noticed_s or is_stopped):
                 return f"while {other} is being repaired"
+        for other, last_s in self._not_rebuilding_s.items():
+            is_known = last_s < noticed_s and not world.env.network.is_partitioned(node, other)
+            if detail["step"] == "clone" and other != node and is_known:
+                return f"while {other} is being rewound or cloned"
         for name in _INCURABLE:
             if server.has_defect(name):
                 return f"although that cannot cure the defect {name!r}"

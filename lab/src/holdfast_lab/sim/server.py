@@ -401,6 +401,8 @@ class SimulatedServer:
     async def _copy(self, source_directory: SimulatedDataDirectory, source: Upstream, member: Member) -> None:
         """Simulate the base backup, whose WAL stream does not use the member's name."""
         await self._sleep(*_COPY_MS)
+        while self.postgres.has_defect("copy"):
+            await self._sleep(*_COPY_MS)
 
     async def _get_source_directory(
         self, source: Upstream, expected: SimulatedDataDirectory | None = None
