@@ -200,7 +200,9 @@ class ClusterControl:
         return True, f"switching over to {target}: {message}"
 
     def _select_rehearsed_target(self, o: Observation, to: str | None) -> tuple[str | None, str]:
-        return select_rehearsed_target(o, to, self._build_report().rehearsals, self._dcs_cache.proxy_addresses.values())
+        running = self._dcs_cache.list_leased_proxies()  # the record of a crashed proxy remains for minutes
+        proxies = [proxy for proxy in self._dcs_cache.proxy_addresses.values() if proxy.process_id in running]
+        return select_rehearsed_target(o, to, self._build_report().rehearsals, proxies)
 
     def select_shutdown_target(self, o: Observation, to: str | None) -> tuple[str | None, str]:
         """Prefer a target that has passed its rehearsals. Any other is still better than the failover after a stop."""

@@ -19,12 +19,14 @@ from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.zones import ZoneService
 from holdfast.core.config.policy import Durability, Policy
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.rehearsal import RehearsalFailure
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.event_log import EventLog
 from holdfast.ha import actions as a
 from holdfast.ha.observation import ClusterStateProblem, Observation
 from holdfast.ha.state_table import decide
 from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
-from tests.support.ha.builders import N2, TIMEOUTS, make_state, observation, peer
+from tests.support.ha.builders import N1, N2, TIMEOUTS, make_state, observation, peer, report
 from tests.unit.ha.test_region import FINAL, leader, stopped
 from tests.unit.ha.test_switchover import leading
 
@@ -44,7 +46,7 @@ def stale_control(
     cache.update_cluster_state(make_state(), 1)
     event_log = EventLog(dcs, name, TIMEOUTS)
     return ClusterControl(
-        cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: o, Mock(), features
+        cast(ControlledServer, None), dcs, cache, KEYS, event_log, TIMEOUTS, lambda: o, lambda: report(N1), features
     )
 
 
@@ -174,7 +176,7 @@ async def test_slot_created_during_the_checkpoint_prevents_the_switchover(dcs: M
     cache.update_cluster_state(make_state(), 1)
     features = replace(NO_FEATURES, list_slots_not_ready=AsyncMock(return_value=problems))
     control = ClusterControl(
-        server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, Mock(), features
+        server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), features
     )
     started, message = await control.switchover(None)
     assert not started
@@ -196,7 +198,7 @@ async def test_unlogged_table_created_during_the_checkpoint_needs_force(
     cache.update_cluster_state(o.cluster_state, revision)
     features = replace(NO_FEATURES, list_unlogged_tables=AsyncMock(return_value=tables))
     control = ClusterControl(
-        server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, lambda: o, Mock(), features
+        server, dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, lambda: o, lambda: report(N1), features
     )
     if is_paired:
         started, message = await control.change_region({"operation": "switchover", "force": force})
@@ -204,6 +206,24 @@ async def test_unlogged_table_created_during_the_checkpoint_needs_force(
         started, message = await control.switchover(None, force=force)
     assert started is force
     assert ("would empty unlogged tables" in message) is not force
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_failed_rehearsal_refuses_a_switchover_only_while_its_proxy_runs(
+    dcs: MemoryDcs, is_running: bool
+) -> None:
+    cache = DcsCache(dcs, KEYS, lambda: None)
+    cache.update_cluster_state(make_state(), await dcs.put(KEYS.cluster_state, make_state().to_json()))
+    failure = RehearsalFailure("server", "n2", "cannot connect", "Connection timed out", "")
+    cache.proxy_addresses["p"] = ProxyRecord("p", "p:1", "p:2", None, process_id="a", failures=(failure,))
+    if is_running:
+        cache.proxy_epochs[f"{KEYS.proxy_epoch('a')}/1"] = 1
+    control = ClusterControl(
+        AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), NO_FEATURES
+    )
+    started, message = await control.switchover("n2")
+    assert started is not is_running
+    assert (failure.error in message) is is_running
 
 
 async def start_switchover(dcs: MemoryDcs, *, force: bool, lose_slots: bool) -> ClusterControl:
@@ -214,7 +234,7 @@ async def start_switchover(dcs: MemoryDcs, *, force: bool, lose_slots: bool) -> 
     cache.update_cluster_state(make_state(), revision)
     features = replace(NO_FEATURES, list_logical_slots=AsyncMock(return_value=["ready"]))
     control = ClusterControl(
-        AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, Mock(), features
+        AsyncMock(), dcs, cache, KEYS, EventLog(dcs, "n1", TIMEOUTS), TIMEOUTS, leading, lambda: report(N1), features
     )
     assert (await control.switchover("n2", force=force, lose_slots=lose_slots))[0]
     return control
