@@ -77,7 +77,12 @@ async def test_limit_holds_on_server_and_all_statements_complete(
     await set_policy(running_cluster, max_concurrent_statements=2)
     active = "select count(*) from pg_stat_activity where state = 'active' and query like 'select pg_sleep(0.05)%'"
     async with connections(running_cluster, 12) as made:
-        tasks = [asyncio.create_task(c.execute("select pg_sleep(0.05)")) for c in made]
+        # Two transactions fill the limit, so that the others queue however slowly they arrive.
+        for holder in made[:2]:
+            await holder.execute("begin")
+        tasks = [asyncio.create_task(c.execute("select pg_sleep(0.05)")) for c in made[2:]]
+        await until(lambda: waiting(running_cluster) == 10)
+        tasks += [asyncio.create_task(holder.execute("commit")) for holder in made[:2]]
         seen = []
         while not all(task.done() for task in tasks):
             ((count,),) = await asyncio.to_thread(shared_primary.query, active)
