@@ -314,6 +314,7 @@ PLANNED_DRILLS = (
         ),
         expect=Expectation(failover=True, target_stall_ms=1000, allow_errors=False, forbid_false_alarms=True),
         scenarios=("A13", "D2"),
+        has_phases=False,
         separate_proxies=True,
     ),
 )
