@@ -67,6 +67,11 @@ async def test_standby_with_a_damaged_catalog_gets_no_reads_and_is_cloned(
     cloned = {event.source for event in await cluster.events() if event.detail.get("step") == "clone"}
     standby = next(node for node in cluster.nodes if node not in (primary, *cloned))
     oid = await fetch(cluster.write_dsn, "SELECT oid FROM pg_database WHERE datname = current_database()")
+    # Without a restartpoint, a restart would replay CREATE DATABASE, which writes the file again.
+    await execute(cluster, primary, "CHECKPOINT")
+    lsn = await fetch(cluster.write_dsn, "SELECT (pg_current_wal_lsn() - '0/0')::bigint")
+    await wait_for_report(cluster, standby, lambda report: (report.replay_lsn or 0) >= int(str(lsn)))
+    await execute(cluster, standby, "CHECKPOINT")
     seen = len(await cluster.events())
     async with paused(cluster):
         (cluster.layout.data_dir(standby) / directory.format(oid=oid) / "pg_filenode.map").write_bytes(bytes(1024))
