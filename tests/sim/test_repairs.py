@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+from unittest.mock import AsyncMock
+
 import pytest
 
+from holdfast.agent.feature_hooks import NO_FEATURES
 from holdfast.ha.repair_ladder import REPAIR_EVENT
+from holdfast_lab.sim import host
 from holdfast_lab.sim.faults import Fault
 from holdfast_lab.sim.plan import FIRST_REPAIR_SEED, FaultPlan, generate_plan
 from holdfast_lab.sim.run import SimulationResult, run_simulation
@@ -85,3 +91,10 @@ def test_standby_that_recovers_from_each_crash_is_not_repaired() -> None:
 def test_defects_during_other_faults_violate_no_invariant(seeds: range) -> None:
     for seed in seeds:
         assert run_simulation(generate_plan(FIRST_REPAIR_SEED + seed)).violation is None, seed
+
+
+@pytest.mark.parametrize("hook", ["list_unlogged_files", "list_slots_not_ready"])
+def test_one_failing_database_causes_no_failover_that_loses_data(hook: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    hooks: dict[str, Any] = {hook: AsyncMock(return_value=["cache"])}
+    monkeypatch.setattr(host, "NO_FEATURES", replace(NO_FEATURES, **hooks))
+    assert list_steps(simulate("at 1500 defect n1 database process for 25000")) == []

@@ -152,7 +152,13 @@ class Agent:
         self._health_recorder = HealthStatusRecorder(event_log)
         self._backoff = ActionBackoff(timeouts)
         self._repairs = RepairMonitor(
-            server, timeouts, self._observer.ladder, event_log, self.findings, lambda: self._last_observation
+            server,
+            timeouts,
+            self._observer.ladder,
+            event_log,
+            self.findings,
+            lambda: self._last_observation,
+            dependencies.features,
         )
         self._reported_alarm: object = None
         self._directory_unverified = False  # the operator may have replaced it since its incarnation was compared

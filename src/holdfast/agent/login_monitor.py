@@ -7,8 +7,10 @@ from collections.abc import Callable
 from typing import Final
 
 from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.errors import HoldfastError, PostgresError
+from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha import repair_ladder
 from holdfast.ha.observation import Observation
 from holdfast.postgres.session import DATABASE
@@ -22,7 +24,14 @@ _MAX_SUSPECTS: Final = 4
 class LoginMonitor:
     """The tester of one database after another, and more often of those that fail on any node."""
 
-    def __init__(self, server: LocalServer, timeouts: Timeouts, observation: Callable[[], Observation | None]) -> None:
+    def __init__(
+        self,
+        server: LocalServer,
+        timeouts: Timeouts,
+        observation: Callable[[], Observation | None],
+        features: FeatureHooks,
+    ) -> None:
+        self._features = features
         self._server = server
         self._timeouts = timeouts
         self._observation = observation
@@ -39,6 +48,8 @@ class LoginMonitor:
         self.working_databases: tuple[str, ...] = ()
         """The databases that fail on another node, and not here."""
         self.accepts_other_logins = False
+        self.is_failover_lossless = False
+        """While logins to a primary fail: True if a promotion would keep its unlogged tables and logical slots."""
 
     def reset(self) -> None:
         """Discard the results, because a repair may have changed them."""
@@ -76,6 +87,20 @@ class LoginMonitor:
         working = [name for name in dict.fromkeys(names) if name in self._databases and await self._test(name, o)]
         self.working_databases = tuple(name for name in working if name in requested)
         self.accepts_other_logins = DATABASE in working
+        self.is_failover_lossless = bool(self._suspects) and await self._check_failover(o)
+
+    async def _check_failover(self, o: Observation) -> bool:
+        if o.cluster_state is None or o.server.status is not ServerStatus.PRIMARY:
+            return False
+        candidates = [name for name in o.cluster_state.data_nodes if name != o.node and o.policy.is_promotable(name)]
+        try:
+            # The files are read because the catalog of a damaged database cannot be.
+            losses = list(await self._features.list_unlogged_files())
+            for name in candidates:
+                losses += await self._features.list_slots_not_ready(name)
+        except (HoldfastError, OSError):
+            return False
+        return not losses
 
     async def _list_databases(self) -> None:
         with contextlib.suppress(PostgresError):

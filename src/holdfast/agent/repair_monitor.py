@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from holdfast.agent.dependencies import LocalServer
+from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.findings import HealthFindings
 from holdfast.agent.login_monitor import LoginMonitor
 from holdfast.core.config.timeouts import Timeouts
@@ -30,8 +31,9 @@ class RepairMonitor:
         event_log: EventLog,
         findings: HealthFindings,
         observation: Callable[[], Observation | None],
+        features: FeatureHooks,
     ) -> None:
-        self.logins = LoginMonitor(server, timeouts, observation)
+        self.logins = LoginMonitor(server, timeouts, observation, features)
         self._server = server
         self._ladder = ladder
         self._event_log = event_log
@@ -52,6 +54,7 @@ class RepairMonitor:
             login_errors=dict(self.logins.errors),
             working_databases=self.logins.working_databases,
             accepts_other_logins=self.logins.accepts_other_logins,
+            is_failover_lossless=self.logins.is_failover_lossless,
             heartbeat=health.local_heartbeat if health.local_heartbeat.error else health.quorum_heartbeat,
             finding_codes=codes,
             is_replay_busy=not codes.isdisjoint(STALLS) and await self._server.is_replay_busy(),

@@ -15,7 +15,7 @@ from enum import Enum, StrEnum
 from typing import Final
 
 from holdfast.core.model.cluster_state import ClusterState
-from holdfast.core.model.findings import Finding
+from holdfast.core.model.findings import UNLOGGED_TABLES, Finding
 from holdfast.core.model.node_health import HeartbeatStats
 from holdfast.core.model.repair import RepairReport, Symptom
 from holdfast.core.model.server_view import ServerStatus
@@ -63,7 +63,7 @@ class RepairBlocker(Enum):
     HOST = "the node has a fault of its configuration or its host, which must be corrected first"
     NO_SOURCE = "this node cannot log in to a working primary"
     QUORUM = "the quorum cannot do without this standby"
-    NO_FAILOVER = "other databases work, and the other nodes could not take over by themselves"
+    NO_FAILOVER = "other databases work, and a failover needs the operator or could lose unlogged tables or slots"
     ONLY_COPY = "its WAL cannot be read, and may have commits that the primary lacks"
     EXHAUSTED = "the previous repairs have not helped"
 
@@ -77,6 +77,8 @@ class RepairEvidence:
     working_databases: tuple[str, ...] = ()
     accepts_other_logins: bool = False
     """True if logins to database ``postgres`` succeed in spite of ``login_errors``."""
+    is_failover_lossless: bool = False
+    """True if a promotion is known to keep the unlogged tables and the logical slots."""
     heartbeat: HeartbeatStats = _NO_HEARTBEAT
     finding_codes: frozenset[str] = frozenset()
     is_replay_busy: bool = False
@@ -171,10 +173,12 @@ def _is_needed_by_quorum(case: RepairCase) -> bool:
 
 
 def _risks_working_databases(case: RepairCase) -> bool:
-    """Return whether the databases that still work would depend on another start of this damaged primary."""
+    """Return whether the databases that still work would lose data, or depend on another start of this primary."""
     is_partial = case.symptom is Symptom.LOGIN and case.evidence.accepts_other_logins
     if case.step is not RepairStep.REPLACE or case.has_begun or not is_partial:
         return False
+    if not case.evidence.is_failover_lossless or UNLOGGED_TABLES in case.evidence.finding_codes:
+        return True
     o = case.o
     others = find_available_members(o, case.state, o.now_ms - max_report_age_ms(o.timeouts))
     others -= {case.state.committed.leader}
