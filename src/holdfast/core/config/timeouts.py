@@ -11,6 +11,8 @@ from holdfast.core.config.validation import Section
 
 MAX_LEASE_MS = 120_000
 
+HTTP_KEEPALIVE_INTERVAL_S = 10
+"""Silence after which the kernel probes a connection to an agent or proxy. The kernel there answers."""
 MAX_TIMEOUT_PERIODS = 16
 """Multiple of its timeout for which a request may wait for a process that is slow but alive."""
 PROGRAM_IDLE_TIMEOUT_S = 60.0

@@ -2,16 +2,36 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import suppress
 from typing import Any
 
 import aiohttp
 from aiohttp.connector import Connection
 
 from holdfast.core.config.settings import TlsSettings
+from holdfast.core.config.timeouts import HTTP_KEEPALIVE_INTERVAL_S
 from holdfast.system.security.tls import PROXY_NAME, get_client_context
 
 
-class _TlsOnlyConnector(aiohttp.TCPConnector):
+class _KeepaliveConnector(aiohttp.TCPConnector):
+    """A connector whose requests fail once the server's host has rebooted.
+
+    A request waits while its agent holds a lease, and would otherwise take the new process for the old one.
+    """
+
+    async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Connection:
+        connection = await super().connect(req, *arguments, **options)
+        sock = None if connection.transport is None else connection.transport.get_extra_info("socket")
+        with suppress(OSError):  # the request reports a closed socket
+            if sock is not None and not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, HTTP_KEEPALIVE_INTERVAL_S)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, HTTP_KEEPALIVE_INTERVAL_S)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        return connection
+
+
+class _TlsOnlyConnector(_KeepaliveConnector):
     """A connector that never sends a token in clear text or to a proxy, whatever address the DCS holds."""
 
     async def connect(self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any) -> Connection:
@@ -40,7 +60,7 @@ def create_session(tls: TlsSettings | None, timeout: aiohttp.ClientTimeout) -> a
     """Return a session that, with ``tls``, uses only mutual TLS. Raises `ConfigurationError` for unusable files."""
     # aiohttp's cache would keep the address of a replaced host for ten more seconds.
     if tls is None:
-        connector = aiohttp.TCPConnector(use_dns_cache=False)
+        connector = _KeepaliveConnector(use_dns_cache=False)
     else:
         connector = _TlsOnlyConnector(use_dns_cache=False, ssl=get_client_context(tls))
     return aiohttp.ClientSession(connector=connector, timeout=timeout)
