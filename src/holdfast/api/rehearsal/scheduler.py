@@ -186,15 +186,19 @@ async def _find_error(rehearsal: Rehearsal, is_thorough: bool) -> str | None:
             port_error = await _find_port_error(*rehearsal.address)
             if port_error is not None and not attempt.done():
                 return port_error
-        await attempt
-    except (HoldfastError, OSError, aiohttp.ClientError) as error:
-        return " ".join(str(error).split())[:_MAX_ERROR_LENGTH] or type(error).__name__
-    except Exception as error:  # noqa: BLE001 - the real operation would fail too; the message may quote a secret
-        place = traceback.extract_tb(error.__traceback__)[-1]
-        return f"unexpected {type(error).__name__} in {Path(place.filename).name}, line {place.lineno}"
+        await asyncio.wait([attempt])
+        error = attempt.exception()
     finally:
         await cancel_and_wait(attempt)
-    return None
+    return None if error is None else _describe_error(error)
+
+
+def _describe_error(error: BaseException) -> str:
+    if isinstance(error, HoldfastError | OSError | aiohttp.ClientError):
+        return " ".join(str(error).split())[:_MAX_ERROR_LENGTH] or type(error).__name__
+    # The real operation would fail in the same way. An unknown message may quote a secret.
+    place = traceback.extract_tb(error.__traceback__)[-1]
+    return f"unexpected {type(error).__name__} in {Path(place.filename).name}, line {place.lineno}"
 
 
 async def _find_port_error(host: str, port: int) -> str | None:
