@@ -103,11 +103,6 @@ def build_revocation(signature: str) -> str:
        WHERE oid = to_regprocedure({quote_literal(signature)}));"""
 
 
-def build_text_expression(expression: str) -> str:
-    """Return SQL for a value as its type's output function prints it. A cast to text could be the user's own."""
-    return f'CASE WHEN pg_catalog.num_nulls({expression}) = 0 THEN pg_catalog.concat({expression}) END COLLATE "C"'
-
-
 @dataclass(frozen=True, slots=True)
 class OwnerCall:
     """A statement that calls an `OwnerFunction`, and that function's token."""

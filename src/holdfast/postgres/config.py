@@ -22,6 +22,7 @@ from holdfast.core.model.cluster_state import BARRIER_NAME, NODE_NAME, Member
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.region import REGION_APPLICATION_NAME, REGION_SLOT_NODE
 from holdfast.core.model.server_view import Upstream
+from holdfast.core.model.session_options import LOGIN_GROUP
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.tls import ServerTlsFiles, build_verification_options
@@ -38,6 +39,7 @@ BARRIER = f"ANY 1 ({BARRIER_NAME})"
 SLOT_PREFIX = "holdfast_"
 PEER_RULE = "local all postgres peer"
 SCRAM_RULE = "local all postgres scram-sha-256"
+LOGIN_RULE = f"local all +{LOGIN_GROUP} scram-sha-256"
 MAX_SOCKET_PATH_BYTES = 107
 """The size of `sun_path` (unix(7)), excluding the terminator."""
 
@@ -356,7 +358,7 @@ class ConfigWriter:
         for peer in peers:
             managed.append(f"{kind} replication {REPLICATION_ROLE} {peer} scram-sha-256")
             managed.append(f"{kind} postgres {REPLICATION_ROLE} {peer} scram-sha-256")
-        return managed
+        return [*managed, LOGIN_RULE]
 
     def inspect_hba(self) -> HbaState:
         """Return whether ``pg_hba.conf`` is unchanged, edited, or lacks Holdfast's rules. Raises OSError."""

@@ -23,6 +23,7 @@ from holdfast.core.model.session_options import ALLOW_DDL, TRANSACTION_TIMEOUT_M
 from holdfast.system.cpu_wait import CpuAwareTimeout, PidSource
 
 T = TypeVar("T")
+Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 _log = structlog.get_logger(__name__)
 
 APPLICATION_NAME = "holdfast_agent"

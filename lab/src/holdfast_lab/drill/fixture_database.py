@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from holdfast.core.model.quoting import quote_literal
-from holdfast.postgres.as_owner import Connection
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory
-from holdfast.postgres.session import DATABASE, connect
+from holdfast.postgres.session import DATABASE, Connection, connect
 
 FIXTURE_DATABASE: Final = "fixture"
 FIXTURE_TABLESPACE: Final = "fixture_space"

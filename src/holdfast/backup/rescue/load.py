@@ -16,8 +16,8 @@ from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.core.model.inventory import DatabaseInventory, EventTrigger, format_names
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_regclass
-from holdfast.postgres.as_owner import Connection
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory
+from holdfast.postgres.session import Connection
 
 _SUBJECT_QUERY = """
 SELECT parse_ident(%s)::name[]::text[], oid, pg_encoding_to_char(encoding),

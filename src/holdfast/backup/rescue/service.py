@@ -43,9 +43,8 @@ from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.session_options import ALLOW_DDL
-from holdfast.postgres.as_owner import Connection
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, connect
+from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, Connection, connect
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
 

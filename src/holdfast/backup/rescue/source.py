@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from holdfast.backup.rescue.cascades import Dependent, ForeignKey, follow_foreign_keys
 from holdfast.backup.rescue.types import FIRST_USER_OID, RescueSubject, SourceColumn, SourceTable
 from holdfast.core.model.quoting import quote_identifier, quote_literal
-from holdfast.postgres.as_owner import Connection
+from holdfast.postgres.session import Connection
 
 _TABLE_QUERY = """
 SELECT c.oid, c.relowner, c.relrowsecurity,

@@ -45,6 +45,11 @@ def quote_statement(statement: str) -> str:
     return f"{tag}{statement}{tag}"
 
 
+def build_text_expression(expression: str) -> str:
+    """Return SQL for a value as its type's output function prints it. A cast to text could be the user's own."""
+    return f'CASE WHEN pg_catalog.num_nulls({expression}) = 0 THEN pg_catalog.concat({expression}) END COLLATE "C"'
+
+
 def format_comment(text: str) -> str:
     """Return an SQL comment of one line."""
     return f"-- {_CONTROL.sub(_escape, text)}"

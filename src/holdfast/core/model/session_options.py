@@ -15,6 +15,11 @@ SAFE_SEARCH_PATH: Final = "pg_catalog,pg_temp"
 TRANSACTION_TIMEOUT_MAJOR: Final = 17
 """The first version that has ``transaction_timeout``. Older ones reject a connection that names it."""
 
+LOGIN_GROUP: Final = "holdfast_login"
+"""A role without privileges, by which an HBA rule admits the logins of `holdfast.postgres.owner_login`."""
+LOGIN_PATTERN: Final = f"^{LOGIN_GROUP}(_[0-9a-f]{{16}})?$"
+"""Regular expression for the names of that role and those logins, for Python and PostgreSQL."""
+
 ALLOW_DDL: Final = "holdfast_upgrade.allow_ddl"
 """Needed for DDL during a major upgrade. It is off in sessions that create users' objects, which would be lost."""
 RESULT_PARAMETERS: Final[Mapping[str, str]] = {

@@ -10,6 +10,7 @@ import pytest
 
 from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quoting import build_text_expression
 from holdfast.incident.forensics.lost.salvage import script
 from holdfast.incident.forensics.lost.salvage.spool import Spool
 from holdfast.incident.forensics.lost.salvage.steps import (
@@ -18,7 +19,6 @@ from holdfast.incident.forensics.lost.salvage.steps import (
     plan_salvage_steps,
 )
 from holdfast.incident.forensics.lost.types import RowChange, TableColumn, TableDefinition
-from holdfast.postgres.as_owner import build_text_expression
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, RowWrite, TupleLocation, parse_tuple_locations
 
 REL = "1663/5/20000"

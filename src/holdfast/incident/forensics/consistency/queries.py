@@ -12,9 +12,9 @@ import psycopg
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
-from holdfast.core.model.quoting import format_name, quote_identifier
+from holdfast.core.model.quoting import build_text_expression, format_name, quote_identifier
 from holdfast.incident.forensics.consistency.rules import RowVersion
-from holdfast.postgres.as_owner import SETTINGS, OwnerFunction, OwnerReader, build_text_expression, fetch_bound
+from holdfast.postgres.as_owner import SETTINGS, OwnerFunction, OwnerReader, fetch_bound
 from holdfast.postgres.session import UNTRACKED, connect, format_error
 
 T = TypeVar("T")

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 import psycopg
 
 from holdfast.core.model.errors import ConfigurationError, PostgresError
-from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal
+from holdfast.core.model.quoting import build_text_expression, format_name, quote_identifier, quote_literal
 from holdfast.incident.forensics.lost.types import RowValues
 from holdfast.incident.forensics.reconcile.values import is_supported_type
-from holdfast.postgres.as_owner import SETTINGS, Connection, OwnerReader, build_text_expression, fetch_bound
+from holdfast.postgres.as_owner import SETTINGS, Connection, OwnerReader, fetch_bound
 from holdfast.postgres.session import UNTRACKED, connect
 
 _SETTINGS = {**SETTINGS, "application_name": "holdfast_reconcile", "lock_timeout": "100ms"}

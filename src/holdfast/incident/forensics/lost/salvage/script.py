@@ -9,10 +9,9 @@ import hashlib
 from collections.abc import Iterable, Iterator
 
 from holdfast.core.model.lost_transactions import IN_DOUBT_COMMENT, LostTransaction, LostTransactionReport
-from holdfast.core.model.quoting import format_comment, quote_identifier, quote_literal
+from holdfast.core.model.quoting import build_text_expression, format_comment, quote_identifier, quote_literal
 from holdfast.incident.forensics.lost.salvage.preamble import build_call
 from holdfast.incident.forensics.lost.types import RowChange, RowValues, TableColumn, TableDefinition
-from holdfast.postgres.as_owner import build_text_expression
 
 MAX_INLINE_VALUE_LENGTH = 200
 """Longer values are compared by their MD5 hash, to keep the script readable."""

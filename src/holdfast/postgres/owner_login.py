@@ -1,0 +1,212 @@
+"""Short-lived logins for statements that can run users' code.
+
+Any query on a table can do that, because the planner evaluates constant parts of index expressions. ``SET ROLE`` is no
+boundary, since the code can undo it. See docs/internals/decisions/2027-01-01-the-login-is-the-boundary.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import psycopg
+import structlog
+from psycopg.conninfo import make_conninfo
+from psycopg.pq import TransactionStatus
+
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
+from holdfast.core.model.session_options import LOGIN_GROUP, LOGIN_PATTERN
+from holdfast.postgres.session import SUPERUSER_SETTINGS, UNTRACKED, Connection, connect, format_error
+
+_log = structlog.get_logger(__name__)
+
+_ADMIN_SETTINGS: Final = {**SUPERUSER_SETTINGS, "synchronous_commit": "local", "lock_timeout": "5s"}
+_REMOVAL_TIMEOUT_S: Final = 10
+_MAX_ATTEMPTS: Final = 10
+_LOGIN_TRIGGERS_VERSION: Final = 170000
+
+_OWNER_QUERY: Final = """
+SELECT r.rolname, r.rolbypassrls, EXISTS (
+           SELECT FROM pg_roles p WHERE pg_has_role(r.oid, p.oid, 'MEMBER') AND (p.rolsuper
+               OR p.rolname IN ('pg_execute_server_program', 'pg_write_server_files', 'pg_read_server_files')))
+  FROM pg_roles r JOIN pg_database d ON d.datname = current_database()
+ WHERE CASE %(owner)s::text WHEN 'pg_database_owner' THEN r.oid = d.datdba ELSE r.rolname = %(owner)s::text END
+"""
+"""The role that stands for an owner, whether it bypasses policies, and whether it can reach the host."""
+_FOREIGN_POLICY_QUERY: Final = """
+SELECT 1 FROM pg_class WHERE relrowsecurity AND NOT pg_has_role(%(owner)s::name, relowner, 'USAGE')
+   AND has_any_column_privilege(%(owner)s::name, oid, 'SELECT')
+"""
+"""Tables of which BYPASSRLS would show a role more than it can arrange by itself."""
+_GRANTS_QUERY: Final = """
+SELECT format('GRANT CONNECT ON DATABASE %%I', current_database())
+ WHERE NOT has_database_privilege(%(login)s::name, current_database(), 'CONNECT')
+ UNION ALL
+SELECT format('GRANT SELECT ON %%s', oid::regclass) FROM pg_class
+ WHERE %(is_reader)s AND relkind IN ('r', 'm', 'p') AND relpersistence <> 't'
+   AND pg_has_role(%(login)s::name, relowner, 'USAGE') AND NOT has_table_privilege(%(login)s::name, oid, 'SELECT')
+"""
+"""Usually no rows. An owner can lack CONNECT, and can have revoked its own privileges."""
+_REVOCATIONS_QUERY: Final = """
+SELECT format('REVOKE %%s FROM %%s', roleid::regrole, member::regrole) FROM pg_auth_members
+ WHERE member = to_regrole(%s::text)
+"""
+_DEPENDENT_DATABASES_QUERY: Final = """
+SELECT DISTINCT coalesce(datname, current_database()) FROM pg_shdepend LEFT JOIN pg_database d ON d.oid = dbid
+ WHERE refclassid = 'pg_authid'::regclass AND refobjid = to_regrole(%s::text)
+"""
+ABANDONED_LOGINS_QUERY: Final = f"""
+SELECT rolname FROM pg_roles WHERE rolname ~ '{LOGIN_PATTERN}' AND rolname <> '{LOGIN_GROUP}'
+   AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = rolname AND usename = session_user)
+"""
+"""The logins whose creator's session has ended, as in a crash or a failover. Only valid on a primary."""
+
+
+class PrivilegedOwnerError(PostgresError):
+    """The role is a superuser, can become one, or can access the server's files or programs."""
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerLogin:
+    """Credentials from `create_login`. They also work on a standby that has replayed their creation."""
+
+    name: str
+    password: str = field(repr=False)
+    role: str = "none"
+    """The current role of its sessions."""
+
+    def __post_init__(self) -> None:
+        if not self.name.startswith(f"{LOGIN_GROUP}_"):  # it may come from a request
+            raise ValueError(f"{self.name!r} is not an owner login")
+
+    def build_dsn(self, dsn: str) -> str:
+        """Return ``dsn`` with this login's name and password. A program that uses it must set `role` itself."""
+        return make_conninfo(dsn, user=self.name, password=self.password)
+
+    async def connect(self, dsn: str, settings: Mapping[str, str] | None = None) -> Connection:
+        """Open an autocommit connection to the server and database of ``dsn``. Raises psycopg.Error.
+
+        ``settings`` are limited to those that any role may set.
+        """
+        defaults = {"role": self.role, "application_name": LOGIN_GROUP, "client_connection_check_interval": "1s"}
+        merged = {**defaults, **(settings or {})}
+        # Users' code could replace a prepared statement.
+        return await connect(self.build_dsn(dsn), merged, close_on_cancel=True, prepare_threshold=None)
+
+
+@asynccontextmanager
+async def create_login(
+    dsn: str, owner: str, superuser_settings: Mapping[str, str] | None = None, *, is_reader: bool = False
+) -> AsyncIterator[OwnerLogin]:
+    """Yield a login that acts as ``owner``. Afterwards its sessions are terminated, and it is dropped.
+
+    ``dsn`` is the superuser's, for the database to be used on a writable server. ``superuser_settings`` apply to the
+    login's sessions. Raises `PrivilegedOwnerError`, `PostgresError` if there is no such role, and psycopg.Error.
+
+    With ``is_reader``, the login is only for `read_table`. It bypasses the policies of the owner's tables, unless it
+    would then bypass those of another role. For a privileged owner, it can read every table and do nothing else.
+    """
+    name = f"{LOGIN_GROUP}_{secrets.token_hex(8)}"
+    password = secrets.token_hex(32)
+    async with await connect(dsn, _ADMIN_SETTINGS, close_on_cancel=True, application_name=name) as admin:
+        role, bypasses_policies = await _choose_privileges(admin, owner, is_reader)
+        settings = {**UNTRACKED, "lc_messages": "C", **(superuser_settings or {})}
+        if is_reader and admin.info.server_version >= _LOGIN_TRIGGERS_VERSION:
+            settings["event_triggers"] = "off"  # the effects of a login trigger are not rolled back
+        verifier = admin.pgconn.encrypt_password(password.encode(), b"", b"scram-sha-256").decode()
+        statements = [
+            f"CREATE ROLE {name} LOGIN {'BYPASSRLS' if bypasses_policies else ''} PASSWORD '{verifier}' "
+            f"IN ROLE {LOGIN_GROUP}, {quote_identifier(role)}",
+            *(f"ALTER ROLE {name} SET {key} = {quote_literal(value)}" for key, value in settings.items()),
+        ]
+        try:
+            with suppress(psycopg.errors.DuplicateObject, psycopg.errors.UniqueViolation):
+                if await _fetch(admin, f"SELECT 1 WHERE to_regrole('{LOGIN_GROUP}') IS NULL"):
+                    await admin.execute(f"CREATE ROLE {LOGIN_GROUP}")
+            await admin.execute("; ".join(statements).encode())
+            for (grant,) in await _fetch(admin, _GRANTS_QUERY, {"login": name, "is_reader": is_reader}):
+                await _change_privileges(admin, f"{grant} TO {name}")
+            yield OwnerLogin(name, password, "none" if is_reader else role)
+        finally:
+            await drop_login(dsn, name, admin)
+
+
+async def _choose_privileges(admin: Connection, owner: str, is_reader: bool) -> tuple[str, bool]:
+    """Return the role of which the login becomes a member, and whether the login has BYPASSRLS."""
+    rows = await _fetch(admin, _OWNER_QUERY, {"owner": owner})
+    if not rows:
+        raise PostgresError(f"role {format_name(owner)} does not exist")
+    ((role, bypasses_policies, is_privileged),) = rows
+    if is_privileged and not is_reader:
+        raise PrivilegedOwnerError(f"role {format_name(role)} is a superuser or can access the host")
+    if is_privileged:
+        return "pg_read_all_data", True
+    return role, is_reader and (bypasses_policies or not await _fetch(admin, _FOREIGN_POLICY_QUERY, {"owner": role}))
+
+
+async def drop_login(dsn: str, name: str, admin: Connection | None = None) -> None:
+    """Drop a login and whatever it owns. A failure is only logged, because the primary's agent tries again.
+
+    It is disabled first, since users can keep a role from being dropped.
+    """
+    try:
+        async with asyncio.timeout(_REMOVAL_TIMEOUT_S), AsyncExitStack() as stack:
+            if admin is None or admin.closed:
+                admin = await stack.enter_async_context(await connect(dsn, _ADMIN_SETTINGS, close_on_cancel=True))
+            terminate = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{name}'".encode()
+            await admin.execute(terminate)  # a session could hold a lock on its role
+            if revocations := [text for (text,) in await _fetch(admin, _REVOCATIONS_QUERY, (name,))]:
+                await admin.execute("; ".join([f"ALTER ROLE {name} NOLOGIN NOBYPASSRLS", *revocations]).encode())
+                await admin.execute(terminate)
+            for (database,) in await _fetch(admin, _DEPENDENT_DATABASES_QUERY, (name,)):
+                async with await connect(dsn, _ADMIN_SETTINGS, close_on_cancel=True, dbname=database) as session:
+                    await _change_privileges(session, f"DROP OWNED BY {name}")
+            await admin.execute(f"DROP ROLE IF EXISTS {name}".encode())
+    except (psycopg.Error, TimeoutError) as error:
+        reason = format_error(error) if isinstance(error, psycopg.Error) else "timeout"
+        _log.warning("owner_login.not_dropped", role=name, reason=reason)
+
+
+async def _change_privileges(admin: Connection, statement: str) -> None:
+    """Run a statement again after "tuple concurrently updated": changes of an ACL take no lock."""
+    for _ in range(_MAX_ATTEMPTS - 1):
+        with suppress(psycopg.errors.InternalError_):
+            await admin.execute(statement.encode())
+            return
+    await admin.execute(statement.encode())
+
+
+async def _fetch(connection: Connection, query: str, parameters: Any = None) -> list[tuple[Any, ...]]:
+    return await (await connection.execute(query.encode(), parameters)).fetchall()
+
+
+async def read_table(session: Connection, oid: int, name_parts: tuple[str, str], query: str) -> list[tuple[Any, ...]]:
+    """Run ``query`` in a reader's session, and roll back whatever users' code changed. An open transaction continues.
+
+    ``name_parts`` are the schema and name by which the query refers to table ``oid``. Raises `PostgresError` if the
+    table no longer has that name, and psycopg.Error, also if a policy would hide rows.
+    """
+    begin = "SAVEPOINT holdfast_read; SET TRANSACTION READ ONLY"
+    rollback = "ROLLBACK TO holdfast_read; RELEASE holdfast_read"
+    if session.info.transaction_status is TransactionStatus.IDLE:
+        begin = "BEGIN READ ONLY"
+        rollback = "ROLLBACK"
+    try:
+        await session.execute(f"{begin}; SET LOCAL constraint_exclusion = off".encode())
+        # Parsing locks the relation without planning. LOCK TABLE rejects materialized views.
+        lock = f"PREPARE holdfast_lock AS SELECT FROM ONLY {quote_identifier(*name_parts)}; DEALLOCATE holdfast_lock"
+        await session.execute(lock.encode())
+        if await _fetch(session, f"SELECT to_regclass({quote_regclass(*name_parts)})::oid") != [(oid,)]:
+            raise PostgresError(f"table {format_name(*name_parts)} was renamed or dropped")
+        # In one message, so that the client never adopts an encoding that users' code has set.
+        rows = await _fetch(session, f"{query}; {rollback}")
+    except (psycopg.Error, PostgresError):
+        if not session.closed:
+            await session.execute(rollback.encode())
+        raise
+    return rows
