@@ -37,6 +37,7 @@ class UpkeepService:
             group.create_task(self._repeat("prepare the data directory for cloning", self._check_files))
             group.create_task(self._repeat("check for changes made outside Holdfast", self._check_external_changes))
             group.create_task(self._repeat("check the queue of archive_command", self._unblock_archiver))
+            group.create_task(self._repeat("drop a temporary login", self._drop_abandoned_logins))
 
     async def _repeat(self, purpose: str, repair: Callable[[], Awaitable[None]]) -> None:
         failures = 0
@@ -59,6 +60,10 @@ class UpkeepService:
             await self.repairs.open_primary_sessions()
         if self.agent.serves_writes() and (restored := await self.repairs.restore_objects()):
             self.agent.event_log.record("objects.restored", self.agent.epoch, None, objects="; ".join(restored))
+
+    async def _drop_abandoned_logins(self) -> None:
+        if self.agent.serves_writes():
+            await self.repairs.drop_abandoned_logins()
 
     async def _unblock_archiver(self) -> None:
         if self.agent.serves_writes() and (skipped := await self.repairs.unblock_archiver()):

@@ -48,7 +48,8 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ConsistencyReader.has_same_filenode,
         ConsistencyReader.compute_checksum,
         ConsistencyReader.read_row_versions,
-        ConsistencyReader.release_table,
+        ConsistencyReader.get_login,
+        ConsistencyReader.log_in,
         ConsistencyReader.read_insert_lsn,
         ConsistencyReader.read_replay_lsn,
         ConsistencyReader.read_block_size,
@@ -116,7 +117,7 @@ READ_ONLY_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
     FactReader: _FACT_METHODS,
     StoredCapture: (StoredCapture.verify,),
 }
-"""The subset that a holder of the read-only token can run. These methods change nothing and return no table data."""
+"""The subset that a holder of the read-only token can run. These methods change no data and return none of a table."""
 
 _MAX_REQUEST_BYTES: Final = 256 * 1024**2
 _VERSION_HINT: Final = "Use the same version of Holdfast for the command and the agents"

@@ -10,7 +10,8 @@ import psycopg
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name
-from holdfast.postgres.session import UNTRACKED, connect, format_error
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.session import format_error
 
 _DATABASES_QUERY = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
 """A connection limit of -2 marks a database whose DROP was interrupted."""
@@ -32,7 +33,7 @@ class CatalogReader:
     @asynccontextmanager
     async def open(cls, dsn: str) -> AsyncIterator[CatalogReader]:
         try:
-            connection = await connect(dsn, UNTRACKED, connect_timeout=10)
+            connection = await connect_admin(dsn, connect_timeout=10)
         except psycopg.Error as error:
             raise PostgresError(f"could not connect to PostgreSQL: {format_error(error)}") from error
         async with connection:

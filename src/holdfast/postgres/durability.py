@@ -12,6 +12,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
 from holdfast.core.model.inventory import format_names
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
+from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
 from holdfast.postgres.catalog_files import list_unlogged_files
 from holdfast.postgres.instance import Instance
@@ -196,7 +197,7 @@ class DurabilityCheck:
     async def _scan_database(self, database: str) -> list[Finding]:
         """Return a database's findings. If it cannot be queried, its files show whether it has unlogged tables."""
         findings = [finding for finding in self._by_database.get(database, []) if finding.code != UNLOGGED_TABLES]
-        session = self._instance.new_session(database=database, is_probe=True)
+        session = new_admin_session(self._instance, database, is_probe=True)
         try:
             findings = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))
             unlogged = [name for (name,) in await session.fetch(UNLOGGED_QUERY)]

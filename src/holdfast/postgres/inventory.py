@@ -17,7 +17,8 @@ from holdfast.core.config.timeouts import INVENTORY_TIMEOUT_S
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.inventory import DatabaseInventory, Inventory, Tablespace
 from holdfast.core.model.quoting import format_name
-from holdfast.postgres.session import APPLICATION_NAME, DATABASE, SUPERUSER_SETTINGS, connect, format_error
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.session import APPLICATION_NAME, DATABASE, format_error
 
 Fetch = Callable[[str], Awaitable[list[tuple[Any, ...]]]]
 """A function that returns the rows of a query, with only ``pg_catalog`` and ``pg_temp`` in the search path."""
@@ -120,8 +121,8 @@ async def _open(conninfo: str, database: str) -> AsyncIterator[Fetch]:
     failure = f'could not list the objects of database "{database}"'
     try:
         async with asyncio.timeout(INVENTORY_TIMEOUT_S):
-            connection = await connect(
-                conninfo, SUPERUSER_SETTINGS, dbname=database, application_name=APPLICATION_NAME, close_on_cancel=True
+            connection = await connect_admin(
+                conninfo, dbname=database, application_name=APPLICATION_NAME, close_on_cancel=True
             )
             async with connection:
                 yield bind_fetch(connection)

@@ -8,12 +8,14 @@ import signal
 from functools import partial
 from pathlib import Path
 
+from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.postgres import operator_files, quorum_lsn, replication, schema
 from holdfast.postgres.config import BARRIER, HbaState
 from holdfast.postgres.epochs import restore_epoch_records
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.overrides import find_masked_parameters
+from holdfast.postgres.owner_login import ABANDONED_LOGINS_QUERY, drop_login
 from holdfast.postgres.process import PidFile
 from holdfast.postgres.tablespaces import format_missing_hint, list_missing_tablespaces
 from holdfast.postgres.volumes import record_volumes
@@ -58,6 +60,14 @@ class ServerRepairs:
             or await restore_epoch_records(self._instance)
             or await schema.migrate_oids(session)
         )
+
+    async def drop_abandoned_logins(self) -> None:
+        """Drop the owner logins that a crash or a failover has left on a writable primary."""
+        session = self._instance.get_session("objects", settings=schema.NO_LOCK_WAIT)
+        names = await session.fetch(ABANDONED_LOGINS_QUERY)
+        failures = [await drop_login(self._instance.build_superuser_conninfo(), name) for (name,) in names]
+        if any(failures):
+            raise PostgresError("; ".join(filter(None, failures)))
 
     async def open_primary_sessions(self) -> None:
         """Log in the sessions that a new primary needs for its first commits, once for each postmaster.

@@ -21,14 +21,17 @@ from psycopg.pq import TransactionStatus
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
 from holdfast.core.model.session_options import LOGIN_GROUP, LOGIN_PATTERN
-from holdfast.postgres.session import SUPERUSER_SETTINGS, UNTRACKED, Connection, connect, format_error
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.session import UNTRACKED, Connection, connect, format_error
 
 _log = structlog.get_logger(__name__)
 
-_ADMIN_SETTINGS: Final = {**SUPERUSER_SETTINGS, "synchronous_commit": "local", "lock_timeout": "5s"}
+_ADMIN_SETTINGS: Final = {"synchronous_commit": "local", "lock_timeout": "5s"}
 _REMOVAL_TIMEOUT_S: Final = 10
 _MAX_ATTEMPTS: Final = 10
 _LOGIN_TRIGGERS_VERSION: Final = 170000
+NO_LOGIN_TRIGGERS: Final = {"event_triggers": "off"}
+"""Setting for a login that must change nothing. The effects of a login trigger are not rolled back."""
 
 _OWNER_QUERY: Final = """
 SELECT r.rolname, r.rolbypassrls, EXISTS (
@@ -113,11 +116,11 @@ async def create_login(
     """
     name = f"{LOGIN_GROUP}_{secrets.token_hex(8)}"
     password = secrets.token_hex(32)
-    async with await connect(dsn, _ADMIN_SETTINGS, close_on_cancel=True, application_name=name) as admin:
+    async with await connect_admin(dsn, _ADMIN_SETTINGS, close_on_cancel=True, application_name=name) as admin:
         role, bypasses_policies = await _choose_privileges(admin, owner, is_reader)
-        settings = {**UNTRACKED, "lc_messages": "C", **(superuser_settings or {})}
-        if is_reader and admin.info.server_version >= _LOGIN_TRIGGERS_VERSION:
-            settings["event_triggers"] = "off"  # the effects of a login trigger are not rolled back
+        settings = {**UNTRACKED, **(NO_LOGIN_TRIGGERS if is_reader else {}), **(superuser_settings or {})}
+        if admin.info.server_version < _LOGIN_TRIGGERS_VERSION:
+            settings.pop("event_triggers", None)
         verifier = admin.pgconn.encrypt_password(password.encode(), b"", b"scram-sha-256").decode()
         statements = [
             f"CREATE ROLE {name} LOGIN {'BYPASSRLS' if bypasses_policies else ''} PASSWORD '{verifier}' "
@@ -133,7 +136,8 @@ async def create_login(
                 await _change_privileges(admin, f"{grant} TO {name}")
             yield OwnerLogin(name, password, "none" if is_reader else role)
         finally:
-            await drop_login(dsn, name, admin)
+            if failure := await drop_login(dsn, name, admin):  # the primary's agent tries again
+                _log.warning("owner_login.not_dropped", reason=failure)
 
 
 async def _choose_privileges(admin: Connection, owner: str, is_reader: bool) -> tuple[str, bool]:
@@ -149,27 +153,27 @@ async def _choose_privileges(admin: Connection, owner: str, is_reader: bool) -> 
     return role, is_reader and (bypasses_policies or not await _fetch(admin, _FOREIGN_POLICY_QUERY, {"owner": role}))
 
 
-async def drop_login(dsn: str, name: str, admin: Connection | None = None) -> None:
-    """Drop a login and whatever it owns. A failure is only logged, because the primary's agent tries again.
+async def drop_login(dsn: str, name: str, admin: Connection | None = None) -> str | None:
+    """Drop a login and whatever it owns. Return why that failed, or None.
 
     It is disabled first, since users can keep a role from being dropped.
     """
     try:
         async with asyncio.timeout(_REMOVAL_TIMEOUT_S), AsyncExitStack() as stack:
             if admin is None or admin.closed:
-                admin = await stack.enter_async_context(await connect(dsn, _ADMIN_SETTINGS, close_on_cancel=True))
+                admin = await stack.enter_async_context(await connect_admin(dsn, _ADMIN_SETTINGS, close_on_cancel=True))
             terminate = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{name}'".encode()
             await admin.execute(terminate)  # a session could hold a lock on its role
             if revocations := [text for (text,) in await _fetch(admin, _REVOCATIONS_QUERY, (name,))]:
                 await admin.execute("; ".join([f"ALTER ROLE {name} NOLOGIN NOBYPASSRLS", *revocations]).encode())
                 await admin.execute(terminate)
             for (database,) in await _fetch(admin, _DEPENDENT_DATABASES_QUERY, (name,)):
-                async with await connect(dsn, _ADMIN_SETTINGS, close_on_cancel=True, dbname=database) as session:
+                async with await connect_admin(dsn, _ADMIN_SETTINGS, close_on_cancel=True, dbname=database) as session:
                     await _change_privileges(session, f"DROP OWNED BY {name}")
             await admin.execute(f"DROP ROLE IF EXISTS {name}".encode())
     except (psycopg.Error, TimeoutError) as error:
-        reason = format_error(error) if isinstance(error, psycopg.Error) else "timeout"
-        _log.warning("owner_login.not_dropped", role=name, reason=reason)
+        return f"role {name}: {format_error(error) if isinstance(error, psycopg.Error) else 'timeout'}"
+    return None
 
 
 async def _change_privileges(admin: Connection, statement: str) -> None:
@@ -197,10 +201,9 @@ async def read_table(session: Connection, oid: int, name_parts: tuple[str, str],
         begin = "BEGIN READ ONLY"
         rollback = "ROLLBACK"
     try:
-        await session.execute(f"{begin}; SET LOCAL constraint_exclusion = off".encode())
         # Parsing locks the relation without planning. LOCK TABLE rejects materialized views.
-        lock = f"PREPARE holdfast_lock AS SELECT FROM ONLY {quote_identifier(*name_parts)}; DEALLOCATE holdfast_lock"
-        await session.execute(lock.encode())
+        lock = f"DEALLOCATE ALL; PREPARE holdfast_lock AS SELECT FROM ONLY {quote_identifier(*name_parts)}"
+        await session.execute(f"{begin}; SET LOCAL constraint_exclusion = off; {lock}".encode())
         if await _fetch(session, f"SELECT to_regclass({quote_regclass(*name_parts)})::oid") != [(oid,)]:
             raise PostgresError(f"table {format_name(*name_parts)} was renamed or dropped")
         # In one message, so that the client never adopts an encoding that users' code has set.

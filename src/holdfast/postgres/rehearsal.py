@@ -18,6 +18,7 @@ from holdfast.core.config.settings import PostgresSettings
 from holdfast.core.config.timeouts import RehearsalTimeouts
 from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.server_profile import ServerProfile, build_profile, list_preloaded
+from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.config import REPLICATION_ROLE, get_slot_name, read_secret
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.instance import Instance
@@ -156,7 +157,7 @@ class ServerInspector:
         query = "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
         used: set[str] = set()
         for (database,) in await self._instance.get_session("configuration").fetch(query):
-            async with aclosing(self._instance.new_session(database=database)) as session:
+            async with aclosing(new_admin_session(self._instance, database)) as session:
                 used.update(name for (name,) in await session.fetch(_USED_LIBRARIES_QUERY, (list(names),)))
         return sorted(used)
 

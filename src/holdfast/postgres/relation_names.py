@@ -11,6 +11,7 @@ from typing import Final
 from holdfast.core.config.timeouts import RELATION_NAMES_TIMEOUT_MS, RELATION_NAMES_TTL_S
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name
+from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
 from holdfast.postgres.schema import NO_LOCK_WAIT
@@ -59,7 +60,7 @@ class RelationNames:
             established = self._instance.get_session("activity", settings=NO_LOCK_WAIT)
             if not await established.fetch(_UNLOCKED_QUERY, (database,)):
                 return {}
-            async with aclosing(self._instance.new_session(database=database, settings=NO_LOCK_WAIT)) as session:
+            async with aclosing(new_admin_session(self._instance, database, settings=NO_LOCK_WAIT)) as session:
                 rows = await session.fetch(_NAMES_QUERY, (oids,), deadline_ms=RELATION_NAMES_TIMEOUT_MS)
                 return {oid: f"{kind} {format_name(schema, name)}" for oid, kind, schema, name in rows}
         return {}

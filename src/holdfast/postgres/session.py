@@ -340,9 +340,10 @@ def _classify_connection_error(error: psycopg.Error) -> PostgresError:
     return NoResponseError(f"connection to PostgreSQL failed: {text}")
 
 
-def is_rejection(error: PostgresError) -> bool:
+def is_rejection(error: PostgresError | psycopg.Error) -> bool:
     """Return whether a working server rejected the statement, for example because a table is locked or missing."""
-    sqlstate = error.__cause__.sqlstate if isinstance(error.__cause__, psycopg.Error) else None
+    cause = error if isinstance(error, psycopg.Error) else error.__cause__
+    sqlstate = cause.sqlstate if isinstance(cause, psycopg.Error) else None
     return sqlstate is not None and not sqlstate.startswith(_SERVER_ERROR_CLASSES)
 
 

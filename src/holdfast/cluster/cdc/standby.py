@@ -20,6 +20,7 @@ from holdfast.cluster.cdc.types import Slot, SlotFiles, SlotMarker, SyncRequest,
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import WalPosition
+from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 from holdfast.postgres.wal.retention import AGENT_SLOTS
@@ -131,7 +132,7 @@ class StandbySlots:
         await self._set_feedback(enabled=bool(sources))
         for name, source in sources.items():
             if name not in self._copies:
-                session = self._instance.new_session(database=source.database, settings=_SESSION_SETTINGS)
+                session = new_admin_session(self._instance, source.database, settings=_SESSION_SETTINGS)
                 self._copies[name] = _Copy((source.slot_id, source.database), session, monotonic_ms())
             if name in local:
                 self._copies[name].wants_files = False

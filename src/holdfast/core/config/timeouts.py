@@ -153,7 +153,7 @@ ADVICE_SAMPLE_INTERVAL_S = 0.1
 STATEMENT_SNAPSHOT_INTERVAL_S = 300
 STATEMENT_CACHE_S = 5
 """Time for which an agent answers requests from the same reading of pg_stat_statements."""
-REHEARSAL_PLANNING_TIMEOUT_MS = 60_000
+PLANNING_TIMEOUT_MS = 60_000
 """Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
 STATEMENTS_REQUEST_TIMEOUT_MS = 3000
 ACTIVITY_SAMPLE_INTERVAL_MS = 1000

@@ -20,19 +20,17 @@ from holdfast.change.migrate.check.rules import compare_plans, outline_plan, res
 from holdfast.change.migrate.check.statement_effects import StatementObserver
 from holdfast.change.migrate.check.types import ComparedQuery, PlanFailure, QueryPlan, Rehearsal, RehearsedStatement
 from holdfast.change.migrate.types import PREFIX
-from holdfast.core.config.timeouts import REHEARSAL_PLANNING_TIMEOUT_MS
 from holdfast.core.model.errors import PostgresError
-from holdfast.health.tuning.advisor.explain import PLANNING_SETTINGS, PlanUnavailableError, make_plan
+from holdfast.health.tuning.advisor.explain import PlanUnavailableError, make_plan
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import LIMIT_MAX, StatementStats
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
-from holdfast.postgres.session import ClosableConnection, SuperuserSession, format_error
+from holdfast.postgres.session import ClosableConnection, format_error
 from holdfast.system.account import resolve_os_user
 
 _PLANNING_SETTINGS: Final = {
-    **PLANNING_SETTINGS,
     "statement_timeout": "0",
     "enable_partition_pruning": "off",  # the parameters are null, which would exclude every partition
 }
@@ -134,16 +132,9 @@ async def _run_statements(
 async def _plan(server: IsolatedServer, query: StatementStats, text: str) -> QueryPlan | PlanFailure:
     if not text:
         return PlanFailure("its text is missing or too long")
-    session = SuperuserSession(
-        lambda: str(server.socket_dir),
-        server.port,
-        lambda: "",
-        REHEARSAL_PLANNING_TIMEOUT_MS,
-        database=query.database,
-        settings=_PLANNING_SETTINGS,
-    )
+    dsn = server.build_dsn(query.database)
     try:
-        plan = await make_plan(session, query.user, restore_syntax(text), is_complete=True)
+        plan = await make_plan(dsn, query.user, restore_syntax(text), is_complete=True, settings=_PLANNING_SETTINGS)
     except PlanUnavailableError as error:
         return PlanFailure(str(error), error.server_message)
     return QueryPlan(outline_plan(plan), plan["Total Cost"])

@@ -1,21 +1,27 @@
 """EXPLAIN of a client's statement, with no more privileges than the client has.
 
-Planning may call functions written by the client, so the agent's superuser never parses the statement. It is planned
-inside a SECURITY DEFINER function owned by the client's role, where the role cannot be reset (PostgreSQL manual, "SET
-ROLE"). The transaction is read-only, has short timeouts, and is rolled back.
+Planning may call functions written by the client, so the statement is only sent through an owner login. The transaction
+is read-only, has short timeouts, and is rolled back.
 """
 
 from __future__ import annotations
 
+import asyncio
+import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from holdfast.core.model.errors import PostgresError
-from holdfast.core.sql.lexer import split_standard
-from holdfast.postgres.as_owner import build_revocation
-from holdfast.postgres.session import SuperuserSession, is_rejection
+import psycopg
 
-NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
+from holdfast.core.config.timeouts import PLANNING_TIMEOUT_MS
+from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import quote_literal
+from holdfast.core.sql.lexer import split_standard
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.owner_login import NO_LOGIN_TRIGGERS, create_login
+from holdfast.postgres.session import Connection, format_error, is_rejection
+
+_NO_LOGGING_SETTINGS: Final[Mapping[str, str]] = {
     "log_min_messages": "panic",
     "log_min_error_statement": "panic",
     "log_statement": "none",
@@ -36,40 +42,18 @@ _LIMITS: Final[Mapping[str, str]] = {
     "idle_in_transaction_session_timeout": "10s",
     "row_security": "on",
     "plan_cache_mode": "force_generic_plan",
-    "standard_conforming_strings": "on",
-    "jit": "off",
-    "client_encoding": "UTF8",
+    "default_transaction_read_only": "on",
 }
-PLANNING_SETTINGS: Final = {**NO_LOGGING_SETTINGS, **_LIMITS}
-
 # Every name is qualified, because the database's owner or a third role's code may choose the search path.
-_PLAN_FUNCTION_SQL = """
-CREATE FUNCTION pg_temp.holdfast_plan(statement text, path text) RETURNS json
-LANGUAGE plpgsql SECURITY DEFINER AS $function$
-DECLARE
-    parameters int;
-    plan json;
-BEGIN
-    PERFORM pg_catalog.set_config('search_path', path, true);
-    EXECUTE statement;
-    SELECT pg_catalog.cardinality(parameter_types) INTO STRICT parameters
-      FROM pg_catalog.pg_prepared_statements WHERE name OPERATOR(pg_catalog.=) 'holdfast_planned';
-    EXECUTE pg_catalog.concat('EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE holdfast_planned',
-        CASE WHEN parameters OPERATOR(pg_catalog.>) 0
-             THEN pg_catalog.concat('(NULL', pg_catalog.repeat(', NULL', parameters OPERATOR(pg_catalog.-) 1), ')') END)
-      INTO plan;
-    RETURN CASE WHEN pg_catalog.length(plan::pg_catalog.text) OPERATOR(pg_catalog.<=) 1000000 THEN plan END;
-END
-$function$
+_PARAMETERS_QUERY = "SELECT pg_catalog.cardinality(parameter_types) FROM pg_catalog.pg_prepared_statements"
+_EXPLAIN_SQL = """
+DO $$ DECLARE plan pg_catalog.text; BEGIN
+    EXECUTE 'EXPLAIN (FORMAT JSON, VERBOSE) EXECUTE holdfast_planned{arguments}' INTO plan;
+    PERFORM pg_catalog.set_config('holdfast.plan', pg_catalog.left(plan, {length}), true);
+END $$
 """
-_REVOKE_SQL = f"DO $$ BEGIN {build_revocation('pg_temp.holdfast_plan(text, text)')} END $$"
-_ALTER_OWNER_QUERY = "SELECT format('ALTER FUNCTION pg_temp.holdfast_plan(text, text) OWNER TO %%I', %s::text)"
-# Planning runs functions. Since the statement ran, the owner of a table, schema or database may have changed what its
-# names refer to, and no rollback undoes an access to the host. A superuser is a member of every role.
-_HOST_ACCESS_QUERY = """
-SELECT 1 FROM unnest('{pg_execute_server_program, pg_read_server_files, pg_write_server_files}'::name[]) AS host_role
- WHERE pg_has_role(%s::name, host_role, 'USAGE')
-"""
+"""The server truncates the plan, whose size the client can choose."""
+_PLAN_LENGTH_MAX: Final = 1_000_000
 _CLIENT_CONTEXT_QUERY = """
 SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_activity_query_size'),
        coalesce(
@@ -80,7 +64,8 @@ SELECT %s::int < (SELECT setting::int - 1 FROM pg_settings WHERE name = 'track_a
                AND s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
              ORDER BY s.setrole = 0, s.setdatabase = 0 LIMIT 1),
            (SELECT setting FROM pg_file_settings WHERE name = 'search_path' AND applied),
-           '"$user", public')
+           '"$user", public'),
+       (SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'hypopg')
 """
 
 _READ_KEYWORDS: Final = frozenset(("select", "with", "values", "table", ""))
@@ -110,54 +95,60 @@ def build_prepare_statement(text: str) -> str:
 
 
 async def make_plan(
-    session: SuperuserSession, user: str, text: str, index: str | None = None, *, is_complete: bool = False
+    dsn: str,
+    user: str,
+    text: str,
+    index: str | None = None,
+    *,
+    is_complete: bool = False,
+    settings: Mapping[str, str] | None = None,
 ) -> Mapping[str, Any]:
     """Return the generic plan (``Plan`` in EXPLAIN's JSON) of a statement as ``user``. Raises `PlanUnavailableError`.
 
-    ``session`` must be new and use `PLANNING_SETTINGS`; it is closed afterwards. ``index`` is a CREATE INDEX statement
-    to simulate with hypopg. Unless ``is_complete``, the text may have been truncated by pg_stat_activity.
+    ``dsn`` is the superuser's. ``index`` is a CREATE INDEX statement to simulate with hypopg. Unless ``is_complete``,
+    the text may have been truncated by pg_stat_activity. ``settings`` override the limits.
     """
-    prepare_sql = build_prepare_statement(text)
-    size_bytes = len(text.encode(errors="replace"))
+    statements = [build_prepare_statement(text)]
+    limits = {**_LIMITS, **(settings or {})}
     try:
-        await session.fetch("BEGIN READ WRITE")
-        if await session.fetch(_HOST_ACCESS_QUERY, (user,)):
-            raise PlanUnavailableError("not planned, because its user is a superuser or can access the host")
-        ((fits, search_path),) = await session.fetch(_CLIENT_CONTEXT_QUERY, (size_bytes, user))
-        if not (is_complete or fits):
-            raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")
-        if index is not None:
-            await _create_hypothetical_index(session, index)
-        await session.fetch(_PLAN_FUNCTION_SQL)
-        ((alter_owner_sql,),) = await session.fetch(_ALTER_OWNER_QUERY, (user,))
-        await session.fetch(alter_owner_sql)
-        await session.fetch(_REVOKE_SQL)
-        await session.fetch("SET TRANSACTION READ ONLY")
-        # The client's code may now change the session, so it must not be reused.
-        ((explained,),) = await session.fetch(
-            "SELECT pg_temp.holdfast_plan(%s::text, %s::text)", (prepare_sql, search_path)
-        )
+        async with asyncio.timeout(PLANNING_TIMEOUT_MS / 1000):  # a function can ignore statement_timeout
+            async with await connect_admin(dsn, limits, close_on_cancel=True) as admin:
+                cursor = await admin.execute(_CLIENT_CONTEXT_QUERY, (len(text.encode(errors="replace")), user))
+                ((fits, search_path, hypopg_schema),) = await cursor.fetchall()
+            if not (is_complete or fits):
+                raise PlanUnavailableError("statement text is truncated. Raise track_activity_query_size")
+            if index is not None:
+                if hypopg_schema is None:
+                    raise PlanUnavailableError("extension hypopg is not installed")
+                statements.insert(
+                    0, f"SELECT {hypopg_schema}.hypopg_create_index({quote_literal(index)}::pg_catalog.text)"
+                )
+            async with create_login(dsn, user, {**_NO_LOGGING_SETTINGS, **NO_LOGIN_TRIGGERS}) as login:
+                return await _explain(await login.connect(dsn, {**limits, "search_path": search_path}), statements)
     except PlanUnavailableError:
         raise
-    except PostgresError as error:
+    except (PostgresError, psycopg.Error, TimeoutError) as error:
+        raise PlanUnavailableError(f"not planned: {str(error).strip() or 'timeout'}") from error
+
+
+async def _explain(session: Connection, statements: list[str]) -> Mapping[str, Any]:
+    """Run ``statements``, return the plan of the one that they prepare, and close the session without a commit."""
+    try:
+        for statement in ("BEGIN", *statements):
+            await session.execute(statement.encode(), binary=True)  # this protocol accepts only a single statement
+        (count,) = await (await session.execute(_PARAMETERS_QUERY)).fetchone() or (0,)
+        arguments = f"({', '.join(['NULL'] * count)})" if count else ""
+        await session.execute(_EXPLAIN_SQL.format(arguments=arguments, length=_PLAN_LENGTH_MAX).encode())
+        ((explained,),) = await (await session.execute("SHOW holdfast.plan")).fetchall()
+    except psycopg.Error as error:
         # The server's message may quote the statement.
-        code = getattr(error.__cause__, "sqlstate", None)
-        failure = PlanUnavailableError(f"could not plan the statement (SQLSTATE {code})")
-        failure.server_message = str(error).removeprefix("PostgreSQL: ") if is_rejection(error) else None
+        failure = PlanUnavailableError(f"could not plan the statement (SQLSTATE {error.sqlstate})")
+        failure.server_message = format_error(error) if is_rejection(error) else None
         raise failure from None
     finally:
         await session.close()
-    if explained is None:
-        raise PlanUnavailableError("plan is too large")
-    plan: Mapping[str, Any] = explained[0]["Plan"]
+    try:
+        plan: Mapping[str, Any] = json.loads(explained)[0]["Plan"]
+    except json.JSONDecodeError:
+        raise PlanUnavailableError("plan is too large") from None
     return plan
-
-
-async def _create_hypothetical_index(session: SuperuserSession, index: str) -> None:
-    schemas = await session.fetch(
-        "SELECT quote_ident(n.nspname) FROM pg_extension e JOIN pg_namespace n ON n.oid = e.extnamespace "
-        "WHERE e.extname = 'hypopg'"
-    )
-    if not schemas:
-        raise PlanUnavailableError("extension hypopg is not installed")
-    await session.fetch(f"SELECT {schemas[0][0]}.hypopg_create_index(%s::text)", (index,))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Final
 
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.core.config.timeouts import (
     ADVICE_LOCK_TIMEOUT_MS,
@@ -32,6 +32,7 @@ from holdfast.health.tuning.advisor.proposal import TABLE_BYTES_MIN
 from holdfast.health.tuning.advisor.queries import find_index, read_table
 from holdfast.health.tuning.advisor.types import TableStats
 from holdfast.health.tuning.statements.queries import find_extension, read_texts
+from holdfast.postgres.admin import build_admin_session
 from holdfast.postgres.session import DATABASE, SuperuserSession
 from holdfast.system.cgroups import count_cpus, read_memory_budget
 from holdfast.system.tasks import cancel_and_wait
@@ -207,8 +208,9 @@ class FactReader:
     """Read-only session in one database. All methods can raise `PostgresError`."""
 
     def __init__(self, dsn: str) -> None:
-        self._login = {name: str(value) for name, value in conninfo_to_dict(dsn).items()}
-        self._session = self._new_session(_SETTINGS)
+        self._dsn = dsn
+        self._database = str(conninfo_to_dict(dsn)["dbname"])
+        self._session = self._new_session(self._database)
 
     @classmethod
     @asynccontextmanager
@@ -227,9 +229,9 @@ class FactReader:
 
         Such a statement locks the database, which holds up new sessions, and fails unless the others end within 5 s.
         """
-        if (database := self._login["dbname"]) == DATABASE:
+        if (database := self._database) == DATABASE:
             return
-        async with aclosing(self._new_session(_SETTINGS, DATABASE)) as session:
+        async with aclosing(self._new_session(DATABASE)) as session:
             while True:
                 await asyncio.sleep(ADVICE_YIELD_INTERVAL_S)
                 with suppress(PostgresError):  # if the locks are unknown, such a statement may be waiting
@@ -237,17 +239,8 @@ class FactReader:
                         continue
                 await self._session.close()
 
-    def _new_session(self, settings: Mapping[str, str], database: str | None = None) -> SuperuserSession:
-        login = self._login
-        deadline_ms = 2 * ADVICE_QUERY_TIMEOUT_MS
-        return SuperuserSession(
-            lambda: login["host"],
-            int(login["port"]),
-            lambda: login["password"],
-            deadline_ms,
-            database=database or login["dbname"],
-            settings=settings,
-        )
+    def _new_session(self, database: str) -> SuperuserSession:
+        return build_admin_session(make_conninfo(self._dsn, dbname=database), _SETTINGS, 2 * ADVICE_QUERY_TIMEOUT_MS)
 
     async def read_server(self) -> ServerFacts:
         fetch = self._session.fetch
@@ -300,14 +293,14 @@ class FactReader:
 
     async def read_statement_texts(self, ids: list[str]) -> dict[str, str]:
         """Return the complete texts in pg_stat_statements by ID, except very long ones. They can contain secrets."""
-        async with aclosing(self._new_session(_SETTINGS, DATABASE)) as session:
+        async with aclosing(self._new_session(DATABASE)) as session:
             texts = await read_texts(session, await find_extension(session), ids, _STATEMENT_LENGTH_MAX)
         return {key: text for key, text in texts.items() if len(text) < _STATEMENT_LENGTH_MAX}
 
     async def analyze_statements(self) -> StatementAnalysis:
         """Plan the most expensive statements that read much data per call, with their users' privileges."""
-        database = self._login["dbname"]
-        async with aclosing(self._new_session(_SETTINGS, DATABASE)) as session:
+        database = self._database
+        async with aclosing(self._new_session(DATABASE)) as session:
             extension = await find_extension(session)
             query = _EXPENSIVE_STATEMENTS_QUERY.format(extension.schema.replace("%", "%%"))
             rows = await session.fetch(query, (database,))
@@ -318,7 +311,7 @@ class FactReader:
             try:
                 if not 0 < len(text := texts.get(key, "")) < _STATEMENT_LENGTH_MAX:
                     raise PlanUnavailableError("its text is missing or too long")
-                if proposal := await find_index(self._new_session, database, user, text, is_complete=True):
+                if proposal := await find_index(self._dsn, self._session.fetch, database, user, text, is_complete=True):
                     proposals.append((proposal, query_id, calls))
             except PlanUnavailableError as error:
                 failures.append(f"query ID {query_id}: {error}")

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing
+from functools import partial
 from typing import Any, Final
 
-from holdfast.health.tuning.advisor.explain import PLANNING_SETTINGS, PlanUnavailableError, make_plan
+from psycopg.conninfo import make_conninfo
+
+from holdfast.health.tuning.advisor.explain import PlanUnavailableError, make_plan
 from holdfast.health.tuning.advisor.proposal import find_seq_scans, propose_index, verify_proposal
 from holdfast.health.tuning.advisor.types import ColumnStats, IndexProposal, TableIndex, TableStats
+from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import SuperuserSession
 
 MAX_TABLES: Final = 20
 """Tables examined per plan. A query on a partitioned table may scan hundreds."""
@@ -79,31 +83,19 @@ async def suggest_index(instance: Instance, database: str, user: str, text: str)
 
     Raises `PlanUnavailableError` or `PostgresError`.
     """
-    return await find_index(
-        lambda values: instance.new_session(database=database, settings=values), database, user, text
-    )
+    dsn = make_conninfo(instance.build_superuser_conninfo(), dbname=database)
+    async with aclosing(new_admin_session(instance, database, settings=_CATALOG_SETTINGS)) as session:
+        return await find_index(dsn, session.fetch, database, user, text)
 
 
 async def find_index(
-    new_session: Callable[[Mapping[str, str]], SuperuserSession],
-    database: str,
-    user: str,
-    text: str,
-    *,
-    is_complete: bool = False,
+    dsn: str, fetch: Fetch, database: str, user: str, text: str, *, is_complete: bool = False
 ) -> IndexProposal | None:
-    """Implement `suggest_index` with a function that returns a session in ``database`` with the given settings."""
-
-    async def plan_of(index: str | None = None) -> Mapping[str, Any]:
-        return await make_plan(new_session(PLANNING_SETTINGS), user, text, index, is_complete=is_complete)
-
+    """Implement `suggest_index`. ``dsn`` and ``fetch`` are the superuser's, for ``database``."""
+    plan_of = partial(make_plan, dsn, user, text, is_complete=is_complete)
     plan = await plan_of()
     table_names = sorted({(scan.schema, scan.table) for scan in find_seq_scans(plan)})[:MAX_TABLES]
-    session = new_session(_CATALOG_SETTINGS)
-    try:
-        tables = [table for name in table_names if (table := await read_table(session.fetch, *name)) is not None]
-    finally:
-        await session.close()
+    tables = [table for name in table_names if (table := await read_table(fetch, *name)) is not None]
     proposal = propose_index(database, plan, tables)
     if proposal is None:
         return None

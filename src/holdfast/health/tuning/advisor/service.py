@@ -52,7 +52,7 @@ class IndexAdvisor:
     def on_statement_stopped(self, violation: LimitViolation) -> None:
         """Queue the statement for analysis if it has been stopped often enough. Does not block."""
         session = violation.session
-        # Planning creates a function, which a standby cannot do.
+        # Planning creates a role, which a standby cannot do.
         if violation.rule not in _TRIGGER_RULES or not session.is_active or not self._agent.serves_writes():
             return
         statement = fingerprint(session.query.encode(errors="replace"))

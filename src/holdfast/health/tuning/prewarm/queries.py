@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from holdfast.core.model.errors import PostgresError
+from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
@@ -169,7 +170,7 @@ class BufferCache:
         if database not in self._sessions:
             while len(self._sessions) >= MAX_SESSIONS:
                 await self._sessions.pop(next(iter(self._sessions)))[0].close()
-            session = self._instance.new_session(database=database)
+            session = new_admin_session(self._instance, database)
             try:
                 schema = await _find_extension_schema(session, "pg_prewarm", database)
             except PostgresError:

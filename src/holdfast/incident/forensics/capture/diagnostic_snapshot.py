@@ -20,6 +20,7 @@ from pydantic import JsonValue
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.incident.forensics.redaction import redact_text
+from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 from holdfast.system.tasks import cancel_and_wait
@@ -133,7 +134,7 @@ async def _collect_table_stats(instance: Instance, activity: JsonValue, expires_
         if remaining_ms <= 0:
             result[database] = {"skipped": "timeout"}
             continue
-        session = instance.new_session(database=database)
+        session = new_admin_session(instance, database)
         try:
             result[database] = await _query_view(session, _TABLE_STATS_QUERY, remaining_ms, secrets=True)
         finally:

@@ -22,6 +22,7 @@ from holdfast.incident.forensics.consistency.queries import (
     DataCorruptedError,
 )
 from holdfast.incident.forensics.consistency.types import ConsistencyReport, Corruption, TableMismatch
+from holdfast.postgres.owner_login import OwnerLogin
 
 CHUNKS_PER_BATCH = 16
 """Chunks read on the primary per wait for the standby's replay."""
@@ -101,6 +102,7 @@ class _StandbyComparison:
     throttle: Throttle
     check_indexes: bool
     progress: Callable[[ComparisonProgress], None]
+    _login: OwnerLogin | None = None
     _tables: int = 0
     _rows: int = 0
     _done_blocks: int = 0
@@ -121,7 +123,6 @@ class _StandbyComparison:
                 primary, standby = await self._connect_both(database)
                 for table in tables:
                     await self._compare_table(primary, standby, table)
-                    await primary.release_table()
         except PostgresError as error:
             raise HoldfastError(f"could not compare {self.node} with {self.primary_name}: {error}") from error
         return ConsistencyReport(
@@ -179,6 +180,11 @@ class _StandbyComparison:
         difference = rules.RowDifference()
         completed = False
         try:
+            if (login := await primary.get_login(table)) != self._login:
+                await primary.log_in(login)
+                await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
+                await standby.log_in(login)
+                self._login = login
             for chunks in _batch_chunks(table.split_into_chunks()):
                 for chunk in await self._find_differing_chunks(primary, standby, table, chunks):
                     difference.merge(await self._compare_rows(primary, standby, table, chunk))
@@ -209,7 +215,7 @@ class _StandbyComparison:
         await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
         differing = []
         for chunk, primary_sum in zip(chunks, before, strict=True):
-            standby_sum = await standby.compute_checksum(table, chunk, primary_sum.function)
+            standby_sum = await standby.compute_checksum(table, chunk)
             if standby_sum != primary_sum and standby_sum != await primary.compute_checksum(table, chunk):
                 differing.append(chunk)
             self._rows += primary_sum.rows
@@ -226,7 +232,7 @@ class _StandbyComparison:
         while True:
             before = await primary.read_row_versions(table, chunk)
             await standby.wait_for_replay(await primary.read_insert_lsn(), self._replay_timeout_s)
-            on_standby = await standby.read_row_versions(table, chunk, before.function)
+            on_standby = await standby.read_row_versions(table, chunk)
             after = await primary.read_row_versions(table, chunk)
             difference = rechecks.evaluate(
                 rules.compare_snapshots(

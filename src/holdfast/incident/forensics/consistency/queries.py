@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import psycopg
 
-from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import build_text_expression, format_name, quote_identifier
 from holdfast.incident.forensics.consistency.rules import RowVersion
-from holdfast.postgres.as_owner import SETTINGS, OwnerFunction, OwnerReader, fetch_bound
-from holdfast.postgres.session import UNTRACKED, connect, format_error
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.owner_login import OwnerLogin, create_login, read_table
+from holdfast.postgres.session import Connection, format_error
 
 T = TypeVar("T")
 
@@ -26,7 +27,6 @@ _CONFLICT_PAUSE_S = 0.25
 _REPLAY_POLL_S = 0.01
 
 _SETTINGS = {
-    **SETTINGS,
     "application_name": "holdfast_consistency",
     "lock_timeout": "5s",
     "max_parallel_workers_per_gather": "0",
@@ -45,9 +45,10 @@ SELECT c.oid::bigint, n.nspname, c.relname, pg_relation_filenode(c.oid)::bigint,
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
  WHERE c.relkind IN ('r', 'm') AND c.relpersistence = 'p'
    AND n.nspname NOT IN ('pg_catalog', 'information_schema') AND n.nspname !~ '^pg_t(emp|oast)'
- ORDER BY pg_relation_size(c.oid), n.nspname, c.relname
+ ORDER BY c.relowner, pg_relation_size(c.oid), n.nspname, c.relname
 """
 _OLDEST_XID_QUERY = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint & 4294967295"
+_OWNER_QUERY = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = %s::oid"
 _FILENODE_QUERY = "SELECT pg_relation_filenode(%s::oid)::bigint"
 _DIGEST = 'hashtextextended(concat(t.*) COLLATE "C", 0)'
 _CHECKSUM_COLUMNS = (
@@ -98,20 +99,18 @@ class BlockRange:
 
 @dataclass(frozen=True, slots=True)
 class ChunkChecksum:
-    """Row count and hash of the visible rows in a block range, and the function that read them."""
+    """Row count and hash of the visible rows in a block range."""
 
     rows: int
     digest: int
-    function: OwnerFunction = field(compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkRows:
-    """Visible rows of a block range, the oldest XID running before the read, and the function that read them."""
+    """Visible rows of a block range, and the oldest XID running before the read."""
 
     versions: list[RowVersion]
     oldest_running: int
-    function: OwnerFunction
 
 
 class ComparisonAbortedError(PostgresError):
@@ -129,31 +128,38 @@ class DataCorruptedError(PostgresError):
 class ConsistencyReader:
     """Connection to one database on one server.
 
-    Reading a chunk on the primary creates a function there. A standby is given that function, so it can read the chunk
-    only after the primary has read it and `wait_for_replay` has returned.
+    Before a table is read, call `get_login` on the primary, and then `log_in` on both servers.
     """
 
-    def __init__(self, node: str, connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> None:
+    def __init__(self, node: str, dsn: str, connection: Connection) -> None:
         self._node = node
+        self._dsn = dsn
         self._connection = connection
-        self._reader = OwnerReader(connection)
+        self._login_stack = AsyncExitStack()
+        self._login: tuple[str, OwnerLogin] | None = None
+        """The current owner and its login."""
+        self._session: Connection | None = None
 
     @classmethod
     @asynccontextmanager
     async def open(cls, dsn: str, node: str) -> AsyncIterator[ConsistencyReader]:
         """Connect to the server of ``node``. Raises `PostgresError`."""
         try:
-            connection = await connect(dsn, _SETTINGS | UNTRACKED, connect_timeout=10, prepare_threshold=None)
+            connection = await connect_admin(dsn, _SETTINGS, connect_timeout=10, prepare_threshold=None)
         except psycopg.Error as error:
             raise PostgresError(format_error(error)) from error
-        async with connection:
-            yield cls(node, connection)
+        reader = cls(node, dsn, connection)
+        async with connection, reader._login_stack:
+            try:
+                yield reader
+            finally:
+                await reader._log_out()
 
     async def list_databases(self) -> list[str]:
         return [name for (name,) in await self._fetch(_DATABASES_QUERY)]
 
     async def list_tables(self, database: str) -> list[ComparedTable]:
-        """Return the permanent user tables and materialized views, smallest first."""
+        """Return the permanent user tables and materialized views by owner, smallest first."""
         return [
             ComparedTable(oid, database, schema, name, filenode, blocks, tuple(key))
             for oid, schema, name, filenode, blocks, key in await self._fetch(_TABLES_QUERY)
@@ -163,28 +169,48 @@ class ConsistencyReader:
         """Return True if the table has been neither dropped nor rewritten."""
         return await self._fetch(_FILENODE_QUERY, (table.oid,)) == [(table.filenode,)]
 
-    async def compute_checksum(
-        self, table: ComparedTable, chunk: BlockRange, function: OwnerFunction | None = None
-    ) -> ChunkChecksum:
-        ((rows, digest),), function = await self._read(_CHECKSUM_COLUMNS, table, chunk, function)
-        return ChunkChecksum(int(rows), int(digest), function)
+    async def get_login(self, table: ComparedTable) -> OwnerLogin:
+        """Return a login of the table's owner, and drop that of the previous owner. Raises `PostgresError`."""
+        rows = await self._fetch(_OWNER_QUERY, (table.oid,))
+        if not rows:
+            raise PostgresError(f"table {table} was dropped")
+        ((owner,),) = rows
+        if self._login is None or self._login[0] != owner:
+            await self._log_out()
+            await self._login_stack.aclose()
+            try:
+                login = await self._login_stack.enter_async_context(create_login(self._dsn, owner, is_reader=True))
+            except (psycopg.Error, PostgresError) as error:
+                raise ComparisonAbortedError(f"could not create a login to read {table}: {error}") from error
+            self._login = owner, login
+        return self._login[1]
 
-    async def read_row_versions(
-        self, table: ComparedTable, chunk: BlockRange, function: OwnerFunction | None = None
-    ) -> ChunkRows:
+    async def log_in(self, login: OwnerLogin) -> None:
+        """Read tables as ``login``, whose creation the server must have replayed. Raises `ComparisonAbortedError`."""
+        await self._log_out()
+        try:
+            self._session = await login.connect(self._dsn, _SETTINGS)
+        except psycopg.Error as error:
+            raise ComparisonAbortedError(f"could not log in on {self._node}: {format_error(error)}") from error
+
+    async def _log_out(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+    async def compute_checksum(self, table: ComparedTable, chunk: BlockRange) -> ChunkChecksum:
+        ((rows, digest),) = await self._read(_CHECKSUM_COLUMNS, table, chunk)
+        return ChunkChecksum(int(rows), int(digest))
+
+    async def read_row_versions(self, table: ComparedTable, chunk: BlockRange) -> ChunkRows:
         ((oldest,),) = await self._fetch(_OLDEST_XID_QUERY)
         columns = ", ".join(f"t.{quote_identifier(name)}" for name in table.key)
         key_text = build_text_expression(f"ROW({columns})") if table.key else "''"
         versions = []
-        rows, function = await self._read(f"{_ROW_COLUMNS}, {key_text}", table, chunk, function)
+        rows = await self._read(f"{_ROW_COLUMNS}, {key_text}", table, chunk)
         for ctid, xmin, xmax, digest, key in rows:
             block, offset = map(int, ctid.strip("()").split(","))
             versions.append(RowVersion(block, offset, int(xmin), int(xmax), int(digest), key))
-        return ChunkRows(versions, oldest, function)
-
-    async def release_table(self) -> None:
-        """Drop the temporary objects that depend on the table last read. Raises PostgresError."""
-        await self._retry(self._reader.drop_views)
+        return ChunkRows(versions, oldest)
 
     async def read_insert_lsn(self) -> Lsn:
         ((text,),) = await self._fetch("SELECT pg_current_wal_insert_lsn()::text")
@@ -235,29 +261,25 @@ class ConsistencyReader:
                 errors.append(f"{format_name(table.database, *name)}: {error}")
         return len(indexes), errors
 
-    async def _read(
-        self, values: str, table: ComparedTable, chunk: BlockRange, function: OwnerFunction | None
-    ) -> tuple[list[list[Any]], OwnerFunction]:
+    async def _read(self, values: str, table: ComparedTable, chunk: BlockRange) -> list[tuple[Any, ...]]:
         """Select ``values``, expressions of type text, from a chunk with the privileges of the table's owner."""
         name = quote_identifier(table.schema, table.name)
-        query = f"SELECT ARRAY[{values}] FROM ONLY {name} AS t WHERE t.ctid >= '({chunk.first},0)'::tid"
+        query = f"SELECT {values} FROM ONLY {name} AS t WHERE t.ctid >= '({chunk.first},0)'::tid"
         if chunk.end is not None:
             query += f" AND t.ctid < '({chunk.end},0)'::tid"
-
-        async def read() -> tuple[list[list[Any]], OwnerFunction]:
-            arguments = table.oid, (table.schema, table.name), query
-            used = function or await self._reader.get_function(*arguments)
-            return await fetch_bound(self._connection, used.build_call(*arguments)), used
-
-        return await self._retry(read)
+        if (session := self._session) is None:
+            raise ConfigurationError(
+                "no login was given. Use the same version of Holdfast for the command and the agents"
+            )
+        return await self._retry(session, lambda: read_table(session, table.oid, (table.schema, table.name), query))
 
     async def _fetch(self, query: str, values: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
         async def fetch() -> list[tuple[Any, ...]]:
             return await (await self._connection.execute(query.encode(), values or None)).fetchall()
 
-        return await self._retry(fetch)
+        return await self._retry(self._connection, fetch)
 
-    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def _retry(self, connection: Connection, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation, retrying after recovery conflicts, and convert errors to `PostgresError` or a subclass."""
         for attempt in range(_MAX_CONFLICT_ATTEMPTS):
             try:
@@ -269,6 +291,6 @@ class ConsistencyReader:
             except (psycopg.errors.DataCorrupted, psycopg.errors.IndexCorrupted) as error:
                 raise DataCorruptedError(self._node, format_error(error)) from error
             except psycopg.Error as error:
-                error_type = ComparisonAbortedError if self._connection.closed else PostgresError
+                error_type = ComparisonAbortedError if connection.closed else PostgresError
                 raise error_type(format_error(error)) from error
         raise AssertionError("unreachable")

@@ -138,7 +138,7 @@ async def reconcile(
 async def _find_primary(cluster: ClusterClient, state: ClusterState) -> tuple[str, str | None] | None:
     """Return the name of the primary and, if it is in the other region, the URL of its agent.
 
-    The relay cannot be used, because the rows are read through temporary functions.
+    The relay cannot be used, because the rows are read through a temporary login.
     """
     if state.relay is None:
         return None if state.leader is None else (state.leader.node, None)

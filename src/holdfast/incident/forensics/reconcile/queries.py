@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 import psycopg
@@ -12,12 +12,13 @@ from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.quoting import build_text_expression, format_name, quote_identifier, quote_literal
 from holdfast.incident.forensics.lost.types import RowValues
 from holdfast.incident.forensics.reconcile.values import is_supported_type
-from holdfast.postgres.as_owner import SETTINGS, Connection, OwnerReader, fetch_bound
-from holdfast.postgres.session import UNTRACKED, connect
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.owner_login import create_login, read_table
+from holdfast.postgres.session import Connection
 
-_SETTINGS = {**SETTINGS, "application_name": "holdfast_reconcile", "lock_timeout": "100ms"}
+_SETTINGS = {"application_name": "holdfast_reconcile", "lock_timeout": "100ms"}
 _TABLES_QUERY = """
-SELECT c.oid::bigint, n.nspname, c.relname
+SELECT c.oid::bigint, n.nspname, c.relname, pg_get_userbyid(c.relowner)
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
  WHERE c.relkind IN ('r', 'p')
 """
@@ -57,23 +58,22 @@ class KeyedTable:
     types: dict[str, str]
     _oid: int
     _session: Connection
-    _reader: OwnerReader
 
     @classmethod
     @asynccontextmanager
     async def open(cls, dsn: str, name: str) -> AsyncIterator[KeyedTable]:
         """Open the table ``schema.table``. Raises `ConfigurationError` if it does not exist, or `PostgresError`."""
         try:
-            session = await connect(dsn, _SETTINGS | UNTRACKED, prepare_threshold=None)
+            session = await connect_admin(dsn, _SETTINGS)
         except psycopg.Error as error:
             raise PostgresError(f"could not connect to the primary: {str(error).strip()}") from error
-        try:
+        async with session, AsyncExitStack() as stack:
             with _translate_errors(name):
                 tables = await (await session.execute(_TABLES_QUERY)).fetchall()
-                row = next((row for row in tables if format_name(*row[1:]) == name), None)
+                row = next((row for row in tables if format_name(*row[1:3]) == name), None)
                 if row is None:
                     raise ConfigurationError(f"--table: table {name} does not exist in {session.info.dbname}")
-                oid, schema, table = row
+                oid, schema, table, owner = row
                 child = await (await session.execute(_FOREIGN_CHILD_QUERY, (oid,))).fetchone()
                 if child is not None:
                     raise PostgresError(
@@ -81,9 +81,10 @@ class KeyedTable:
                         "would gain privileges. Give both tables to the same unprivileged role"
                     )
                 types: dict[str, str] = dict(await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall())
-            yield cls(schema, table, types, oid, session, OwnerReader(session))
-        finally:
-            await session.close()
+                await session.close()
+                login = await stack.enter_async_context(create_login(dsn, owner, is_reader=True))
+                reader = await stack.enter_async_context(await login.connect(dsn, _SETTINGS))
+            yield cls(schema, table, types, oid, reader)
 
     async def get_column_types(self) -> dict[str, str]:
         return self.types
@@ -112,12 +113,11 @@ class KeyedTable:
         values = ", ".join(build_text_expression(f"t.{quote_identifier(column)}") for column in self.types)
         aliases = ", ".join(f"k{number}" for number in range(len(columns)))
         query = (
-            f"SELECT ARRAY[{values}] FROM {name} AS t WHERE ({', '.join(column_expressions)}) "
+            f"SELECT {values} FROM {name} AS t WHERE ({', '.join(column_expressions)}) "
             f"IN (SELECT {', '.join(key_expressions)} FROM unnest({', '.join(arrays)}) AS u ({aliases}))"
         )
         with _translate_errors(format_name(self.schema, self.name)):
-            rows = await fetch_bound(self._session, await self._reader.bind(self._oid, (self.schema, self.name), query))
-            await self._reader.drop_views()
+            rows = await read_table(self._session, self._oid, (self.schema, self.name), query)
         return [dict(zip(self.types, row, strict=True)) for row in rows]
 
 
