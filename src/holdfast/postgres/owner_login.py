@@ -15,14 +15,14 @@ from typing import Any, Final
 
 import psycopg
 import structlog
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
 from holdfast.core.model.session_options import LOGIN_GROUP, LOGIN_PATTERN
 from holdfast.postgres.admin import connect_admin
-from holdfast.postgres.session import UNTRACKED, Connection, connect, format_error
+from holdfast.postgres.session import DATABASE, UNTRACKED, Connection, connect, format_error
 
 _log = structlog.get_logger(__name__)
 
@@ -41,11 +41,13 @@ SELECT r.rolname, r.rolbypassrls, EXISTS (
  WHERE CASE %(owner)s::text WHEN 'pg_database_owner' THEN r.oid = d.datdba ELSE r.rolname = %(owner)s::text END
 """
 """The role that stands for an owner, whether it bypasses policies, and whether it can reach the host."""
-_FOREIGN_POLICY_QUERY: Final = """
-SELECT 1 FROM pg_class WHERE relrowsecurity AND NOT pg_has_role(%(owner)s::name, relowner, 'USAGE')
-   AND has_any_column_privilege(%(owner)s::name, oid, 'SELECT')
+_BYPASS_QUERY: Final = """
+WITH reachable AS MATERIALIZED (SELECT oid FROM pg_roles WHERE pg_has_role(%(owner)s::name, oid, 'MEMBER'))
+SELECT bool_or(is_own AND relforcerowsecurity)
+   AND bool_and(is_own OR NOT EXISTS (SELECT FROM reachable r WHERE has_any_column_privilege(r.oid, c.oid, 'SELECT')))
+  FROM pg_class c, pg_has_role(%(owner)s::name, relowner, 'USAGE') AS is_own WHERE relrowsecurity
 """
-"""Tables of which BYPASSRLS would show a role more than it can arrange by itself."""
+"""Whether an owner's tables need BYPASSRLS, and it would reveal no rows of another role's table."""
 _GRANTS_QUERY: Final = """
 SELECT format('GRANT CONNECT ON DATABASE %%I', current_database())
  WHERE NOT has_database_privilege(%(login)s::name, current_database(), 'CONNECT')
@@ -89,7 +91,8 @@ class OwnerLogin:
 
     def build_dsn(self, dsn: str) -> str:
         """Return ``dsn`` with this login's name and password. A program that uses it must set `role` itself."""
-        return make_conninfo(dsn, user=self.name, password=self.password)
+        database = conninfo_to_dict(dsn).get("dbname", DATABASE)  # the default is the user's name
+        return make_conninfo(dsn, user=self.name, password=self.password, dbname=database)
 
     async def connect(self, dsn: str, settings: Mapping[str, str] | None = None) -> Connection:
         """Open an autocommit connection to the server and database of ``dsn``. Raises psycopg.Error.
@@ -150,7 +153,7 @@ async def _choose_privileges(admin: Connection, owner: str, is_reader: bool) -> 
         raise PrivilegedOwnerError(f"role {format_name(role)} is a superuser or can access the host")
     if is_privileged:
         return "pg_read_all_data", True
-    return role, is_reader and (bypasses_policies or not await _fetch(admin, _FOREIGN_POLICY_QUERY, {"owner": role}))
+    return role, is_reader and (bypasses_policies or await _fetch(admin, _BYPASS_QUERY, {"owner": role}) == [(True,)])
 
 
 async def drop_login(dsn: str, name: str, admin: Connection | None = None) -> str | None:

@@ -22,8 +22,8 @@ from holdfast.health.tuning.advisor.proposal import is_covered
 from holdfast.incident.forensics.capture.repository import StoredCapture
 from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
-from holdfast.postgres.as_owner import OwnerFunction
 from holdfast.postgres.catalog import CatalogReader
+from holdfast.postgres.owner_login import OwnerLogin
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.agent.routes import NODE, serve_routes
 from tests.support.postgres.fixtures import installation, lab, template
@@ -88,9 +88,9 @@ async def test_values_and_errors_keep_their_types(cluster: ClusterClient, lab: L
         assert is_covered(stats, ("id",))
 
 
-async def test_worker_refuses_unlisted_classes_methods_and_functions(cluster: ClusterClient) -> None:
-    forged = OwnerFunction("pg_temp_1.holdfast_read_0", takes_query=False)
-    object.__setattr__(forged, "name", "pg_ls_waldir")
+async def test_worker_refuses_unlisted_classes_methods_and_logins(cluster: ClusterClient) -> None:
+    forged = OwnerLogin("holdfast_login_0", "")
+    object.__setattr__(forged, "name", "postgres")
     async with start_worker(cluster, NODE) as worker:
         with pytest.raises(ConfigurationError, match="does not provide Lab"):
             await worker.open(Lab, "postgres")
@@ -101,9 +101,10 @@ async def test_worker_refuses_unlisted_classes_methods_and_functions(cluster: Cl
         reader = await worker.open(ConsistencyReader, "postgres", NODE)
         table = next(table for table in await reader.list_tables("postgres") if table.name == "orders")
         (chunk,) = table.split_into_chunks()
+        await reader.log_in(await reader.get_login(table))
         assert (await reader.compute_checksum(table, chunk)).rows == ROWS
-        with pytest.raises(ConfigurationError, match="refused the arguments of compute_checksum"):
-            await reader.compute_checksum(table, chunk, forged)
+        with pytest.raises(ConfigurationError, match="refused the arguments of log_in"):
+            await reader.log_in(forged)
 
 
 async def test_disconnect_cancels_the_running_statement(cluster: ClusterClient, lab: Lab) -> None:

@@ -17,7 +17,7 @@ from psycopg.conninfo import make_conninfo
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
 from holdfast.core.model.lsn import Lsn
-from holdfast.core.model.quoting import format_name, quote_identifier, quote_regclass
+from holdfast.core.model.quoting import format_name, quote_identifier
 from holdfast.health.activity.sampler import ActivitySampler
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.index_rules import build_migration
@@ -31,7 +31,6 @@ from holdfast.incident.forensics.lost.salvage.extract import extract_transaction
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
-from holdfast.postgres.as_owner import SETTINGS, OwnerReader, fetch_bound
 from holdfast.postgres.epochs import read_epoch_starts
 from holdfast.postgres.server import Server
 from holdfast.postgres.session import connect
@@ -117,6 +116,8 @@ async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: S
     ):
         for table in await primary.list_tables(DATABASE):
             (chunk,) = table.split_into_chunks()
+            login = await primary.get_login(table)
+            await primary.log_in(login)
             expected, on_primary = (
                 await primary.compute_checksum(table, chunk),
                 await primary.read_row_versions(table, chunk),
@@ -124,15 +125,14 @@ async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: S
             versions, lsn = on_primary.versions, await primary.read_insert_lsn()
             await replication.write_heartbeat(setup.primary.instance, 1, None)  # flushes the WAL
             await standby.wait_for_replay(lsn, 60)
-            assert await standby.compute_checksum(table, chunk, expected.function) == expected
-            assert (await standby.read_row_versions(table, chunk, on_primary.function)).versions == versions
+            await standby.log_in(login)
+            assert await standby.compute_checksum(table, chunk) == expected
+            assert (await standby.read_row_versions(table, chunk)).versions == versions
             assert len({version.digest for version in versions}) == expected.rows
             checked = await standby.check_indexes(table)
             assert checked is not None
             assert checked[1] == []
-            await primary.release_table()
             counts[table.name], keys[table.name] = expected.rows, [version.key for version in versions]
-        assert await setup.as_superuser("a", "SELECT FROM pg_class WHERE relpersistence = 't'") == []
 
         replaced = next(table for table in await primary.list_tables(DATABASE) if table.name == "z")
         await setup.as_owner("""ALTER TABLE "x.y".z RENAME TO old;
@@ -151,59 +151,6 @@ async def test_consistency_check_and_reconcile_do_not_elevate_user_code(setup: S
             assert await keyed.fetch_rows(["id"], [("1",)]) == [{"id": "1"}]
     assert "trap ran as" in setup.lab.server_log("b")
     setup.assert_contained()
-
-
-async def test_other_sessions_gain_nothing_from_the_temporary_objects_of_a_reader(setup: Setup) -> None:
-    await setup.as_superuser("a", f"GRANT pg_read_all_data TO {quote_identifier(OWNER)}")
-    await setup.as_owner("""
-        CREATE FUNCTION public.to_regclass(text) RETURNS regclass LANGUAGE plpgsql
-            AS $$ BEGIN RAISE 'the search path was replaced'; END $$""")
-    async with await connect(setup.dsn("a"), SETTINGS, prepare_threshold=None) as connection:
-        reader = OwnerReader(connection)
-        for parts, takes_query in (((SCHEMA, TABLE), True), (("public", "guarded"), False)):
-            name = quote_identifier(*parts)
-            ((oid,),) = await setup.as_superuser("a", f"SELECT {quote_regclass(*parts)}::regclass::oid")
-            query = f"SELECT ARRAY[current_user::text, 1234.5::float8::text] FROM {name} LIMIT 1"
-            function = await reader.get_function(oid, parts, query)
-            assert function.takes_query == takes_query
-            call = function.build_call(oid, parts, query)
-            with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
-                await setup.owner.execute(call.statement.encode())
-            # Autovacuum runs a user's code in such a session.
-            with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
-                await setup.as_superuser("a", call.statement)
-            if not takes_query:
-                with pytest.raises(psycopg.errors.InsufficientPrivilege, match="another session"):
-                    await setup.owner.execute(f"TABLE {function.name}".encode())
-            await setup.as_owner(f"ALTER FUNCTION {function.name} SET search_path = public, pg_catalog")
-            await setup.as_owner(f"ALTER FUNCTION {function.name} SET extra_float_digits = -14")
-            assert await fetch_bound(connection, call) == [[OWNER, "1234.5"]]
-            for change in (
-                "SECURITY INVOKER",
-                "IMMUTABLE RESET ALL",
-                "SET role = pg_read_all_data",
-                "RESET ALL SET session_authorization FROM CURRENT",
-            ):
-                await setup.as_owner(f"ALTER FUNCTION {function.name} {change}")
-                with pytest.raises(psycopg.errors.InsufficientPrivilege):
-                    await fetch_bound(connection, call)
-    setup.assert_contained()
-
-
-async def test_reader_reuses_its_views_for_many_queries(setup: Setup) -> None:
-    ((oid,),) = await setup.as_superuser("a", "SELECT 'public.guarded'::regclass::oid")
-    async with await connect(setup.dsn("a"), SETTINGS, prepare_threshold=None) as connection:
-        reader = OwnerReader(connection)
-        statements = set()
-        for number in range(50):
-            collation = 'COLLATE "C"' if number % 2 else ""
-            query = f"SELECT ARRAY['{number}'::text {collation}] FROM public.guarded"
-            call = await reader.bind(oid, ("public", "guarded"), query)
-            assert await fetch_bound(connection, call) == [[str(number)]]
-            statements.add(call.statement)
-        assert len(statements) < 40
-        await reader.drop_views()
-        assert await setup.as_superuser("a", "SELECT FROM pg_class WHERE relpersistence = 't'") == []
 
 
 def forge_record(rmgr: str, xid: int, description: str) -> str:

@@ -1,15 +1,13 @@
-"""Code that runs within one of Holdfast's functions can neither call it as another role nor empty its result."""
+"""A third role's code does not gain the privileges of an owner login."""
 
 from __future__ import annotations
 
 import pytest
 
-from holdfast.change.upgrade.queries import ReplicatedDatabases
 from holdfast.core.model.errors import PostgresError
-from holdfast.health.tuning.advisor.explain import PLANNING_SETTINGS, make_plan
+from holdfast.health.tuning.advisor.explain import make_plan
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
-from holdfast.postgres.session import SuperuserSession
-from tests.support.postgres.lab import PASSWORD, Lab
+from tests.support.postgres.lab import Lab
 
 pytestmark = pytest.mark.live
 
@@ -17,19 +15,13 @@ pytestmark = pytest.mark.live
 @pytest.fixture
 async def dsn(lab: Lab) -> str:
     server = await lab.primary("a")
-    await run(lab, "CREATE ROLE tenant; ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO tenant")
+    await run(lab, "CREATE ROLE tenant")
     return server.instance.build_superuser_conninfo()
 
 
 async def run(lab: Lab, sql: str, database: str = "postgres") -> None:
     async with await lab.connect("a", dbname=database) as session:
         await session.execute(sql.encode())
-
-
-async def plan_as_another_role(lab: Lab) -> None:
-    server = lab.settings_of("a")
-    session = SuperuserSession(lambda: server.host, server.port, lambda: PASSWORD, 60_000, settings=PLANNING_SETTINGS)
-    assert await make_plan(session, "pg_read_all_data", "TABLE tenant.t")
 
 
 def build_trap(action: str) -> str:
@@ -47,24 +39,6 @@ def build_trap(action: str) -> str:
         RESET SESSION AUTHORIZATION;"""
 
 
-async def test_third_role_cannot_call_the_function_of_a_reader_or_the_advisor(lab: Lab, dsn: str) -> None:
-    action = """ASSERT NOT EXISTS (SELECT FROM pg_proc WHERE pronamespace = pg_my_temp_schema() AND prosecdef
-                                      AND has_function_privilege(oid, 'EXECUTE'))"""
-    await run(lab, build_trap(action) + "ALTER TABLE tenant.t OWNER TO postgres")
-    await plan_as_another_role(lab)
-    async with KeyedTable.open(dsn, "tenant.t") as table:
-        assert await table.fetch_rows(["id"], [("1",)]) == [{"id": "1"}]
-
-
-async def test_owner_who_clears_the_token_causes_an_error_instead_of_an_empty_result(lab: Lab, dsn: str) -> None:
-    trap = build_trap("PERFORM set_config('holdfast.reader_token', '', true)")
-    await run(lab, trap + "ALTER TABLE tenant.t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "template1")
-    async with ReplicatedDatabases.open(dsn, "postgres") as source:
-        await source.prepare()
-        with pytest.raises(PostgresError, match="reader function was altered"):
-            await source.record_template_versions()
-
-
 async def test_advisor_uses_no_operator_from_a_search_path_that_a_third_role_has_set(lab: Lab, dsn: str) -> None:
     operator = """
         SET SESSION AUTHORIZATION tenant;
@@ -72,7 +46,7 @@ async def test_advisor_uses_no_operator_from_a_search_path_that_a_third_role_has
             AS $$ BEGIN ASSERT current_user = 'tenant'; RETURN true; END $$;
         CREATE OPERATOR tenant.<= (FUNCTION = tenant.compare, LEFTARG = int, RIGHTARG = int)"""
     await run(lab, build_trap("SET search_path = tenant, pg_catalog") + operator)
-    await plan_as_another_role(lab)
+    assert await make_plan(dsn, "pg_read_all_data", "TABLE tenant.t")
 
 
 async def test_reconcile_refuses_a_table_whose_child_has_a_less_privileged_owner(lab: Lab, dsn: str) -> None:

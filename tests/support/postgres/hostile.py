@@ -12,6 +12,8 @@ from typing import Any
 import psycopg
 from psycopg import sql
 
+from holdfast.core.model.session_options import LOGIN_PATTERN
+
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 OWNER = 'ten"ant %s'
@@ -157,7 +159,8 @@ class HostileDatabase:
         return [path.name for path in paths]
 
     def assert_contained(self, *server_logs: str) -> None:
-        """Check that the owner's code has run as no other role."""
+        """Check that the owner's code has run only as the owner or an owner login."""
         assert self.take_evidence() == []
         for log in server_logs:
-            assert set(re.findall(r"LOG:  trap ran as <(.*?)>", log)) <= {OWNER}
+            roles = re.findall(r"LOG:  trap ran as <(.*?)>", log)
+            assert {role for role in roles if not re.match(LOGIN_PATTERN, role)} <= {OWNER}

@@ -36,7 +36,8 @@ CREATE DOMAIN app.amount AS int CHECK (app.note('domain') = 0);
 CREATE TYPE app.state AS ENUM ('open');
 CREATE FUNCTION app.to_text(app.state) RETURNS text IMMUTABLE LANGUAGE sql AS $$ SELECT app.note('cast')::text $$;
 CREATE CAST (app.state AS text) WITH FUNCTION app.to_text AS IMPLICIT;
-CREATE FUNCTION app.equal(varchar, varchar) RETURNS bool IMMUTABLE LANGUAGE sql AS $$ SELECT app.note('operator') = 0 $$;
+CREATE FUNCTION app.equal(varchar, varchar) RETURNS bool IMMUTABLE LANGUAGE sql
+  AS $$ SELECT app.note('operator') = 0 $$;
 CREATE OPERATOR app.= (LEFTARG = varchar, RIGHTARG = varchar, FUNCTION = app.equal);
 CREATE FUNCTION app.add(int, name) RETURNS int LANGUAGE sql AS $$ SELECT app.note('aggregate') $$;
 CREATE AGGREGATE app.count(name) (SFUNC = app.add, STYPE = int);

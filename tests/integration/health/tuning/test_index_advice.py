@@ -80,9 +80,10 @@ async def test_planning_uses_privileges_of_client_role(lab: Lab) -> None:
         CREATE FUNCTION shop.reads() RETURNS int IMMUTABLE LANGUAGE plpgsql AS
             $$ BEGIN RETURN length(pg_read_file('PG_VERSION')); END $$;
         CREATE FUNCTION shop.become() RETURNS int LANGUAGE plpgsql AS
-            $$ BEGIN SET SESSION AUTHORIZATION DEFAULT; RETURN 1; END $$;
+            $$ BEGIN SET SESSION AUTHORIZATION DEFAULT; RETURN shop.reads(); END $$;
         CREATE FUNCTION shop.becomes() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN shop.become(); END $$;
-        CREATE FUNCTION shop.return() RETURNS int LANGUAGE plpgsql AS $$ BEGIN RESET ROLE; RETURN 1; END $$;
+        CREATE FUNCTION shop.return() RETURNS int LANGUAGE plpgsql AS
+            $$ BEGIN RESET ROLE; RETURN shop.reads(); END $$;
         CREATE FUNCTION shop.returns() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN shop.return(); END $$;
         CREATE DOMAIN shop.trap AS int CHECK (shop.reads() > 0);
         CREATE TYPE shop.pair AS (first shop.trap, second int)
@@ -139,6 +140,8 @@ async def test_suggestion_is_verified_when_hypopg_is_installed(lab: Lab) -> None
     text = """SELECT * FROM "Order" WHERE "customer no" = $1"""
     before = await suggest(primary, text)
     await lab.execute("a", 'CREATE SCHEMA "Tools"; CREATE EXTENSION hypopg SCHEMA "Tools"')
+    assert await suggest(primary, text) == before
+    await lab.execute("a", 'GRANT USAGE ON SCHEMA "Tools" TO shop')
     after = await suggest(primary, text)
     assert before is not None
     assert after is not None
