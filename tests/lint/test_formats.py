@@ -18,8 +18,16 @@ REVIEWED: dict[str, str] = {
     "ChainHead": "Only 0.2.0 reads and writes this record, and it accepts a missing or old one.",
     "key event_bases": "It contains only ChainHead records.",
     "key event_heads": "It contains only ChainHead records.",
+    **{
+        f"worker ConsistencyReader {name}": "It is incompatible, as the changelog says. The command fails with a hint."
+        for name in (
+            *("compute_checksum", "compute_checksum function", "compute_checksum result.function"),
+            *("read_row_versions", "read_row_versions function", "read_row_versions result.function"),
+            *("release_table", "release_table result"),
+        )
+    },
 }
-"""Reported changes that are compatible, each with the reason. A release empties this."""
+"""Reported changes that are compatible or announced, each with the reason. A release empties this."""
 
 RULES = {"strict", "fixed", "report", "file"}
 FIELDS = {"mode": (Literal["a", "b"], "a"), "count": (int, Field(1, le=9))}

@@ -198,21 +198,29 @@ async def read_table(session: Connection, oid: int, name_parts: tuple[str, str],
     ``name_parts`` are the schema and name by which the query refers to table ``oid``. Raises `PostgresError` if the
     table no longer has that name, and psycopg.Error, also if a policy would hide rows.
     """
-    begin = "SAVEPOINT holdfast_read; SET TRANSACTION READ ONLY"
+    begin = "SAVEPOINT holdfast_read"
     rollback = "ROLLBACK TO holdfast_read; RELEASE holdfast_read"
     if session.info.transaction_status is TransactionStatus.IDLE:
-        begin = "BEGIN READ ONLY"
+        begin = "BEGIN"
         rollback = "ROLLBACK"
-    try:
+    preparations = (
+        begin,
+        "SET LOCAL transaction_read_only = on",
+        "SET LOCAL constraint_exclusion = off",
+        "DEALLOCATE ALL",
         # Parsing locks the relation without planning. LOCK TABLE rejects materialized views.
-        lock = f"DEALLOCATE ALL; PREPARE holdfast_lock AS SELECT FROM ONLY {quote_identifier(*name_parts)}"
-        await session.execute(f"{begin}; SET LOCAL constraint_exclusion = off; {lock}".encode())
-        if await _fetch(session, f"SELECT to_regclass({quote_regclass(*name_parts)})::oid") != [(oid,)]:
-            raise PostgresError(f"table {format_name(*name_parts)} was renamed or dropped")
-        # In one message, so that the client never adopts an encoding that users' code has set.
-        rows = await _fetch(session, f"{query}; {rollback}")
-    except (psycopg.Error, PostgresError):
+        f"PREPARE holdfast_lock AS SELECT FROM ONLY {quote_identifier(*name_parts)}",
+        f"SELECT 1 / count(*) WHERE to_regclass({quote_regclass(*name_parts)})::oid = {oid:d}::oid",
+    )
+    try:
+        # One message, because a recovery conflict would terminate a session that is idle in its transaction.
+        cursor = await session.execute("; ".join((*preparations, query, rollback)).encode())
+    except psycopg.Error as error:
         if not session.closed:
             await session.execute(rollback.encode())
+        if isinstance(error, psycopg.errors.DivisionByZero) and error.diag.context is None:
+            raise PostgresError(f"table {format_name(*name_parts)} was renamed or dropped") from error
         raise
-    return rows
+    for _ in preparations:
+        cursor.nextset()
+    return await cursor.fetchall()

@@ -59,7 +59,7 @@ async def read_catalogs(primary: Server, standby: Server) -> None:
 
 
 async def read_tables(lab: Lab, primary: Server, standby: Server) -> None:
-    for text in ("SELECT 'open'::state::text, 'a'::varchar = 'b'::varchar FROM shown, parts", "TABLE items"):
+    for text in ("SELECT *, 'open'::state::text, 'a'::varchar = 'b'::varchar FROM shown, parts", "TABLE items"):
         await suggest_index(primary.instance, "shop", OWNER, text)
     for name in ("app.items", "app.parts"):
         async with KeyedTable.open(build_dsn(primary), name) as keyed:
