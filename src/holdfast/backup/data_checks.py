@@ -12,12 +12,13 @@ from psycopg import sql
 
 from holdfast.backup.archived_wal import StageCallback
 from holdfast.core.model.errors import BackupError, RepositoryDamageError
-from holdfast.postgres.isolated_server import Connection, IsolatedServer
+from holdfast.postgres.event_triggers import run_without_event_triggers
+from holdfast.postgres.inventory import bind_fetch
+from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.schema import OWNERSHIP_CHECKS
 
 _MAX_REPORTED_CHARACTERS: Final = 500
-_QUERY_ROLE: Final = "holdfast_verification"
 _DAMAGE_STATES: Final = ("XX001", "XX002")
 """``data_corrupted`` and ``index_corrupted`` (manual, "PostgreSQL Error Codes")."""
 _MISSING_RELATION: Final = re.compile(r'could not open file "(base|global|pg_tblspc)/.*No such file')
@@ -26,7 +27,6 @@ _DATABASES_QUERY: Final = "SELECT datname FROM pg_database WHERE datallowconn AN
 _PREPARED_QUERY: Final = f"SELECT database, gid FROM pg_prepared_xacts WHERE database IN ({_DATABASES_QUERY})"
 _HAS_AMCHECK_QUERY: Final = "SELECT FROM pg_available_extensions WHERE name = 'amcheck'"
 _INSTALL_AMCHECK: Final = (
-    "UPDATE pg_event_trigger SET evtenabled = 'D'",  # they would run the application's code for the next commands
     "DROP EXTENSION IF EXISTS amcheck CASCADE",  # it can be outdated, or in any schema
     "CREATE EXTENSION amcheck SCHEMA pg_catalog",
 )
@@ -55,12 +55,13 @@ async def check_data(server: IsolatedServer, queries: Sequence[tuple[str, str]],
         await session.execute(OWNERSHIP_CHECKS["heartbeat"].encode())
         if not (await session.execute("SELECT FROM holdfast.heartbeat")).rowcount:
             raise RepositoryDamageError("the restored table holdfast.heartbeat is empty. Take a new backup")
-        if queries:
-            await _create_query_role(session, databases)
+        # The queries can run the functions of a table's owner, and amcheck those of an operator class.
+        role = await server.create_role(databases)
+        await session.execute(f"GRANT pg_read_all_data TO {role}".encode())
     for database, query in queries:
-        await _check_query(server, database, query)
+        await _check_query(server, database, role, query)
     for database in databases if has_amcheck else ():
-        await _check_structures(server, database, progress)
+        await _check_structures(server, database, role, progress)
     progress("Checking page checksums", 0)
     await server.shut_down()
     await _check_checksums(server)
@@ -89,30 +90,24 @@ async def _roll_back_prepared(server: IsolatedServer) -> None:
             await own_session.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
 
 
-async def _create_query_role(session: Connection, databases: Sequence[str]) -> None:
-    """Create a role without superuser rights, because a query can run the functions of a table's owner."""
-    await session.execute(f"CREATE ROLE {_QUERY_ROLE} LOGIN BYPASSRLS IN ROLE pg_read_all_data")
-    grant = sql.SQL("GRANT CONNECT ON DATABASE {} TO {}")
-    for database in databases:
-        await session.execute(grant.format(sql.Identifier(database), sql.Identifier(_QUERY_ROLE)))
-
-
-async def _check_query(server: IsolatedServer, database: str, query: str) -> None:
+async def _check_query(server: IsolatedServer, database: str, role: str, query: str) -> None:
     with _translate_errors(f"the query {query!r} in database {database}"):
-        async with await server.connect(database, _QUERY_ROLE) as session:
+        async with await server.connect(database, role) as session:
             await session.execute("SET search_path = public")
             row = await (await session.execute(query.encode())).fetchone()
     if row is None or row[0] is not True:
         raise RepositoryDamageError(f"the query {query!r} did not return true in the restored database {database}")
 
 
-async def _check_structures(server: IsolatedServer, database: str, progress: StageCallback) -> None:
+async def _check_structures(server: IsolatedServer, database: str, role: str, progress: StageCallback) -> None:
     """Check tables and B-tree indexes. The program pg_amcheck would report every error of a query as damage."""
     with _translate_errors(f"database {database}"):
-        async with await server.connect(database) as session:
-            for statement in _INSTALL_AMCHECK:
-                await session.execute(statement.encode())
-            relations = await (await session.execute(_RELATIONS_QUERY)).fetchall()
+        async with await server.connect(database) as admin:
+            functions = "verify_heapam, bt_index_check(regclass)"
+            grant = f"GRANT EXECUTE ON FUNCTION {functions} TO {role}"
+            await run_without_event_triggers(bind_fetch(admin), *_INSTALL_AMCHECK, grant)
+            relations = await (await admin.execute(_RELATIONS_QUERY)).fetchall()
+        async with await server.connect(database, role) as session:
             for number, (oid, name, method) in enumerate(relations):
                 progress(f"Checking database {database}", number / len(relations))
                 subject = f"{name} in database {database}"

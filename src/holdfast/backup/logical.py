@@ -31,11 +31,12 @@ from holdfast.backup.types import (
 from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.core.model.inventory import Inventory, format_names
 from holdfast.core.model.lsn import Lsn
+from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory, read_inventory
 from holdfast.postgres.programs import run_executable
-from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, connect, format_error
+from holdfast.postgres.session import APPLICATION_NAME, format_error
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import open_atomically
 from holdfast.system.storage.encryption import Writable
@@ -110,6 +111,8 @@ async def dump_databases(
         "PGAPPNAME": APPLICATION_NAME,
         "PGOPTIONS": "-c role=none -c idle_session_timeout=0 -c pg_stat_statements.track=none",
     }
+    if instance.installation.major >= 17:  # another role may own the function of a login trigger
+        server["PGOPTIONS"] += " -c event_triggers=off"
     locate = instance.installation.get_program_path
     files = [await _dump(store, GLOBALS_FILE, None, [locate("pg_dumpall"), "--globals-only"], server)]
     for number, database in enumerate(databases):
@@ -147,8 +150,8 @@ async def _export_snapshot(conninfo: str, database: str) -> AsyncIterator[list[s
     """
     failure = f'could not dump database "{database}"'
     try:
-        connection = await connect(
-            conninfo, SUPERUSER_SETTINGS, dbname=database, application_name=APPLICATION_NAME, close_on_cancel=True
+        connection = await connect_admin(
+            conninfo, dbname=database, application_name=APPLICATION_NAME, close_on_cancel=True
         )
         try:
             await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")

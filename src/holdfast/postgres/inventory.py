@@ -74,7 +74,8 @@ def bind_fetch(connection: psycopg.AsyncConnection[tuple[Any, ...]]) -> Fetch:
     """Return the `Fetch` of a connection from `holdfast.postgres.session.connect`. It raises psycopg.Error."""
 
     async def fetch(query: str) -> list[tuple[Any, ...]]:
-        return await (await connection.execute(query.encode())).fetchall()
+        cursor = await connection.execute(query.encode())
+        return [] if cursor.description is None else await cursor.fetchall()
 
     return fetch
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,10 +14,11 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import quote_identifier
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.process import PidFile, Postmaster, kill_server_processes
-from holdfast.postgres.session import connect
+from holdfast.postgres.session import SUPERUSER_SETTINGS, connect
 from holdfast.postgres.shared_memory import find_mapped_shared_memory, find_orphaned_shared_memory, remove_shared_memory
 from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import list_process_tree
@@ -107,6 +109,9 @@ class IsolatedServer:
         """Return a cached autocommit connection; ``settings`` apply to a new one. Raises `psycopg.Error`."""
         session = self._sessions.get((database, user))
         if session is None or session.closed:
+            if user == "postgres":
+                no_login_triggers = {"event_triggers": "off"} if self.installation.major >= 17 else {}
+                settings = {**SUPERUSER_SETTINGS, **no_login_triggers, **(settings or {})}
             session = self._sessions[database, user] = await connect(
                 "",
                 settings,
@@ -120,6 +125,22 @@ class IsolatedServer:
                 prepare_threshold=None,
             )
         return session
+
+    async def create_role(self, databases: Sequence[str]) -> str:
+        """Create a login that bypasses policies but has no privilege on any table, and return its name.
+
+        Only for a disposable copy, whose ``databases`` lose their connection limits. Raises `psycopg.Error`.
+        """
+        role = f"holdfast_copy_{secrets.token_hex(8)}"
+        statements = [f"CREATE ROLE {role} LOGIN BYPASSRLS"]
+        if self.installation.major >= 17:
+            statements.append(f"ALTER ROLE {role} SET event_triggers = off")
+        for database in map(quote_identifier, databases):
+            statements.append(f"GRANT CONNECT ON DATABASE {database} TO {role}")
+            statements.append(f"ALTER DATABASE {database} CONNECTION LIMIT -1")
+        session = await self.connect()
+        await session.execute("; ".join(statements).encode())
+        return role
 
     def list_pids(self) -> list[int]:
         return [] if self.postmaster is None else list_process_tree(self.postmaster.pid)

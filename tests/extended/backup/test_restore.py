@@ -64,6 +64,11 @@ async def test_killed_restore_is_rerun_and_becomes_a_cluster_that_is_detached_fr
     await source.query("BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'open'")
     await source.query("CREATE SUBSCRIPTION s CONNECTION 'port=1' PUBLICATION p WITH (connect = false)")
     await source.query("ALTER SUBSCRIPTION s ENABLE")
+    await source.query("CREATE DATABASE closed")
+    async with await lab.connect("a", dbname="closed") as closed:
+        await closed.execute("CREATE SUBSCRIPTION s CONNECTION 'port=1' PUBLICATION p WITH (connect = false)")
+        await closed.execute("ALTER SUBSCRIPTION s ENABLE")
+    await source.query("ALTER DATABASE closed ALLOW_CONNECTIONS false")
     await source.insert(1)
     await source.archive()
 
@@ -92,7 +97,8 @@ async def test_killed_restore_is_rerun_and_becomes_a_cluster_that_is_detached_fr
         dsn = cluster.superuser_dsn("n1", "postgres")
         await fetch(dsn, "COMMIT PREPARED 'open'")
         assert await fetch(dsn, "SELECT n FROM t ORDER BY n") == [(1,), (2,)]
-        assert await fetch(dsn, "SELECT subenabled FROM pg_subscription") == [(False,)]
+        assert await fetch(dsn, "SELECT subenabled FROM pg_subscription") == [(False,), (False,)]
+        assert await fetch(dsn, "SELECT datallowconn FROM pg_database WHERE datname = 'closed'") == [(False,)]
         assert await fetch(dsn, "SELECT name FROM pg_file_settings WHERE name = 'archive_command'") == []
         assert await fetch(dsn, "SELECT epoch FROM holdfast.epochs ORDER BY epoch") == [(1,), (2,)]
     finally:

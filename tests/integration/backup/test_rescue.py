@@ -209,6 +209,7 @@ async def test_delayed_standby_serves_several_rescues_without_advancing(rescuer:
         f"CREATE TABLESPACE space LOCATION '{location}'",
         "CREATE TABLE p (n int, note text) PARTITION BY RANGE (n); CREATE TABLE p1 (note text, n int) TABLESPACE space",
         "ALTER TABLE p ATTACH PARTITION p1 FOR VALUES FROM (0) TO (10); CREATE TABLE p2 PARTITION OF p DEFAULT",
+        "ALTER TABLE p ADD twice int GENERATED ALWAYS AS (2 * n) STORED, ADD UNIQUE (n); CREATE INDEX ON p (twice)",
         "CREATE UNLOGGED TABLE unlogged (n int); INSERT INTO t SELECT generate_series(1, 9999); CREATE INDEX ON t (n)",
         "INSERT INTO p SELECT i, string_agg(md5(j::text), '') FROM generate_series(9, 10) i, generate_series(1, 999) j "
         "GROUP BY i; CREATE TABLE other AS SELECT 7 AS n",

@@ -52,7 +52,7 @@ from holdfast.backup.rescue.types import (
 from holdfast.backup.types import BackupKind, BackupRecord
 from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn
-from holdfast.core.model.quoting import format_name, quote_identifier
+from holdfast.core.model.quoting import format_name
 from holdfast.core.model.session_options import build_options
 from holdfast.incident.forensics.lost.salvage.directory_copy import copy_tree
 from holdfast.postgres.environment import build_environment
@@ -66,6 +66,7 @@ log = structlog.get_logger(__name__)
 T = TypeVar("T")
 _MAIN_FORK = re.compile(r"(\d+)/(\d+)(?:\.\d+)?\Z")
 _EXCLUDED = ("pg_wal", "postmaster.pid")
+_EXPORT_SETTINGS = {"constraint_exclusion": "off", "max_parallel_workers_per_gather": "0"}
 _CHUNK_BYTES = 256 * 1024
 
 
@@ -218,31 +219,32 @@ class Extraction:
 
             await Recovery(self._recovery.repository, self._wal, server, report).replay(plan)
             session = await self._connect(server)
-            size_bytes = await source.prepare_export(session, past.heaps)
-            return await self._run_copy(server, session.info.dbname, past, size_bytes, receive)
+            dbname = session.info.dbname
+            role = await server.create_role([dbname])
+            encoding = self._subject.encoding
+            script, size_bytes = await source.prepare_export(session, past.heaps, past.table.columns, encoding, role)
+            return await self._run_copy(server, dbname, role, script, size_bytes, receive)
 
     async def _run_copy(
         self,
         server: IsolatedServer,
         dbname: str,
-        past: PastTable,
+        role: str,
+        statements: str,
         size_bytes: int,
         receive: Callable[[AsyncIterator[bytes]], Awaitable[T]],
     ) -> T:
         """Export with psql, because psycopg would handle each row on the agent's event loop."""
-        clause = source.build_copy_clause(past.table.columns, "TO STDOUT", self._subject.encoding)
         script = server.work_dir / "export.sql"
         errors = server.work_dir / "export.log"
-        script.write_bytes(
-            "".join(f"COPY {quote_identifier(h.schema, h.name)} {clause};\n" for h in past.heaps).encode()
-        )
+        script.write_bytes(statements.encode())
         environment = build_environment(
             PGHOST=str(server.socket_dir),
             PGPORT=str(server.port),
-            PGUSER="postgres",
+            PGUSER=role,
             PGDATABASE=dbname,
             PGCLIENTENCODING="UTF8",
-            PGOPTIONS=build_options(SESSION_SETTINGS, major=server.installation.major),
+            PGOPTIONS=build_options(_EXPORT_SETTINGS, major=server.installation.major),
         )
         with script.open("rb") as stdin, errors.open("wb") as stderr:
             process = await asyncio.create_subprocess_exec(

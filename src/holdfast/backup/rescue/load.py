@@ -6,16 +6,16 @@ The rows are loaded by a superuser, so the copy has only types whose input runs 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
 from holdfast.backup.rescue.source import build_copy_clause
 from holdfast.backup.rescue.types import END_OF_DATA, EventKind, LoadRequest, RescuedTable, RescueSubject, SourceColumn
 from holdfast.core.model.errors import BackupError, ConfigurationError
-from holdfast.core.model.inventory import DatabaseInventory, EventTrigger, format_names
+from holdfast.core.model.inventory import DatabaseInventory, format_names
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_regclass
+from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.inventory import bind_fetch, read_database_inventory
 from holdfast.postgres.session import Connection
 
@@ -96,8 +96,7 @@ async def load_table(connection: Connection, request: LoadRequest, data: AsyncIt
         rows = None
         if not request.check_only:
             is_published = bool(objects.list_publications_of_new_table(schema))
-            async with _suspend_event_triggers(connection, objects.replica_event_triggers):
-                await _create_copy(connection, request, columns, owner, is_unlogged=is_published)
+            await _create_copy(connection, request, columns, owner, is_unlogged=is_published)
             rows = await _copy_rows(connection, request, data)
         statements, notes = await _build_restore_sql(connection, request, columns, owner)
         notes += _list_caveats(objects, request, columns)
@@ -116,17 +115,6 @@ async def _resolve_column(connection: Connection, column: SourceColumn) -> _Colu
     return _Column(column, *(await _fetch(connection, _TYPES_QUERY, parameters))[0])
 
 
-@asynccontextmanager
-async def _suspend_event_triggers(connection: Connection, triggers: Sequence[EventTrigger]) -> AsyncIterator[None]:
-    """Keep triggers from running as a superuser. No other session sees the change, which ends before the commit."""
-    for trigger in triggers:
-        await connection.execute(f"ALTER EVENT TRIGGER {quote_identifier(trigger.name)} DISABLE".encode())
-    yield
-    for trigger in triggers:
-        mode = "ALWAYS" if trigger.mode == "A" else "REPLICA"
-        await connection.execute(f"ALTER EVENT TRIGGER {quote_identifier(trigger.name)} ENABLE {mode}".encode())
-
-
 async def _create_copy(
     connection: Connection, request: LoadRequest, columns: Sequence[_Column], owner: str, *, is_unlogged: bool
 ) -> None:
@@ -137,13 +125,13 @@ async def _create_copy(
     definitions = ", ".join(c.build_definition(c.base_type) for c in columns)
     kind = "UNLOGGED TABLE" if is_unlogged else "TABLE"
     create = f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE {kind} {table} ({definitions}) USING heap"
-    await connection.execute(create.encode())
+    await run_without_event_triggers(bind_fetch(connection), create)
     cursor = await connection.execute(_GRANTEES_QUERY.format(table=quote_regclass(*parts)).encode())
     statements = [f"REVOKE ALL ON {table} FROM {grantee}" for (grantee,) in await cursor.fetchall()]  # default ones
     statements += [f"ALTER TABLE {table} OWNER TO {role}", f"GRANT USAGE ON SCHEMA {schema} TO {role}"]
     if request.table.has_row_security:  # without policies, this hides all rows from members of pg_read_all_data
         statements.append(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")
-    await connection.execute("; ".join(statements).encode())
+    await run_without_event_triggers(bind_fetch(connection), *statements)
 
 
 async def _copy_rows(connection: Connection, request: LoadRequest, data: AsyncIterator[bytes]) -> int:

@@ -43,8 +43,9 @@ from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.session_options import ALLOW_DDL
+from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import APPLICATION_NAME, SUPERUSER_SETTINGS, Connection, connect
+from holdfast.postgres.session import APPLICATION_NAME, Connection
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
 
@@ -168,9 +169,9 @@ class RescueService:
     async def _connect(self, dbname: str) -> AsyncIterator[Connection]:
         if not self._agent.serves_writes():
             raise NotPrimaryError(f"{self._instance.node} is not the primary any more: run the command again")
-        settings = {**SUPERUSER_SETTINGS, ALLOW_DDL: "off", "synchronous_commit": "on"}
+        settings = {ALLOW_DDL: "off", "synchronous_commit": "on"}
         try:
-            async with await connect(
+            async with await connect_admin(
                 self._instance.build_superuser_conninfo(),
                 settings,
                 dbname=dbname,

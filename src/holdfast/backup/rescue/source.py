@@ -1,7 +1,6 @@
 """Queries on the temporary server that holds the past state of a table. They raise psycopg.Error.
 
-None of them plans a query on a user's table, which could run the owner's code (see `holdfast.postgres.as_owner`).
-Apart from the export, they read only catalogs, so the replayed lock of the dropping transaction does not block them.
+Until the export, they read only catalogs, so the replayed lock of the dropping transaction does not block them.
 """
 
 from __future__ import annotations
@@ -12,6 +11,8 @@ from dataclasses import dataclass
 from holdfast.backup.rescue.cascades import Dependent, ForeignKey, follow_foreign_keys
 from holdfast.backup.rescue.types import FIRST_USER_OID, RescueSubject, SourceColumn, SourceTable
 from holdfast.core.model.quoting import quote_identifier, quote_literal
+from holdfast.postgres.event_triggers import run_without_event_triggers
+from holdfast.postgres.inventory import bind_fetch
 from holdfast.postgres.session import Connection
 
 _TABLE_QUERY = """
@@ -88,6 +89,18 @@ SELECT DISTINCT regexp_replace(pg_describe_object(classid, objid, objsubid), '^r
            OR o.deptype IN ('a', 'i') AND (o.refclassid, o.refobjid) = ('pg_class'::regclass, c.oid)))
  ORDER BY 1
 """
+_GENERATING_QUERY = "SELECT DISTINCT attrelid FROM pg_attribute WHERE attgenerated = 's' AND attrelid = ANY (%s::oid[])"
+_PLANNER_OBJECTS_QUERY = """
+SELECT CASE WHEN conname IS NULL THEN format('DROP INDEX %%s CASCADE', root)
+            ELSE format('ALTER TABLE %%s DROP CONSTRAINT %%I CASCADE', conrelid::regclass, conname) END
+  FROM pg_index CROSS JOIN coalesce(pg_partition_root(indexrelid), indexrelid::regclass) AS root
+  LEFT JOIN pg_constraint ON conindid = root AND contype <> 'f'
+ WHERE indrelid = ANY (%(oids)s::oid[])
+ UNION
+SELECT format('DROP STATISTICS %%s.%%I', stxnamespace::regnamespace, stxname)
+  FROM pg_statistic_ext WHERE stxrelid = ANY (%(oids)s::oid[])
+"""
+"""The removal of what the planner could fail on: index files hold only zeros, and expressions can raise errors."""
 _BULK_FILES_QUERY = f"""
 SELECT relfilenode FROM pg_class
  WHERE oid >= {FIRST_USER_OID} AND relfilenode <> 0
@@ -158,19 +171,31 @@ async def list_bulk_files(connection: Connection) -> set[int]:
     return {filenode for (filenode,) in await (await connection.execute(_BULK_FILES_QUERY)).fetchall()}
 
 
-async def prepare_export(connection: Connection, heaps: Sequence[Heap]) -> int:
-    """Make the tables of a promoted, disposable server readable with COPY, and return their size in bytes."""
+async def prepare_export(
+    connection: Connection, heaps: Sequence[Heap], columns: Sequence[SourceColumn], encoding: str, role: str
+) -> tuple[str, int]:
+    """Let ``role`` read the tables of a promoted, disposable server. Return its script, and their size in bytes."""
     oids = [heap.oid for heap in heaps]
     cursor = await connection.execute("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
     for (gid,) in await cursor.fetchall():  # the DROP may be one of them
         await connection.execute(f"ROLLBACK PREPARED {quote_literal(gid)}".encode())
-    # COPY refuses generated columns unless it is given a query, which would be planned.
-    await connection.execute(
-        "UPDATE pg_attribute SET attgenerated = '' WHERE attgenerated = 's' AND attrelid = ANY (%s::oid[])",
-        (oids,),
-    )
+    # COPY refuses generated columns unless it is given a query, which is planned.
+    queried = [oid for (oid,) in await (await connection.execute(_GENERATING_QUERY, (oids,))).fetchall()]
+    fetch = bind_fetch(connection)
+    for (removal,) in await (await connection.execute(_PLANNER_OBJECTS_QUERY, {"oids": queried})).fetchall():
+        await run_without_event_triggers(fetch, removal)
+    names = ", ".join(quote_identifier(column.name) for column in columns)
+    script = ""
+    for heap in heaps:
+        table = quote_identifier(heap.schema, heap.name)
+        usage = f"GRANT USAGE ON SCHEMA {quote_identifier(heap.schema)} TO {role}"
+        await run_without_event_triggers(fetch, usage, f"GRANT SELECT ON {table} TO {role}")
+        if heap.oid in queried:
+            script += f"COPY (SELECT {names} FROM ONLY {table}) {build_copy_clause((), 'TO STDOUT', encoding)};\n"
+        else:
+            script += f"COPY {table} {build_copy_clause(columns, 'TO STDOUT', encoding)};\n"
     cursor = await connection.execute("SELECT pg_table_size(oid) FROM unnest(%s::oid[]) AS oid", (oids,))
-    return sum(size for (size,) in await cursor.fetchall())
+    return script, sum(size for (size,) in await cursor.fetchall())
 
 
 def build_copy_clause(columns: Sequence[SourceColumn], direction: str, encoding: str) -> str:

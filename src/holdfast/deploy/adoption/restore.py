@@ -38,6 +38,7 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError,
 from holdfast.core.model.inventory import format_names
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.core.model.lsn import Lsn
+from holdfast.core.model.quoting import quote_identifier
 from holdfast.deploy.adoption.files import PATRONI_FILES, find_owner
 from holdfast.deploy.adoption.restored_configuration import ConfigurationInstaller, adapt_policy, convert_backup_files
 from holdfast.postgres.config import (
@@ -45,10 +46,11 @@ from holdfast.postgres.config import (
     read_secret,
 )
 from holdfast.postgres.config_files import ServerFiles, render_settings
+from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.inventory import list_unlogged_relations
-from holdfast.postgres.isolated_server import Connection, IsolatedServer
+from holdfast.postgres.inventory import bind_fetch, list_unlogged_relations
+from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.layout import WORK_DIR, InstanceLayout
 from holdfast.postgres.programs import run_program
 from holdfast.postgres.recovery_parameters import read_required_parameters
@@ -268,18 +270,16 @@ async def _detach_from_source(server: IsolatedServer, settings: NodeSettings) ->
         if not await (
             await session.execute("SELECT 1 FROM pg_roles WHERE rolname = %s", (REPLICATION_ROLE,))
         ).fetchone():
-            await _create_own_objects(session)
+            await run_without_event_triggers(
+                bind_fetch(session), f"CREATE ROLE {REPLICATION_ROLE} LOGIN REPLICATION", BOOTSTRAP_SQL
+            )
         for role, password in _read_passwords(settings).items():
             secret = session.pgconn.encrypt_password(password.encode(), role.encode(), b"scram-sha-256").decode()
             await session.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), secret))
-        # ALTER SUBSCRIPTION would need a session in each database, and some may accept none.
-        cursor = await session.execute(
-            "UPDATE pg_subscription SET subenabled = false WHERE subenabled RETURNING subname"
-        )
         notes = [
             f"subscription {name} was disabled, so that it does not consume the source's slot: "
             "check its position, then run ALTER SUBSCRIPTION ... ENABLE"
-            for (name,) in await cursor.fetchall()
+            for name in await _disable_subscriptions(server)
         ]
         prepared = await (await session.execute("SELECT gid FROM pg_prepared_xacts")).fetchall()
     except psycopg.Error as error:
@@ -298,13 +298,23 @@ async def _detach_from_source(server: IsolatedServer, settings: NodeSettings) ->
     return notes, len(prepared)
 
 
-async def _create_own_objects(session: Connection) -> None:
-    """Add Holdfast's role and schema to a server that had neither, without firing event triggers of any mode."""
-    modes = await (await session.execute("SELECT evtenabled::text, oid FROM pg_event_trigger")).fetchall()
-    await session.execute("UPDATE pg_event_trigger SET evtenabled = 'D'")
-    await session.execute(f"CREATE ROLE {REPLICATION_ROLE} LOGIN REPLICATION; {BOOTSTRAP_SQL}")
-    for mode in modes:
-        await session.execute("UPDATE pg_event_trigger SET evtenabled = %s WHERE oid = %s", mode)
+async def _disable_subscriptions(server: IsolatedServer) -> list[str]:
+    """Disable the subscriptions, also in databases that accept no connections, and return their names."""
+    control = await server.connect()
+    fetch = bind_fetch(control)
+    rows = await fetch(
+        "SELECT subname, datname, datallowconn FROM pg_subscription JOIN pg_database d ON d.oid = subdbid "
+        "WHERE subenabled"
+    )
+    for name, database, is_open in rows:
+        allow_connections = f"ALTER DATABASE {quote_identifier(database)} ALLOW_CONNECTIONS"
+        await fetch(f"{allow_connections} true")
+        session = await server.connect(database)
+        await run_without_event_triggers(bind_fetch(session), f"ALTER SUBSCRIPTION {quote_identifier(name)} DISABLE")
+        if session is not control:
+            await session.close()
+        await fetch(f"{allow_connections} {is_open}")
+    return [name for name, _, _ in rows]
 
 
 async def _install_configuration(
