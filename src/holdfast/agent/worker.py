@@ -71,6 +71,8 @@ ALLOWED_METHODS: Final[dict[Any, tuple[Callable[..., Any], ...]]] = {
         ObjectManager.read_parameter_types,
         ObjectManager.read_catalog,
         ObjectManager.read_extensions,
+        ObjectManager.list_missing_triggers,
+        ObjectManager.install_subscription_trigger,
         ObjectManager.has_locale,
         ObjectManager.change_roles,
         ObjectManager.change_database,

@@ -12,20 +12,26 @@ from holdfast.cli.output import StepPrinter, cluster_options, echo, expand_comma
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=click.Path(path_type=Path), required=False)
 @click.option("--dry-run", is_flag=True, help="Check the file and print the differences, but change nothing.")
 @click.option("--restart", is_flag=True, help="Run a rolling restart if one is pending.")
+@click.option("--subscription-trigger", is_flag=True, help="Install the subscription trigger. FILE is then optional.")
 @cluster_options
 @json_option
-def apply(file: Path, dry_run: bool, restart: bool, as_json: bool) -> None:
+def apply(file: Path | None, dry_run: bool, restart: bool, subscription_trigger: bool, as_json: bool) -> None:
     """Give the cluster the members, policy, parameters, HBA rules, roles, databases and extensions in FILE.
 
     FILE is TOML, or YAML or JSON by its suffix. It is checked as a whole before anything changes. A key that it omits
     keeps its value, and no role, database or extension is ever dropped. After an interruption, run the command again.
     """
     from holdfast.cluster.apply.operations import apply_declaration, load_declaration
+    from holdfast.cluster.apply.types import Declaration
 
-    declaration = load_declaration(file)
+    if file is None and not subscription_trigger:
+        raise click.UsageError("Missing argument 'FILE'.")
+    declaration = Declaration.model_validate({}) if file is None else load_declaration(file)
+    if subscription_trigger:
+        declaration = declaration.model_copy(update={"subscription_trigger": True})
     progress = StepPrinter(quiet=as_json)
     try:
         report = run_with_cluster(
@@ -52,4 +58,4 @@ def apply(file: Path, dry_run: bool, restart: bool, as_json: bool) -> None:
     if not report.changes and not report.restarted:
         echo("nothing to change")
     else:
-        echo("dry run: nothing was changed" if dry_run else f"applied {file}")
+        echo("dry run: nothing was changed" if dry_run else f"applied {file or 'the subscription trigger'}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -21,6 +22,7 @@ from holdfast.postgres.inventory import (
     UNLOGGED_QUERY,
     list_unlogged_relations,
 )
+from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, TRIGGER_NAME
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
 
 _REQUIRED_SETTINGS: Final = {
@@ -46,6 +48,11 @@ _SUBSCRIPTIONS_QUERY: Final = """
 SELECT quote_ident(subname), datname, subsynccommit FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
  WHERE subenabled ORDER BY 2, 1
 """
+_TRIGGER_DATABASES_QUERY: Final = f"""{PROTECTED_DATABASES_QUERY} AND EXISTS (
+SELECT FROM pg_subscription
+ WHERE subenabled AND (subname, pg_get_userbyid(subowner)) <> ('holdfast_upgrade', 'postgres'))
+"""
+"""Without an enabled subscription, feedback is suspended. A major upgrade refuses all commands on subscriptions."""
 _EXTENSION_SETTINGS_QUERY: Final = """
 SELECT name FROM unnest(ARRAY['pglogical.synchronous_commit', 'spock.synchronous_commit']) AS name
  WHERE current_setting(name, true) = 'off' AND EXISTS (SELECT FROM pg_replication_origin WHERE roname !~ '^pg_')
@@ -73,6 +80,8 @@ class DurabilityCheck:
         self._commit_waits = commit_waits
         self._unconfirmed: list[Finding] = []
         self._previous_subscriptions: list[tuple[Any, ...]] = []
+        self._with_trigger: list[str] = []
+        """The databases that had the subscription trigger; the one that was checked longest ago comes first."""
         self._by_database: dict[str, list[Finding]] = {}
         """Findings about functions and tables; the database that was scanned longest ago comes first."""
         self._current_scans: set[str] = set()
@@ -112,6 +121,7 @@ class DurabilityCheck:
         ]
         findings += await self._check_standbys(names)
         findings += await self._check_subscriptions()
+        findings += await self._check_subscription_trigger()
         for scope, is_global, setting in await session.fetch(_ROLE_DEFAULTS_QUERY):
             if scan_settings(setting.encode()) & SKIPS_WAIT:
                 severity = Severity.ALARM if is_global else Severity.WARNING
@@ -179,6 +189,24 @@ class DurabilityCheck:
             hint = f"Run `holdfast config set {name}=on`, then `holdfast restart --rolling`."
             findings.append(Finding("durability_opt_out", Severity.WARNING, f"{name} is off", detail, hint))
         return findings
+
+    async def _check_subscription_trigger(self) -> list[Finding]:
+        """Report the first database that lacks the trigger. Of those that had it, one is checked again."""
+        names = {name for (name,) in await self._instance.get_session("durability").fetch(_TRIGGER_DATABASES_QUERY)}
+        self._with_trigger = [name for name in self._with_trigger[1:] if name in names]
+        for database in sorted(names.difference(self._with_trigger)):
+            message = f'database "{database}" lacks the event trigger {TRIGGER_NAME}'
+            try:
+                async with aclosing(new_admin_session(self._instance, database, is_probe=True)) as session:
+                    if await session.fetch(HAS_TRIGGER_QUERY):
+                        self._with_trigger.append(database)
+                        continue
+            except PostgresError:
+                message = f'could not check database "{database}" for the event trigger {TRIGGER_NAME}'
+            detail = "While a subscription is enabled, a new one can confirm rows that a failover would lose."
+            hint = "Run `holdfast apply --subscription-trigger`, which covers all databases."
+            return [Finding("durability_opt_out", Severity.ALARM, message, detail, hint)]
+        return []
 
     async def _scan_next_database(self, *, rescan: bool) -> None:
         names = {name for (name,) in await self._instance.get_session("durability").fetch(_DATABASES_QUERY)}

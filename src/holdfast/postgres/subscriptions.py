@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Final
 
+from holdfast.core.model.quoting import quote_identifier
 from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
+from holdfast.postgres.admin import new_admin_session
+from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
 
@@ -15,17 +19,9 @@ DEFAULT_COMMIT_LEVEL: Final = "off"
 
 # An origin that was loaded from a checkpoint has no local LSN. It precedes the barrier, where the quorum LSN is 0.
 _SUBSCRIPTIONS_QUERY: Final = """
-SELECT s.oid, subenabled, subsynccommit, greatest(local_lsn - '0/0', 1)::bigint,
-       s.oid IN (SELECT subid FROM pg_stat_subscription WHERE received_lsn IS NOT NULL)
-  FROM pg_subscription s LEFT JOIN pg_show_replication_origin_status() ON external_id = 'pg_' || s.oid
-"""
-# ALTER SUBSCRIPTION would need a session in each database, and some may accept none. A subscription that is being
-# altered is left for the next call, or that command would fail with "tuple concurrently updated".
-_MAKE_SYNCHRONOUS_QUERY: Final = f"""
-UPDATE pg_subscription s SET subsynccommit = 'on' FROM pg_database d
- WHERE d.oid = subdbid AND subsynccommit = '{DEFAULT_COMMIT_LEVEL}' AND NOT EXISTS (
-       SELECT FROM pg_locks WHERE classid = s.tableoid AND objid = s.oid AND mode = 'AccessExclusiveLock')
-RETURNING s.oid, subname, datname
+SELECT s.oid, subenabled, subsynccommit, greatest(local_lsn - '0/0', 1)::bigint, subname, datname
+  FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid
+  LEFT JOIN pg_show_replication_origin_status() ON external_id = 'pg_' || s.oid
 """
 # The exit of a parallel apply worker (leader_pid, PostgreSQL 16) would trigger disable_on_error.
 _TERMINATE_WORKERS_QUERY: Final = """
@@ -48,7 +44,8 @@ class Subscription:
     is_enabled: bool
     commit_level: str
     commit_lsn: int
-    is_receiving: bool
+    name: str
+    database: str
 
 
 def is_synchronous(commit_level: str) -> bool:
@@ -65,9 +62,12 @@ class SubscriptionControl:
     async def read(self) -> list[Subscription]:
         return [Subscription(*row) for row in await self._fetch(_SUBSCRIPTIONS_QUERY)]
 
-    async def make_synchronous(self) -> dict[int, tuple[str, str]]:
-        """Replace the default ``synchronous_commit``; return the name and database of each changed subscription."""
-        return {oid: (name, database) for oid, name, database in await self._fetch(_MAKE_SYNCHRONOUS_QUERY)}
+    async def make_synchronous(self, subscription: Subscription) -> None:
+        """Set ``synchronous_commit`` to ``on``. Fails if the subscription is locked, or its database is closed."""
+        statement = f"ALTER SUBSCRIPTION {quote_identifier(subscription.name)} SET (synchronous_commit = on)"
+        session = new_admin_session(self._instance, subscription.database, settings=NO_LOCK_WAIT)
+        async with aclosing(session):
+            await run_without_event_triggers(session.fetch, statement)
 
     async def restart_workers(self, oids: Sequence[int]) -> None:
         """Terminate the apply workers of these subscriptions. PostgreSQL starts new ones."""

@@ -7,18 +7,21 @@ import contextlib
 import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
 
 import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.agent.subscription_service import SubscriptionService
+from holdfast.cluster.apply.objects import plan_objects
+from holdfast.cluster.apply.queries import ObjectManager
+from holdfast.cluster.apply.types import Declaration
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, Quorum
 from holdfast.core.model.findings import Severity
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.server import Server
-from holdfast.postgres.subscription_trigger import TriggerInstaller
 from holdfast.system.tasks import cancel_and_wait
 from tests.support.postgres.fixtures import installation, lab, template
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, new_incarnation
@@ -32,6 +35,34 @@ INSERT = "INSERT INTO feed SELECT generate_series(1, 2000)"
 HAS_ALL_ROWS = "SELECT 1 FROM feed HAVING count(*) = 2000"
 SENDS_FEEDBACK = "SELECT 1 WHERE current_setting('wal_receiver_status_interval') <> '0'"
 WAITING_WORKER = "SELECT pid FROM pg_stat_subscription JOIN pg_stat_activity USING (pid) WHERE wait_event = 'SyncRep'"
+FORMER_TRIGGER = """
+CREATE FUNCTION pg_catalog.holdfast_subscriptions() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END';
+CREATE EVENT TRIGGER holdfast_subscriptions ON ddl_command_end EXECUTE FUNCTION holdfast_subscriptions();
+ALTER EVENT TRIGGER holdfast_subscriptions ENABLE ALWAYS;
+ALTER EXTENSION plpgsql ADD FUNCTION holdfast_subscriptions();
+ALTER EXTENSION plpgsql ADD EVENT TRIGGER holdfast_subscriptions
+"""
+FAILING_TRIGGER = """
+CREATE FUNCTION fail() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''fired''; END';
+CREATE EVENT TRIGGER fail ON ddl_command_start EXECUTE FUNCTION fail();
+ALTER EVENT TRIGGER fail ENABLE REPLICA
+"""
+CREATE_UNCONNECTED = "CREATE SUBSCRIPTION {} CONNECTION 'host=/none password=x' PUBLICATION p WITH (connect = false)"
+
+
+async def apply_trigger(server: Server, *declared: str) -> list[str]:
+    """Install the trigger as `holdfast apply` does, and return the databases that lacked it."""
+    manager = ObjectManager(server.instance.build_superuser_conninfo())
+    document = {"subscription_trigger": True, "databases": {name: {} for name in declared}}
+    plan = await plan_objects(manager, Declaration.model_validate(document), {})
+    for database in plan.missing_triggers:
+        await manager.install_subscription_trigger(database)
+    return plan.missing_triggers
+
+
+async def list_opt_outs(server: Server) -> list[tuple[Severity, str]]:
+    findings = await server.durability.inspect(scan_functions=False)
+    return [(finding.severity, finding.message) for finding in findings if finding.code == "durability_opt_out"]
 
 
 @dataclass
@@ -186,10 +217,8 @@ async def test_initial_copy_that_standby_lacks_is_repeated_after_failover(lab: L
 
 @pytest.mark.extended
 async def test_default_level_is_replaced_and_other_levels_are_reported(lab: Lab, subscriber: Subscriber) -> None:
-    async def inspect() -> list[tuple[Severity, str]]:
-        findings = await subscriber.primary.durability.inspect(scan_functions=False)
-        return [(finding.severity, finding.message) for finding in findings if finding.code == "durability_opt_out"]
-
+    inspect = partial(list_opt_outs, subscriber.primary)
+    await apply_trigger(subscriber.primary)
     service = SubscriptionService(subscriber.primary.instance, lambda *_: None)
     message = 'subscription inbound in database "postgres" has synchronous_commit = '
     await subscriber.subscribe()
@@ -197,11 +226,11 @@ async def test_default_level_is_replaced_and_other_levels_are_reported(lab: Lab,
         await lab.execute("a", f"ALTER SUBSCRIPTION inbound SET (synchronous_commit = {level})")
         await service.check()
         assert await inspect() == [(Severity.WARNING, message + level)]
-    assert not await lab.execute("a", SENDS_FEEDBACK)  # the trigger is still missing
     async with subscriber.run_service():
         await lab.until_rows("a", SENDS_FEEDBACK)
     await lab.execute("a", "ALTER EVENT TRIGGER holdfast_subscriptions DISABLE")
     await lab.execute("a", "ALTER SUBSCRIPTION inbound SET (synchronous_commit = off)")
+    await apply_trigger(subscriber.primary)
     assert await inspect() == []
     assert await inspect() == [(Severity.ALARM, message + "off")]
     await service.check()
@@ -215,6 +244,7 @@ async def test_default_level_is_replaced_and_other_levels_are_reported(lab: Lab,
 
 @pytest.mark.extended
 async def test_subscription_created_while_feedback_is_on_needs_no_agent(lab: Lab, subscriber: Subscriber) -> None:
+    await apply_trigger(subscriber.primary)
     async with subscriber.run_service():
         await subscriber.subscribe()
         await lab.until_rows("a", SENDS_FEEDBACK)
@@ -226,40 +256,74 @@ async def test_subscription_created_while_feedback_is_on_needs_no_agent(lab: Lab
     await subscriber.assert_failover_keeps_rows()
 
 
+async def test_agent_creates_no_trigger_and_reports_its_absence_while_a_subscription_is_enabled(lab: Lab) -> None:
+    server = await lab.primary("a")
+    await server.set_quorum(NO_QUORUM)
+    await lab.execute("a", "CREATE DATABASE app")
+    app = await lab.connect("a", dbname="app")
+    await app.execute(FAILING_TRIGGER)
+    await app.execute(CREATE_UNCONNECTED.format("holdfast_upgrade"))
+    await app.execute("ALTER SUBSCRIPTION holdfast_upgrade ENABLE")
+    await app.execute(CREATE_UNCONNECTED.format("inbound"))
+    await SubscriptionService(server.instance, lambda *_: None).check()
+    assert await lab.execute("a", "SELECT DISTINCT subsynccommit FROM pg_subscription") == [("on",)]
+    assert await (await app.execute("SELECT evtname, evtenabled FROM pg_event_trigger")).fetchall() == [("fail", "R")]
+    assert await list_opt_outs(server) == []
+
+    await app.execute("ALTER SUBSCRIPTION inbound ENABLE")
+    alarm = (Severity.ALARM, 'database "app" lacks the event trigger holdfast_subscriptions')
+    assert await list_opt_outs(server) == [alarm]
+    assert await apply_trigger(server) == ["app", "postgres"]
+    assert await list_opt_outs(server) == []
+    for damage in ("ALTER EVENT TRIGGER holdfast_subscriptions DISABLE", "DROP SCHEMA holdfast_subscriptions CASCADE"):
+        await app.execute(damage.encode())
+        await list_opt_outs(server)  # each check returns to one of the two databases
+        assert await list_opt_outs(server) == [alarm]
+        assert await apply_trigger(server) == ["app"]
+        assert await list_opt_outs(server) == []
+
+
+async def test_subscription_that_cannot_be_changed_suspends_feedback_and_delays_no_other(lab: Lab) -> None:
+    server = await lab.primary("a")
+    await server.set_quorum(NO_QUORUM)
+    await lab.execute("a", "CREATE DATABASE closed")
+    for name in ("closed", "postgres"):
+        async with await lab.connect("a", dbname=name) as session:
+            await session.execute(f"{CREATE_UNCONNECTED.format(name)}; ALTER SUBSCRIPTION {name} ENABLE".encode())
+    await lab.execute("a", "ALTER DATABASE closed ALLOW_CONNECTIONS false")
+    changed = []
+    service = SubscriptionService(server.instance, lambda name, _: changed.append(name))
+    for _ in range(4):
+        await service.check()
+    assert changed == ["postgres"]
+    assert not server.instance.configuration.allows_apply_feedback
+
+
 @pytest.mark.extended
-async def test_trigger_reaches_every_database_and_no_dump(lab: Lab) -> None:
-    instance = (await lab.primary("a")).instance
-
-    def dump() -> list[str]:
-        program = lab.installation.get_program_path("pg_dump")
-        command = [str(program), f"--dbname={instance.build_superuser_conninfo()}", "--schema-only"]
-        outputs = [subprocess.check_output([*command, *extra], text=True) for extra in ([], ["--binary-upgrade"])]
-        return [line for line in "".join(outputs).splitlines() if "restrict " not in line]  # a random key
-
-    await lab.execute("a", "CREATE ROLE app; ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO app")
+async def test_trigger_replaces_the_hidden_one_and_survives_dump_and_restore(lab: Lab) -> None:
+    server = await lab.primary("a")
+    await lab.execute("a", FORMER_TRIGGER)
     await lab.execute("a", "CREATE DATABASE closed ALLOW_CONNECTIONS false")
-    before = dump()
-    installer = TriggerInstaller(instance)
-    await installer.install()
-    await lab.execute("a", "ALTER DATABASE closed ALLOW_CONNECTIONS true")
-    assert await installer.install()
-    assert dump() == before
-    assert await lab.execute("a", "SELECT datname FROM pg_database WHERE NOT datallowconn") == [("template0",)]
-    await lab.execute("a", "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM app; DROP ROLE app")
+    await lab.execute("a", "CREATE DATABASE app")
+    assert await apply_trigger(server, "closed") == ["app", "postgres"]
+    assert await lab.execute("a", "SELECT to_regproc('holdfast_subscriptions')") == [(None,)]
 
-    await lab.execute("a", "CREATE DATABASE restored TEMPLATE template0")
-    pristine = await lab.connect("a", dbname="restored")
-    assert not await (await pristine.execute("SELECT 1 FROM pg_event_trigger")).fetchall()
-    assert await installer.install()
+    def run(program: str, database: str, option: str, data: bytes = b"") -> bytes:
+        conninfo = make_conninfo(server.instance.build_superuser_conninfo(), dbname=database)
+        return subprocess.check_output([lab.installation.get_program_path(program), "-d", conninfo, option], input=data)
+
+    await lab.execute("a", "CREATE DATABASE restored")
+    run("pg_restore", "restored", "--exit-on-error", run("pg_dump", "app", "--format=custom"))
+    assert await apply_trigger(server, "template1") == ["template1"]
     await lab.execute("a", "CREATE DATABASE fresh")
-    for name in ("postgres", "closed", "restored", "fresh"):
+    for name in ("postgres", "restored", "fresh"):
         session = await lab.connect("a", dbname=name)
         if name == "restored":
             await session.execute("SET session_replication_role = replica")
         if name == "fresh" and lab.installation.major >= 16:
             await session.execute("GRANT CREATE ON DATABASE fresh TO PUBLIC; SET ROLE pg_create_subscription")
         for statement, level in (
-            (f"CREATE SUBSCRIPTION {name} CONNECTION 'password=x' PUBLICATION p WITH (connect = false)", "on"),
+            (CREATE_UNCONNECTED.format(name), "on"),
             (f"ALTER SUBSCRIPTION {name} SET (synchronous_commit = local)", "local"),
             (f"ALTER SUBSCRIPTION {name} SET (synchronous_commit = off)", "on"),
         ):

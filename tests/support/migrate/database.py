@@ -108,6 +108,6 @@ async def db(server: Server, scratch: ScratchServer, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(operations, "require_operator_right", mock.AsyncMock())
     database = Database(server, scratch, create_client(MemoryDcs("main")))
     database.create()
-    database.query(subscription_trigger._INSTALL, "postgres")  # as in every database of a cluster
+    database.query(subscription_trigger._CREATE, "postgres")  # as in a cluster that subscribes
     yield database
     await database.cluster.close()

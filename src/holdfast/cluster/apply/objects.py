@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from holdfast.cluster.apply import object_rules
@@ -26,11 +26,15 @@ class ObjectPlan:
     roles: list[RoleChange]
     databases: list[DatabaseChange]
     kept: list[Difference]
+    missing_triggers: list[str] = field(default_factory=list)
+    """The databases that receive the subscription trigger."""
 
     @property
     def changes(self) -> list[Difference]:
         roles = [line for change in self.roles for line in object_rules.describe_role_change(change)]
-        return roles + [line for change in self.databases for line in object_rules.describe_database_change(change)]
+        databases = [line for change in self.databases for line in object_rules.describe_database_change(change)]
+        triggers = [Difference("subscription_trigger", f"install in database {n!r}") for n in self.missing_triggers]
+        return roles + databases + triggers
 
 
 def read_passwords(declaration: Declaration) -> dict[str, str]:
@@ -61,6 +65,11 @@ async def plan_objects(manager: ObjectManager, declaration: Declaration, passwor
             plan.kept.extend(object_rules.find_kept_versions(name, database.extensions, found))
         if change != DatabaseChange(name):
             plan.databases.append(change)
+    if declaration.subscription_trigger:
+        existing = [name for name in declaration.databases if name in catalog.databases]
+        accessible = [name for name in existing if catalog.databases[name].allows_connections]
+        plan.missing_triggers.extend(await manager.list_missing_triggers(accessible))
+        plan.missing_triggers.extend(change.name for change in plan.databases if change.is_new)
     return plan
 
 

@@ -208,7 +208,7 @@ class _ApplyRun:
         return config
 
     async def _check_objects(self, state: ClusterState, members: MemberChanger) -> bool:
-        if not self._declaration.roles and not self._declaration.databases:
+        if not (self._declaration.roles or self._declaration.databases or self._declaration.subscription_trigger):
             return False
         manager = await self._open_manager(state.committed.leader.node)
         plan = await plan_objects(manager, self._declaration, self._passwords)
@@ -289,5 +289,9 @@ class _ApplyRun:
             self._progress(f"{'creating' if change.is_new else 'altering'} the database {change.name}")
             await manager.change_database(change)
             await record_audit_event(cluster, "database.changed", name=change.name)
+        for database in plan.missing_triggers:
+            self._progress(f"installing the subscription trigger in the database {database}")
+            await manager.install_subscription_trigger(database)
+            await record_audit_event(cluster, "database.changed", name=database)
         if (await self._read_state()).epoch != state.epoch:  # asynchronous replication may have lost the changes
             raise HoldfastError("the primary changed while the roles and databases were being changed")

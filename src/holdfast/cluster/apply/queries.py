@@ -25,13 +25,15 @@ from holdfast.cluster.apply.types import (
 )
 from holdfast.core.config.timeouts import APPLY_LOCK_TIMEOUT_S
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.session_options import ALLOW_DDL
-from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
+from holdfast.core.model.session_options import ALLOW_DDL, LOGIN_PATTERN
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.inventory import bind_fetch
+from holdfast.postgres.session import DATABASE, format_error
+from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, install_trigger
 
 _Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 _SETTINGS: Final = {
-    **SUPERUSER_SETTINGS,
     ALLOW_DDL: "off",
     "synchronous_commit": "on",
     "log_transaction_sample_rate": "0",  # the choice is made before a transaction can turn off its logging
@@ -56,7 +58,7 @@ SELECT rolname, ARRAY[rolcanlogin, rolinherit, rolcreatedb, rolcreaterole, rolre
        ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) FROM {_MEMBERSHIPS} AND member = a.oid ORDER BY 1),
        CASE WHEN rolname = ANY(%s) AND NOT rolsuper THEN coalesce(rolpassword, '') ELSE '' END,
        ARRAY(SELECT DISTINCT pg_get_userbyid(roleid) FROM pg_auth_members m WHERE {_IS_ADMIN_ONLY} AND member = a.oid)
-  FROM pg_authid a
+  FROM pg_authid a WHERE rolname !~ '{LOGIN_PATTERN}'
 """
 _GRANTS_QUERY: Final = f"""
 SELECT pg_get_userbyid(roleid), pg_get_userbyid(grantor) FROM {_MEMBERSHIPS} AND pg_get_userbyid(member) = %s
@@ -124,7 +126,7 @@ class ObjectManager:
     async def _connect(self, action: str, database: str = DATABASE) -> AsyncIterator[_Connection]:
         try:
             # A cancel request would end the wait for the standbys, and the next run would take the change as done.
-            connection = await connect(
+            connection = await connect_admin(
                 self._dsn, _SETTINGS, dbname=database, application_name="holdfast_apply", close_on_cancel=True
             )
             try:
@@ -159,6 +161,21 @@ class ObjectManager:
     async def read_extensions(self, database: str) -> ExtensionCatalog:
         async with self._connect(f'list the extensions of database "{database}"', database) as connection:
             return await _read_extensions(connection)
+
+    async def list_missing_triggers(self, more_databases: list[str]) -> list[str]:
+        """Return the databases without the subscription trigger, among those that need it and ``more_databases``."""
+        async with self._connect("list the databases") as connection:
+            names = {name for (name,) in await _fetch(connection, PROTECTED_DATABASES_QUERY)}
+        missing = []
+        for database in sorted(names.union(more_databases)):
+            async with self._connect(f'list the event triggers of database "{database}"', database) as connection:
+                if not await _fetch(connection, HAS_TRIGGER_QUERY):
+                    missing.append(database)
+        return missing
+
+    async def install_subscription_trigger(self, database: str) -> None:
+        async with self._connect(f'install the subscription trigger in database "{database}"', database) as connection:
+            await install_trigger(bind_fetch(connection))
 
     async def has_locale(self, locale: str) -> bool:
         """Return whether the server's operating system has a locale."""

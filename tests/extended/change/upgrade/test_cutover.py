@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -102,6 +101,8 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
     await fetch(cluster.write_dsn, "CREATE TABLE events (id serial PRIMARY KEY)")
     await fetch(await cluster.direct_dsn(await wait_for_primary(cluster)), ROLES)
     await change_template(cluster, "CREATE TABLE seed (id serial PRIMARY KEY); INSERT INTO seed DEFAULT VALUES")
+    done = await asyncio.to_thread(holdfast, "apply", "--subscription-trigger", "--dir", cluster.layout.root)
+    assert done.returncode == 0, done.stderr
     await run(cluster, "start", "--bin-dir", readable(VERSIONS[-1]).bin_dir)
     async with (
         await connect(cluster.write_dsn) as client,
@@ -124,10 +125,6 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
             return await read_move(target) == await read_move(cluster)
 
         await wait_for(is_copied, "the target's agent to update its copy of the record")
-        for side in (cluster, target):
-            dsn = await side.direct_dsn(await wait_for_primary(side))
-            trigger = "SELECT 1 FROM pg_event_trigger WHERE evtname = 'holdfast_subscriptions'"
-            await wait_for(partial(fetch, dsn, trigger), "the agent to install its event trigger")
 
         rule = "host all intruder all reject"
         for side in (target, cluster):
@@ -156,6 +153,8 @@ async def test_interrupted_switches_leave_one_writable_cluster_with_every_commit
         await fetch(target_dsn, "ALTER ROLE heir SUPERUSER; GRANT CREATE ON TABLESPACE pg_default TO heir")
         await run(cluster, "finish", "--lose-slots")
         await client.execute(b"ALTER TABLE events ADD note text")
+        triggers = await fetch(target_dsn, "SELECT evtname, evtenabled FROM pg_event_trigger")
+        assert triggers == [("holdfast_subscriptions", "A")]
         assert await fetch(cluster.write_dsn, "SELECT count(*) FROM events") == [(4,)]
         with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
             await fetch(await cluster.direct_dsn(await wait_for_primary(cluster)), INSERT)

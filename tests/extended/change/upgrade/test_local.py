@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from holdfast.cluster.ops.cluster_config import read_config
 from holdfast_lab.sandbox.cluster import LocalCluster
@@ -31,8 +32,15 @@ TRACES_QUERY = """
 SELECT rolname FROM pg_roles UNION ALL SELECT tgname FROM pg_trigger
 UNION ALL SELECT slot_name FROM pg_replication_slots WHERE slot_name NOT LIKE 'holdfast\\_n_'
 UNION ALL SELECT pubname FROM pg_publication
-UNION ALL SELECT evtname FROM pg_event_trigger WHERE evtname <> 'holdfast_subscriptions'
+UNION ALL SELECT evtname FROM pg_event_trigger
 UNION ALL SELECT nspname FROM pg_namespace WHERE nspname NOT LIKE 'pg\\_%' ORDER BY 1
+"""
+ADDED_OBJECTS_QUERY = """
+SELECT name FROM (
+    SELECT oid, relname FROM pg_class UNION ALL SELECT oid, proname FROM pg_proc
+    UNION ALL SELECT oid, extname FROM pg_extension UNION ALL SELECT oid, evtname FROM pg_event_trigger
+    UNION ALL SELECT oid, nspname FROM pg_namespace) AS objects (oid, name)
+ WHERE oid >= 16384 AND name !~ '^(events|pg_toast|public$)'
 """
 
 
@@ -120,6 +128,9 @@ async def test_killed_start_resumes_under_writes_and_clients_keep_their_address(
         await kill_start_at(root, "running pg_upgrade")  # the logical slots are then older than the second copy
         await run(*build_start_arguments(root))
         is_done.set()
+    status = await asyncio.to_thread(holdfast, "status", "--dir", cluster.layout.upgrade_target.root)
+    assert "primary" in status.stdout
+    assert "holdfast_subscriptions" not in status.stdout
     await run("upgrade", "major", "cutover", "--dir", root)
     await run("upgrade", "major", "finish", "--dir", root)
     await run("down", "--dir", root)
@@ -130,3 +141,5 @@ async def test_killed_start_resumes_under_writes_and_clients_keep_their_address(
         facts = "current_setting('server_version_num')::int / 10000, current_setting('work_mem')"
         assert await query(dsn, f"SELECT count(*), {facts} FROM events") == [(count, VERSIONS[-1].major, "5MB")]
         await query(dsn, "INSERT INTO events DEFAULT VALUES; ALTER TABLE events ADD note text")
+        for database in ("app", "template1"):
+            assert await query(make_conninfo(dsn, dbname=database), ADDED_OBJECTS_QUERY) == []

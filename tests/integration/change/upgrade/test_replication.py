@@ -18,7 +18,7 @@ from holdfast.change.upgrade.service import FenceService
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import PostgresError
-from holdfast.postgres.subscription_trigger import TriggerInstaller
+from holdfast.postgres.subscription_trigger import install_trigger
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab
@@ -68,7 +68,7 @@ async def start(lab: Lab, node: str, stack: AsyncExitStack, *, has_trigger: bool
     parameters = {**PARAMETERS, "wal_level": "logical"}
     server = await lab.primary(node, parameters=parameters, hba=("host all all 127.0.0.1/32 scram-sha-256",))
     if has_trigger:
-        await TriggerInstaller(server.instance).install()
+        await install_trigger(server.instance.get_session("subscriptions").fetch)
     await lab.execute(node, SCHEMA)
     dsn = server.instance.build_superuser_conninfo()
     return await stack.enter_async_context(ReplicatedDatabases.open(dsn, "postgres"))
@@ -259,7 +259,6 @@ async def test_maintenance_does_not_count_as_a_change_of_a_template(lab: Lab, st
     source = await stack.enter_async_context(ReplicatedDatabases.open(dsn, "postgres"))
     await source.prepare()
     await source.record_template_versions()
-    assert await TriggerInstaller(server.instance).install()
     for statement in (
         "VACUUM (FREEZE, ANALYZE)",
         "VACUUM FULL",
@@ -293,6 +292,27 @@ async def test_scan_of_a_template_commits_nothing_that_a_crash_could_leave(lab: 
         # A temporary schema remains after the first commit of an object in it.
         cursor = await session.execute("SELECT nspname FROM pg_namespace WHERE nspname ~ '^pg_temp_'")
         assert await cursor.fetchall() == []
+
+
+async def test_digest_covers_rows_that_their_owner_may_not_read(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    await lab.execute(
+        "a",
+        "ALTER TABLE orders ENABLE ROW LEVEL SECURITY; GRANT SELECT ON orders TO app; CREATE SCHEMA closed;"
+        "CREATE TABLE closed.t (n int PRIMARY KEY); ALTER TABLE closed.t OWNER TO app;"
+        "CREATE TABLE revoked (n int PRIMARY KEY); ALTER TABLE revoked OWNER TO app; REVOKE ALL ON revoked FROM app",
+    )
+    tables = ["closed.t", "public.revoked", "public.secured"]
+    await lab.execute("a", ";".join(f"INSERT INTO {table} VALUES (1), (2)" for table in tables))
+    await source.prepare()
+    digests = []
+    for _ in range(3):
+        await source.take_publisher_snapshot("postgres")
+        await lab.execute("a", ";".join(f"UPDATE {table} SET n = -n WHERE abs(n) = 1" for table in tables))
+        digests.append(await source.digest_tables("postgres", tables))
+    assert digests[0] == digests[2]
+    assert [digests[0][table][0] for table in tables] == [2, 2, 2]
+    assert all(digests[0][table] != digests[1][table] for table in tables)
 
 
 async def test_versions_of_large_objects_change_with_each_write_only(lab: Lab, stack: AsyncExitStack) -> None:

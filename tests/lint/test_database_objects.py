@@ -1,0 +1,66 @@
+"""Holdfast writes to no system catalog, and creates objects in a user's database only on request."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache
+
+import pytest
+
+from tests.support.project_files import ROOT
+
+SOURCES = ROOT / "src/holdfast"
+CATALOG_WRITE = re.compile(
+    r"\b(UPDATE|(INSERT|MERGE)\s+INTO|DELETE\s+FROM|TRUNCATE(\s+TABLE)?)\s+(ONLY\s+)?\"?pg_(?!temp\.|settings\b)"
+    r"|\ballow_system_table_mods\b|\bALTER\s+EXTENSION\s+\S+\s+ADD\b",
+    re.IGNORECASE,
+)
+CREATION = re.compile(
+    r"(^|;|\bTHEN|\bBEGIN|\(')\s*CREATE\s+(OR REPLACE |UNLOGGED |MATERIALIZED |EVENT )?"
+    r"(EXTENSION|SCHEMA|TABLE|VIEW|SEQUENCE|FUNCTION|PROCEDURE|TRIGGER|TYPE|PUBLICATION|SUBSCRIPTION) (?!pg_temp\.)",
+    re.MULTILINE,
+)
+CREATORS = {
+    "backup/data_checks.py": "a disposable copy",
+    "backup/rescue/load.py": "holdfast restore rescue",
+    "change/migrate/": "holdfast migrate",
+    "change/upgrade/": "holdfast upgrade major",
+    "cluster/apply/": "holdfast apply",
+    "health/tuning/statements/queries.py": "the text of a hint",
+    "incident/forensics/lost/salvage/": "SQLite, and a script that the operator runs",
+    "incident/forensics/reconcile/seen_keys.py": "SQLite",
+    "postgres/bootstrap.py": "database postgres of a new cluster",
+    "postgres/schema.py": "schema holdfast in database postgres",
+    "postgres/subscription_trigger.py": "holdfast apply",
+}
+"""The sources that may create a permanent object, with the command that asks for it or the object's place."""
+
+
+@cache
+def list_strings() -> list[tuple[str, str]]:
+    """Return the path and the text of each string constant other than a docstring."""
+    strings = []
+    for path in SOURCES.rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        values = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+        strings += [(str(path.relative_to(SOURCES)), value) for value in values if isinstance(value, str)]
+    return strings
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["UPDATE pg_proc SET proacl = NULL", "delete from\n pg_catalog.pg_depend", "ALTER EXTENSION plpgsql ADD TABLE t"],
+)
+def test_catalog_write_is_recognized(statement: str) -> None:
+    assert CATALOG_WRITE.search(statement)
+
+
+def test_no_statement_writes_to_a_catalog() -> None:
+    assert [(path, match[0]) for path, text in list_strings() if (match := CATALOG_WRITE.search(text))] == []
+
+
+def test_only_the_listed_sources_create_objects() -> None:
+    paths = {path for path, text in list_strings() if CREATION.search(text)}
+    assert {next(filter(path.startswith, CREATORS), path) for path in paths} == CREATORS.keys()
