@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -13,6 +14,7 @@ from holdfast.change.migrate.check.rehearsal import RehearsalRequest, rehearse
 from holdfast.change.migrate.operations import MigrationTarget, open_migration
 from holdfast.change.migrate.scratch import open_scratch_server
 from holdfast.change.migrate.types import MigrationLimits, MigrationRefusedError
+from holdfast.core.model.quoting import quote_literal
 from holdfast.health.tuning.advisor.index_rules import build_migration
 from holdfast.health.tuning.advisor.types import IndexProposal
 from holdfast_lab.memory_dcs import MemoryDcs
@@ -45,11 +47,16 @@ ACCEPTED = (
         "CREATE POLICY p ON item USING (folded() = 0); CREATE VIEW v AS SELECT id, folded() FROM item",
         NOT_NULL,
     ),
+    (
+        "ALTER TABLE item ADD CHECK (folded() = 0); CREATE TABLE child (CHECK (folded() < 1)) INHERITS (item)",
+        "ALTER TABLE item ADD CHECK (n > 0)",
+    ),
     ("", f"{NOT_NULL};\n-- holdfast: batch\nUPDATE item SET n = 3"),
     (INDEX, build_migration(IndexProposal(NAME, "public", "item", ("n",), 100, 1, 0))),
 )
 REFUSED = (
     ("", REWRITE),  # the owner could add code during the copy
+    ("CREATE STATISTICS s ON (id + folded()) FROM item", NOT_NULL),
     (INDEX, REWRITE),
     (INDEX, NOT_NULL),
     ("CREATE STATISTICS s ON (id + folded()) FROM item", REWRITE),
@@ -58,7 +65,7 @@ REFUSED = (
     ("CREATE POLICY p ON item USING ('(1,b)'::pair IS NOT NULL)", REWRITE),
     ("CREATE TABLE child (id int REFERENCES item); CREATE INDEX ON child ((id + folded()))", REWRITE),
 )
-"""The owner's objects, and a file whose online form would run their code."""
+"""The owner's objects, and a file whose online form could run their code."""
 
 
 @pytest.fixture
@@ -102,6 +109,21 @@ async def test_online_forms_elevate_no_code(lab: Lab, database: HostileDatabase,
     assert [message for message in refusals.values() if "connect as the owner" not in message] == []
     assert tuple(refusals) == REFUSED
     database.assert_contained(lab.server_log("a"))
+
+
+async def test_tables_of_a_group_role_are_changed_online_by_its_member_but_not_by_an_administrator(
+    lab: Lab, target: MigrationTarget
+) -> None:
+    await lab.execute("a", "CREATE ROLE owners")
+    await lab.execute("a", f"CREATE DATABASE {NAME} OWNER owners")
+    await (await lab.connect("a", dbname=NAME)).execute(f"SET ROLE owners; {TABLE}; CREATE INDEX ON item (lower(note))")
+    for script in (NOT_NULL, REWRITE):
+        with pytest.raises(MigrationRefusedError, match="role owners could add code"):
+            async with open_migration(target) as migration:
+                await migration.run("1.sql", script)
+    await lab.execute("a", f"CREATE ROLE deploy LOGIN PASSWORD {quote_literal(PASSWORD)} IN ROLE owners")
+    async with open_migration(replace(target, dsn=make_conninfo(target.dsn, user="deploy"))) as migration:
+        await migration.run("1.sql", f"{NOT_NULL}; {REWRITE}")
 
 
 async def test_check_on_a_restored_backup_elevates_no_code(lab: Lab, database: HostileDatabase) -> None:

@@ -21,10 +21,9 @@ from holdfast.change.migrate.backfill import find_batch_key
 from holdfast.change.migrate.effects import find_filled_table, observe, read_locks, read_tables
 from holdfast.change.migrate.execution import run_in_place, validate
 from holdfast.change.migrate.forms import Effect, PlannedTransaction, Table
-from holdfast.change.migrate.owner_code import check_owner_code
 from holdfast.change.migrate.pacing import Pacer
 from holdfast.change.migrate.preparation import check_event_triggers, prepare, remove_preparations
-from holdfast.change.migrate.rewrite.preflight import check_space, check_table
+from holdfast.change.migrate.rewrite.preflight import check_login, check_space, check_table
 from holdfast.change.migrate.rewrite.swap import lock_for_swap
 from holdfast.change.migrate.rules import derive_form, find_blocking
 from holdfast.change.migrate.scratch import SKIP_HINT, ScratchServer
@@ -321,7 +320,7 @@ class _Planner:
                 raise NoOnlineFormError(f"line {change.statement.line} changes the owner; put that in an earlier file")
         for oid, table in self._original.items():
             if tables.get(oid) in queried:
-                await check_owner_code(self._source, table, is_replaced=False)
+                await check_login(self._source, table)
         originals = [table for oid, table in self._original.items() if tables.get(oid) in shadowed]
         async with self._source.connection.transaction(force_rollback=True):
             for statement in self._role_changes:

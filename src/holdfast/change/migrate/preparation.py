@@ -9,8 +9,8 @@ from typing import Final
 import psycopg
 
 from holdfast.change.migrate.forms import PlannedTransaction, Prebuilt
-from holdfast.change.migrate.owner_code import check_owner_code
 from holdfast.change.migrate.pacing import Pacer
+from holdfast.change.migrate.rewrite.preflight import check_login
 from holdfast.change.migrate.rewrite.steps import Rewrite
 from holdfast.change.migrate.session import MigrationSession
 from holdfast.change.migrate.types import PREPARED_NAME, MigrationError, NoOnlineFormError
@@ -86,6 +86,7 @@ async def _check_rows(session: MigrationSession, item: Prebuilt) -> None:
         async with session.connection.transaction():
             # The lock blocks no client, and keeps the owner from adding code after the check.
             await session.execute(f"SET LOCAL row_security = off; LOCK {item.table.sql} IN SHARE UPDATE EXCLUSIVE MODE")
-            await check_owner_code(session, item.table, is_replaced=False)
+            await session.execute("SET LOCAL constraint_exclusion = off")
+            await check_login(session, item.table)
             if await session.fetch(item.violations):
                 raise MigrationError(f"a row of {item.table} violates {item.title}")

@@ -10,11 +10,11 @@ import postgast
 
 from holdfast.api.client import ClusterClient
 from holdfast.change.migrate.forms import Table
-from holdfast.change.migrate.owner_code import check_owner_code
 from holdfast.change.migrate.rewrite.definitions import query_catalog
 from holdfast.change.migrate.session import MigrationSession
 from holdfast.change.migrate.statements import Node, format_expression, get_kind
 from holdfast.change.migrate.types import PREPARED_NAME, NoOnlineFormError
+from holdfast.core.model.session_options import LOGIN_PATTERN
 
 _SPACE_FACTOR: Final = 1.5
 """Allows for wider rows, the sort files of index builds, and the change log."""
@@ -92,10 +92,6 @@ WHERE NOT pg_has_role(owner, 'USAGE')
 UNION SELECT format('role %I lacks %s on it', current_user, privilege)
       FROM t, unnest('{SELECT,INSERT,DELETE,TRUNCATE,TRIGGER}'::text[]) privilege
       WHERE pg_has_role(relowner, 'USAGE') AND NOT has_table_privilege(oid, privilege)
-UNION SELECT format('role %I could add code to %s during the copy, which would run as role %I; connect as the owner',
-                    r.rolname, c.oid::regclass, session_user)
-      FROM (TABLE related UNION ALL TABLE ruled) c JOIN pg_roles r ON pg_has_role(r.oid, relowner, 'MEMBER')
-      WHERE rolcanlogin AND NOT pg_has_role(r.rolname, session_user, 'MEMBER')
 UNION SELECT format('role %I lacks CREATE on the database', current_user)
       WHERE NOT has_database_privilege(current_database(), 'CREATE')
 UNION SELECT format('role %I lacks REFERENCES on %s', current_user, confrelid::regclass)
@@ -106,6 +102,29 @@ UNION SELECT format('role %I lacks CREATE on schema %s', current_user, schema::r
             UNION SELECT stxnamespace FROM t JOIN pg_statistic_ext ON stxrelid = t.oid) AS s (schema)
       WHERE NOT has_schema_privilege(schema, 'CREATE')
 """
+_WEAKER_ROLES: Final = f"""
+SELECT format('role %I could add code to %s, which would run as role %I; connect as the owner',
+              r.rolname, c.oid::regclass, session_user)
+FROM used c JOIN pg_roles r ON pg_has_role(r.oid, relowner, 'MEMBER')
+WHERE NOT pg_has_role(r.rolname, session_user, 'MEMBER') AND r.rolname !~ '{LOGIN_PATTERN}'
+  AND (r.rolcanlogin OR r.oid = relowner AND EXISTS (
+      SELECT FROM pg_roles p
+      WHERE pg_has_role(session_user, p.oid, 'MEMBER') AND NOT pg_has_role(r.oid, p.oid, 'MEMBER')
+        AND (p.rolsuper OR p.rolcreaterole OR p.rolreplication OR p.rolname ~ '^pg_.*_(server_|all_data)')))
+"""
+"""The roles that can alter a relation in ``used``, and lack the privileges of the migration's login.
+
+An administrator does not even trust an owner without logins, whose former members may have left code behind.
+"""
+_PLANNED_RELATIONS: Final = """
+WITH RECURSIVE tree (oid) AS (SELECT $table::oid UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = oid),
+used AS (
+    SELECT * FROM pg_class WHERE oid IN (TABLE tree UNION SELECT pg_partition_ancestors($table::oid)) AND oid IN (
+        SELECT indrelid FROM pg_index WHERE indexprs IS NOT NULL OR indpred IS NOT NULL
+        UNION SELECT stxrelid FROM pg_statistic_ext WHERE stxexprs IS NOT NULL
+        UNION SELECT partrelid FROM pg_partitioned_table WHERE partexprs IS NOT NULL))
+"""
+"""The relations from which a query of the table loads any expression, if ``constraint_exclusion`` is off."""
 _USED_BYTES: Final = f"""
 SELECT coalesce(sum(pg_total_relation_size(oid)), 0)::int8 FROM pg_class
 WHERE relkind = 'r' AND relnamespace::regnamespace::text ~ '{PREPARED_NAME}'
@@ -133,10 +152,17 @@ UNION SELECT pg_describe_object('pg_cast'::regclass, oid, 0) FROM pg_cast WHERE 
 """
 
 
+async def check_login(session: MigrationSession, table: Table) -> None:
+    """Raise `NoOnlineFormError` if a query of the table, which can run its owner's code, would elevate that code."""
+    query = f"{_PLANNED_RELATIONS} {_WEAKER_ROLES} ORDER BY 1"
+    for (problem,) in await session.read_catalog(query.replace("$table", table.oid_sql)):
+        raise NoOnlineFormError(problem)
+
+
 async def check_table(session: MigrationSession, table: Table) -> None:
     """Raise `NoOnlineFormError` for the problems that a rehearsal on a copy of the schema would not show."""
-    await check_owner_code(session, table, is_replaced=True)
-    query = f"{TABLE_CONTEXT} {_PARTS} UNION {_PROPERTIES} UNION {_PRIVILEGES} ORDER BY 1"
+    context = f"{TABLE_CONTEXT}, used AS (TABLE related UNION ALL TABLE ruled)"
+    query = f"{context} {_PARTS} UNION {_PROPERTIES} UNION {_PRIVILEGES} UNION {_WEAKER_ROLES} ORDER BY 1"
     if rows := await query_catalog(session, table, query):
         raise NoOnlineFormError(f"{table} cannot be replaced by a copy, because {'; '.join(row[0] for row in rows)}")
 
