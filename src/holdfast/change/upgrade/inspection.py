@@ -16,10 +16,11 @@ from holdfast.core.config.timeouts import UpgradeCopyTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
+from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.inventory import read_database_inventory, read_inventory
 from holdfast.postgres.programs import run_executable
 from holdfast.postgres.schema import FIRST_NORMAL_OID
-from holdfast.postgres.session import SUPERUSER_SETTINGS, connect, format_error
+from holdfast.postgres.session import format_error
 
 COPY_ROLE: Final = "holdfast_upgrade_copy"
 _SLOT: Final = "upgrade_copy"
@@ -85,9 +86,9 @@ class CopySource:
     @asynccontextmanager
     async def open(cls, dsn: str) -> AsyncIterator[CopySource]:
         lock_timeout = str(UpgradeCopyTimeouts.lock_timeout_ms)
-        settings = {**SUPERUSER_SETTINGS, "lock_timeout": lock_timeout, "synchronous_commit": "on"}
+        settings = {"lock_timeout": lock_timeout, "synchronous_commit": "on"}
         try:
-            connection = await connect(dsn, settings, connect_timeout=10)
+            connection = await connect_admin(dsn, settings, connect_timeout=10)
         except psycopg.Error as error:
             raise PostgresError(f"could not connect to PostgreSQL: {format_error(error)}") from error
         async with connection:
@@ -144,6 +145,8 @@ class CopySource:
         ((bin_dir,),) = await self._fetch("SELECT setting FROM pg_config WHERE name = 'BINDIR'")
         keywords = conninfo_to_dict(self._dsn)
         variables = {"PGPASSWORD": str(keywords.pop("password", "")), "PGOPTIONS": "-c role=none"}
+        if self._connection.info.server_version >= 170000:  # another role may own the function of a login trigger
+            variables["PGOPTIONS"] += " -c event_triggers=off"
         command = [f"{bin_dir}/{program}", *options, "--encoding=UTF8", "--no-password"]
         command.append(f"--lock-wait-timeout={UpgradeCopyTimeouts.lock_timeout_ms}")
         result = await run_executable(

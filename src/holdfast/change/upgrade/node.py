@@ -25,12 +25,13 @@ from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.session_options import SAFE_SEARCH_PATH
+from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.config import REPLICATION_ROLE, quote_setting, read_secret
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.programs import ProgramResult, run_executable, run_program
-from holdfast.postgres.session import SUPERUSER_SETTINGS, format_error
+from holdfast.postgres.session import format_error
 from holdfast.postgres.temporary_directories import kill_programs_in
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.volumes import is_empty, list_entries, merge_missing, remove_entry
@@ -189,7 +190,7 @@ class FirstNode:
 
     async def detach_from_source(self, server: IsolatedServer, databases: Sequence[str]) -> list[str]:
         """Set the target's passwords, remove the source's epochs and collect statistics. Return notices."""
-        session = await server.connect(settings=SUPERUSER_SETTINGS)
+        session = await server.connect()
         notices = []
         for role, kind in (("postgres", "superuser"), (REPLICATION_ROLE, "replication")):
             setting = f"{kind}_password_file"
@@ -204,17 +205,15 @@ class FirstNode:
             await session.execute(f"ALTER ROLE {role} PASSWORD {quote_literal(secret)}".encode())
         await session.execute(f"DROP ROLE {COPY_ROLE}; TRUNCATE holdfast.epochs, holdfast.heartbeat".encode())
         for database in databases:
-            session = await server.connect(database, settings=SUPERUSER_SETTINGS)
+            session = await server.connect(database)
             # An update could change tables that are being replicated.
             for (name,) in await (await session.execute(_OUTDATED_QUERY)).fetchall():
                 if (database, name) == ("postgres", "pg_stat_statements"):
                     await session.execute("ALTER EXTENSION pg_stat_statements UPDATE")
                 else:
                     notices.append(f"after the upgrade, run ALTER EXTENSION {name} UPDATE in database {database}")
-            try:
-                await session.execute("ANALYZE")
-            except (psycopg.ProgrammingError, psycopg.DataError) as error:  # in the expression of an index
-                notices.append(f"run ANALYZE in the target's database {database}: {format_error(error)}")
+            for failure in await analyze_as_owners(server.build_dsn(database)):
+                notices.append(f"run ANALYZE in the target's database {database}: {failure}")
             await session.close()
         return notices
 

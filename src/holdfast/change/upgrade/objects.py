@@ -13,7 +13,7 @@ import hashlib
 import re
 from typing import Final
 
-from holdfast.core.model.session_options import ALLOW_DDL
+from holdfast.core.model.session_options import ALLOW_DDL, LOGIN_PATTERN
 
 NAME: Final = "holdfast_upgrade"
 """The name of the schema, the role, the triggers, the publications and the subscriptions."""
@@ -168,7 +168,8 @@ SELECT c.*, nspname, c.oid::regclass::text AS name FROM pg_class c JOIN pg_names
 _HAS_NO_KEY: Final = "pg_get_replica_identity_index(c.oid) IS NULL"
 _HAS_NO_IDENTITY: Final = f"CASE relkind WHEN 'r' THEN relreplident <> 'f' AND {_HAS_NO_KEY} END"
 
-TABLES: Final = f"SELECT name, oid, nspname, relname FROM {_RELATIONS} WHERE relkind = 'r' ORDER BY relowner, name"
+_READ_COLUMNS: Final = "pg_get_userbyid(relowner), name, oid, nspname, relname, relkind::text"
+TABLES: Final = f"SELECT {_READ_COLUMNS} FROM {_RELATIONS} WHERE relkind = 'r' ORDER BY relowner, name"
 SEQUENCES: Final = f"SELECT name, oid, nspname, relname FROM {_RELATIONS} WHERE relkind = 'S'"
 KEYLESS_TABLES: Final = f"""
 SELECT name FROM {_RELATIONS} WHERE CASE relkind WHEN 'r' THEN {_HAS_NO_KEY} END
@@ -225,7 +226,7 @@ SELECT format('process %s runs a statement that began before schema changes were
 """
 """Problem and fix for each statement for which the event triggers do not fire."""
 
-_OWN_ROLES: Final = f"'^(holdfast_replication|{NAME})$'"
+_OWN_ROLES: Final = f"'^(holdfast_replication|{NAME})$|{LOGIN_PATTERN}'"
 _PRIVILEGES: Final = f"""ARRAY(
            SELECT DISTINCT ROW(grantee::regrole, privilege_type, is_grantable)::text COLLATE "C"
              FROM aclexplode(acl) WHERE pg_get_userbyid(grantee) !~ {_OWN_ROLES} ORDER BY 1)"""
@@ -275,14 +276,17 @@ SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND
 """
 """The catalogs that define the objects of one database."""
 STORED_RELATIONS: Final = f"""
-SELECT name, oid, nspname, relname, relkind = 'S' FROM {_RELATIONS}
+SELECT {_READ_COLUMNS} FROM {_RELATIONS}
  WHERE relkind IN ('r', 'm', 'S') AND relispopulated ORDER BY relowner
 """
-"""The relations that have rows of their own, and whether each is a sequence."""
+"""The relations that have rows of their own."""
 SEQUENCE_CACHE_SIZES: Final = f"SELECT name, seqcache FROM {_RELATIONS} JOIN pg_sequence ON seqrelid = c.oid"
-SEQUENCE_VERSION: Final = "SELECT ARRAY[last_value::text, is_called::text] FROM {}"
-TABLE_VERSION: Final = "SELECT ARRAY[count(*), sum(hashtextextended(xmin::text, 0))]::text[] FROM ONLY {}"
+DIGESTS: Final = {"r": "count(*), sum(hashtextextended(ROW(t.*)::text, 0))"}
+"""By ``relkind``: the select list for a relation ``t`` that is compared with the other cluster's."""
+_TABLE_VERSION: Final = "count(*), sum(hashtextextended(xmin::text, 0))"
 """Also changes if a row is deleted and inserted again, since the copy may have been made in between."""
+VERSIONS: Final = {"r": _TABLE_VERSION, "m": _TABLE_VERSION, "S": "last_value, is_called"}
+"""The same for a relation of a template, which is compared with its own earlier state."""
 _MAINTAINED_COLUMNS: Final = (
     "{relfilenode, relpages, reltuples, relallvisible, relallfrozen, relfrozenxid, relminmxid, relhasindex, "
     "relhasrules, relhastriggers, relhassubclass}"
@@ -295,13 +299,10 @@ SELECT ROW(count(*), sum(xmin::text::bigint))::text
 """A value that changes with every committed write of a large object. It is much cheaper than a hash of the data."""
 
 
-def build_catalog_version(catalog: str, own_trigger: str) -> str:
-    """Return a query for one row that changes with each write to ``catalog``, apart from routine maintenance.
-
-    It omits the transaction in which an agent has installed the event trigger ``own_trigger``.
-    """
+def build_catalog_version(catalog: str) -> str:
+    """Return a query for one row that changes with each write to ``catalog``, apart from routine maintenance."""
     version = "xmin::text::bigint"
-    condition = f"xmin IS DISTINCT FROM (SELECT xmin FROM pg_event_trigger WHERE evtname = '{own_trigger}')"
+    condition = "true"
     if catalog == "pg_class":
         version = f"hashtextextended((to_jsonb(c) - '{_MAINTAINED_COLUMNS}'::text[])::text, 0)"
     elif catalog == "pg_namespace":

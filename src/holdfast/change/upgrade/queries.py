@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
@@ -22,11 +23,11 @@ from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
-from holdfast.postgres.as_owner import OwnerReader, fetch_bound
+from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.inventory import read_database_inventory
+from holdfast.postgres.owner_login import create_login, read_table
 from holdfast.postgres.schema import EMPTY_COMMIT
-from holdfast.postgres.session import DATABASE, SUPERUSER_SETTINGS, connect, format_error
-from holdfast.postgres.subscription_trigger import TRIGGER_NAME
+from holdfast.postgres.session import DATABASE, connect, format_error
 
 T = TypeVar("T")
 Rows = list[tuple[Any, ...]]
@@ -34,10 +35,7 @@ SequenceStates = dict[str, dict[str, tuple[int, bool]]]
 """``last_value`` and ``is_called``, by database and sequence."""
 
 _TIMEOUTS: Final = CutoverTimeouts()
-_RELATIONS_PER_TRANSACTION: Final = 32
-"""Relations of a template that share a reader, whose creation is slow and whose locks last until the rollback."""
 _SETTINGS: Final = {
-    **SUPERUSER_SETTINGS,
     "synchronous_commit": "on",
     # CREATE SUBSCRIPTION contains a password.
     "log_statement": "none",
@@ -54,7 +52,6 @@ _SEQUENCES_PER_STATEMENT: Final = 200
 _BEGIN_SNAPSHOT: Final = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 _WRITE_MARKER: Final = f"UPDATE {NAME}.marker SET number = number + 1 RETURNING number"
 _READ_MARKER: Final = f"SELECT number FROM {NAME}.marker"
-_DIGEST: Final = "ARRAY[count(*), sum(hashtextextended(ROW(t.*)::text, 0))]::text[]"
 _LOCK_WRITERS: Final = f"LOCK {NAME}.marker IN EXCLUSIVE MODE"
 _LOCKS: Final = """pg_locks JOIN pg_stat_activity USING (pid)
  WHERE relation = %s::regclass AND database = datid AND datname = current_database() AND pid <> pg_backend_pid()"""
@@ -106,12 +103,12 @@ class _Session:
     def __init__(self, dsn: str, database: str) -> None:
         self.database = database
         self.slot = get_slot_name(database)
-        self._dsn = make_conninfo(dsn, dbname=database, application_name=NAME, connect_timeout=10)
+        self.dsn = make_conninfo(dsn, dbname=database, application_name=NAME, connect_timeout=10)
         self._connection: psycopg.AsyncConnection[tuple[Any, ...]] | None = None
 
     async def connect(self) -> psycopg.AsyncConnection[tuple[Any, ...]]:
         try:
-            self._connection = self._connection or await connect(self._dsn, _SETTINGS, prepare_threshold=None)
+            self._connection = self._connection or await connect_admin(self.dsn, _SETTINGS, prepare_threshold=None)
         except psycopg.Error as error:
             raise PostgresError(f"could not connect to database {self.database}: {format_error(error)}") from error
         return self._connection
@@ -183,20 +180,50 @@ class _Session:
         return PostgresError(f"database {self.database}: {subject} by {names}. End long transactions and try again")
 
 
-async def _digest_tables(session: _Session, snapshot: _Session, only: list[str] | None) -> dict[str, tuple[int, str]]:
-    """Hash the tables in the read-only transaction of ``snapshot``, with functions that ``session`` creates."""
-    reader = OwnerReader(await session.connect())
-    digests = {}
+async def _read_as_owners(
+    snapshot: _Session, relations: Rows, select_lists: Mapping[str, str], lock_timeout_ms: int = 0
+) -> dict[str, tuple[int, str]]:
+    """Return two values for each of ``relations``, as of the transaction of ``snapshot``.
+
+    The arguments have the forms of `objects.TABLES` and `objects.DIGESTS`.
+    """
+    set_timeout = f"SET LOCAL lock_timeout = {lock_timeout_ms:d}"
+    exported = await snapshot.fetch_value(f"{set_timeout}; SELECT pg_export_snapshot()")
+    values = {}
     try:
-        for table, oid, schema, name in await snapshot.fetch(objects.TABLES):
-            if only is None or table in only:
-                call = await reader.bind(oid, (schema, name), f"SELECT {_DIGEST} FROM ONLY {table} t")
-                ((count, total),) = await fetch_bound(await snapshot.connect(), call)
-                digests[table] = int(str(count)), str(total)
+        for owner, owned in itertools.groupby(relations, key=lambda relation: relation[0]):
+            async with (
+                create_login(snapshot.dsn, owner, is_reader=True) as login,
+                await login.connect(snapshot.dsn) as reader,
+            ):
+                begin = f"{_BEGIN_SNAPSHOT}; SET TRANSACTION SNAPSHOT '{exported}'; {set_timeout}"
+                await reader.execute(begin.encode())
+                for _, relation, oid, schema, name, kind in owned:
+                    query = f"SELECT {select_lists[kind]} FROM ONLY {relation} t"
+                    try:
+                        ((number, digest),) = await read_table(reader, oid, (schema, name), query)
+                    except psycopg.errors.InsufficientPrivilege:
+                        if kind != "r":
+                            raise
+                        number, digest = await _digest_export(snapshot, relation)
+                    values[relation] = number, str(digest)
     except psycopg.Error as error:
-        raise PostgresError(f"database {session.database}: {format_error(error)}") from error
-    await session.fetch("DISCARD TEMP")
-    return digests
+        raise PostgresError(f"database {snapshot.database}: {format_error(error)}") from error
+    return values
+
+
+async def _digest_export(snapshot: _Session, table: str) -> tuple[int, int]:
+    """Count and hash rows that their owner may not read. This is slower, but COPY of a table evaluates nothing."""
+    count = 0
+    total = 0
+    connection = await snapshot.connect()
+    statement = f"COPY {table} TO STDOUT (ENCODING 'SQL_ASCII')"
+    # The rollback releases the lock.
+    async with connection.transaction(force_rollback=True), connection.cursor().copy(statement.encode()) as rows:
+        async for row in rows:
+            count += 1
+            total += int.from_bytes(hashlib.blake2b(row, digest_size=8).digest())
+    return count, total
 
 
 async def _log_exact_sequence_values(session: _Session) -> None:
@@ -206,28 +233,6 @@ async def _log_exact_sequence_values(session: _Session) -> None:
     """
     for sequence, cache_size in await session.fetch(objects.SEQUENCE_CACHE_SIZES):
         await session.alter(sequence, f"ALTER SEQUENCE {sequence} CACHE {cache_size}")
-
-
-async def _read_relation_versions(session: _Session) -> Rows:
-    """Read each relation of a template as its owner, who could replace it with a view at any time.
-
-    The reader's functions are never committed. After a crash they would remain, and count as a change.
-    """
-    connection = await session.connect()
-    rows: Rows = []
-    relations = await session.fetch(objects.STORED_RELATIONS)
-    try:
-        for start in range(0, len(relations), _RELATIONS_PER_TRANSACTION):
-            await session.fetch(f"BEGIN; SET LOCAL lock_timeout = {_TIMEOUTS.lock_wait_ms}")
-            reader = OwnerReader(connection)
-            for relation, oid, schema, name, is_sequence in relations[start : start + _RELATIONS_PER_TRANSACTION]:
-                query = objects.SEQUENCE_VERSION if is_sequence else objects.TABLE_VERSION
-                call = await reader.bind(oid, (schema, name), query.format(relation))
-                rows.append((relation, await fetch_bound(connection, call)))
-            await session.fetch("ROLLBACK")
-    except psycopg.Error as error:
-        raise PostgresError(f"database {session.database}: {format_error(error)}") from error
-    return rows
 
 
 class ReplicatedDatabases:
@@ -548,9 +553,10 @@ class ReplicatedDatabases:
         """Return a hash of all catalogs and relations. It is comparable only within one cluster."""
         async with self._open_template(database) as session:
             catalogs = await session.fetch(objects.CATALOGS)
-            queries = (objects.build_catalog_version(catalog, TRIGGER_NAME) for (catalog,) in catalogs)
+            queries = (objects.build_catalog_version(catalog) for (catalog,) in catalogs)
             rows = await session.fetch(" UNION ALL ".join(queries))
-            rows += await _read_relation_versions(session)
+            relations = await session.fetch(f"{_BEGIN_SNAPSHOT}; {objects.STORED_RELATIONS}")
+            rows += (await _read_as_owners(session, relations, objects.VERSIONS, _TIMEOUTS.lock_wait_ms)).items()
         return _hash(" ".join(sorted(map(repr, rows))))
 
     @asynccontextmanager
@@ -595,8 +601,10 @@ class ReplicatedDatabases:
 
     async def digest_tables(self, database: str, only: list[str] | None) -> dict[str, tuple[int, str]]:
         """Return the row count and an order-independent hash of the tables in the snapshot, and release it."""
-        digests = await _digest_tables(self._sessions[database], self._snapshots[database], only)
-        await self._snapshots[database].close()
+        snapshot = self._snapshots[database]
+        tables = [row for row in await snapshot.fetch(objects.TABLES) if only is None or row[1] in only]
+        digests = await _read_as_owners(snapshot, tables, objects.DIGESTS)
+        await snapshot.close()
         return digests
 
     async def remove(self, keeps_fence: bool) -> None:

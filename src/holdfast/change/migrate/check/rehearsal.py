@@ -25,6 +25,7 @@ from holdfast.health.tuning.advisor.explain import PlanUnavailableError, make_pl
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import LIMIT_MAX, StatementStats
+from holdfast.postgres.analyze import analyze_as_owners
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.session import ClosableConnection, format_error
@@ -123,9 +124,8 @@ async def _run_statements(
             results.append(await observer.run(results[-1].line, "COMMIT"))
         progress("Running the statements", 1)
     # A change of type discards the column's statistics, which autovacuum would soon replace.
-    for table in {name for result in results for name in result.rewritten_bytes}:
-        if await (await monitor.execute("SELECT WHERE to_regclass(%s) IS NOT NULL", (table,))).fetchall():
-            await monitor.execute(f"ANALYZE {table}".encode())
+    rewritten = [name for result in results for name in result.rewritten_bytes]
+    await analyze_as_owners(server.build_dsn(request.database), rewritten)
     return results
 
 

@@ -1,0 +1,53 @@
+"""Collection of statistics on a copy of a cluster. ANALYZE evaluates the expressions of indexes and statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import psycopg
+
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.owner_login import PrivilegedOwnerError, create_login
+from holdfast.postgres.session import Connection, format_error
+
+# A partitioned table includes its partitions, so it stands for them only if they have the same owner.
+_TABLES_QUERY: Final = """
+WITH mixed AS (
+    SELECT r.oid FROM pg_class p JOIN pg_class r ON r.oid = pg_partition_root(p.oid) WHERE p.relowner <> r.relowner)
+SELECT pg_get_userbyid(relowner), array_agg(oid::regclass::text) FROM pg_class
+ WHERE relkind IN ('r', 'm', 'p') AND relpersistence <> 't' AND CASE
+       WHEN %(only)s::text[] IS NOT NULL
+           THEN relkind <> 'p' AND oid IN (SELECT to_regclass(name) FROM unnest(%(only)s::text[]) AS name)
+       WHEN pg_partition_root(oid) IN (TABLE mixed) THEN relkind <> 'p'
+       ELSE NOT relispartition END
+ GROUP BY relowner
+"""
+
+
+async def analyze_as_owners(dsn: str, only: list[str] | None = None) -> list[str]:
+    """Analyze the tables of the database in the superuser's ``dsn``, or ``only`` some, each in its owner's login.
+
+    Returns a message for each table that failed. Raises `PostgresError` and psycopg.Error.
+    """
+    failures = []
+    async with await connect_admin(dsn) as admin:
+        # A login trigger could write to the copy.
+        settings = {"event_triggers": "off"} if admin.info.server_version >= 170000 else {}
+        for owner, tables in await (await admin.execute(_TABLES_QUERY, {"only": only})).fetchall():
+            try:
+                async with create_login(dsn, owner, settings) as login, await login.connect(dsn) as session:
+                    failures += await _analyze(session, tables)
+            except PrivilegedOwnerError:  # in any session, PostgreSQL would run the expressions as that owner
+                failures += await _analyze(admin, tables)
+    return failures
+
+
+async def _analyze(session: Connection, tables: Sequence[str]) -> list[str]:
+    failures = []
+    for table in tables:
+        try:
+            await session.execute(f"ANALYZE {table}".encode())
+        except (psycopg.ProgrammingError, psycopg.DataError) as error:
+            failures.append(f"table {table}: {format_error(error)}")
+    return failures

@@ -1,0 +1,119 @@
+"""Backups, rescues, upgrades, rehearsals and apply run no code of a user-defined object in a superuser's session."""
+
+from __future__ import annotations
+
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from holdfast.backup.data_checks import check_data
+from holdfast.backup.logical import dump_databases
+from holdfast.backup.planning import RestoreTarget
+from holdfast.backup.rescue.extraction import open_extraction
+from holdfast.backup.rescue.load import load_table, resolve_subject
+from holdfast.backup.rescue.standby import Workspace
+from holdfast.backup.rescue.types import LoadRequest, RescueRequest
+from holdfast.change.migrate.check.rehearsal import RehearsalRequest, rehearse
+from holdfast.change.upgrade.inspection import CopySource
+from holdfast.change.upgrade.queries import ReplicatedDatabases
+from holdfast.cluster.apply.queries import ObjectManager
+from holdfast.cluster.apply.types import DatabaseChange
+from holdfast.core.model.errors import PostgresError
+from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.analyze import analyze_as_owners
+from holdfast.postgres.isolated_server import IsolatedServer
+from tests.support.backup.source import Source, ignore
+from tests.support.postgres.lab import Lab
+from tests.support.postgres.session_users import OWNER, SCHEMA, list_kinds
+
+pytestmark = pytest.mark.live
+
+PLANNED = {"index_expression", "index_predicate", "statistics"}
+
+
+async def create_shop(lab: Lab) -> None:
+    await lab.execute("a", "CREATE DATABASE shop")
+    async with await lab.connect("a", dbname="shop") as admin:
+        await admin.execute(SCHEMA)
+
+
+async def read_final_log(lab: Lab) -> str:
+    await lab.execute("a", "DO $$ BEGIN RAISE LOG 'end of test'; END $$")
+    await lab.until_log("a", "end of test")
+    return lab.server_log("a")
+
+
+async def test_apply_and_the_reads_of_an_upgrade(lab: Lab) -> None:
+    instance = (await lab.primary("a")).instance
+    dsn = make_conninfo(instance.build_superuser_conninfo(), dbname="shop")
+    await create_shop(lab)
+    await lab.execute("a", "CREATE DATABASE model TEMPLATE shop IS_TEMPLATE true")
+
+    manager = ObjectManager(dsn)
+    await manager.change_database(DatabaseChange("shop", extensions=(("pg_buffercache", "app"),)))
+    await manager.install_subscription_trigger("shop")
+    assert await analyze_as_owners(dsn) == []
+    async with CopySource.open(dsn) as inspected:
+        await inspected.read_database()
+        script, refusals = await inspected.dump_schema()
+        assert refusals
+        assert not script
+    async with ReplicatedDatabases.open(dsn, "postgres", "shop") as source:
+        assert await source.find_refusals()
+        with pytest.raises(PostgresError, match="as a superuser"):
+            await source.prepare()
+        await source.record_template_versions()
+        assert await source.list_unreplicated_databases() == []
+        await source.read_sequences()
+        await source.take_publisher_snapshot("shop")
+        digests = await source.digest_tables("shop", None)
+        assert {table: count for table, (count, _) in digests.items()} == {"app.items": 1, "app.part": 1}
+        await source.remove(keeps_fence=False)
+
+    log = await read_final_log(lab)
+    assert list_kinds(log, as_superuser=True) == set()
+    assert list_kinds(log, as_superuser=False) >= PLANNED
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+async def test_dump_data_checks_rehearsal_and_rescue(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    logs = []
+    kill = IsolatedServer.kill
+
+    async def keep_log(server: IsolatedServer) -> None:
+        await kill(server)
+        if server.log_file.exists():
+            logs.append(server.log_file.read_text())
+
+    monkeypatch.setattr(IsolatedServer, "kill", keep_log)
+    source = await Source.start(lab)
+    instance = source.server.instance
+    await create_shop(lab)
+    await source.query(f"ALTER ROLE {OWNER} LOGIN")
+    await source.back_up()
+
+    await dump_databases(source.repository.store, instance, 1, ["shop"], ignore)
+    async with source.open() as recovery:
+        plan = await recovery.plan(RestoreTarget())
+        await recovery.restore_files(plan)
+        await recovery.replay(plan)
+        await check_data(recovery.server, [("shop", "SELECT true FROM app.items, app.shown")], ignore)
+    request = RehearsalRequest([(1, "ALTER TABLE app.items ALTER amount TYPE bigint")], "shop", OWNER)
+    rehearsal = await rehearse(request, source.repository, lab.installation, lab.root / "copy", ignore)
+    assert list(rehearsal.statements[0].rewritten_bytes) == ["app.items"]
+
+    async with await connect_admin(instance.build_superuser_conninfo(), dbname="shop") as primary:
+        await primary.execute("DROP TABLE app.items")
+        subject = await resolve_subject(primary, "app.items")
+        await source.archive()
+        workspace = Workspace(lab.installation, instance.user, instance.layout.agent_dir / "rescue", 0)
+        rescue = RescueRequest("shop", "app.items")
+        async with open_extraction(source.repository, workspace, rescue, subject, ignore) as found:
+            past = await found.find(None)
+            load = LoadRequest("shop", subject, past.event.kind, past.table, "rescued", False)
+            await found.export(past, lambda rows: load_table(primary, load, rows))
+        assert await (await primary.execute("SELECT twice FROM rescued.items")).fetchall() == [(2,)]
+
+    log = "".join(logs) + await read_final_log(lab)
+    assert list_kinds(log, as_superuser=True) == set()
+    assert list_kinds(log, as_superuser=False) >= {*PLANNED, "view"}
