@@ -11,6 +11,7 @@ import secrets
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import psycopg
@@ -22,6 +23,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
 from holdfast.core.model.session_options import LOGIN_GROUP, LOGIN_PATTERN
 from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.event_triggers import run_without_event_triggers
 from holdfast.postgres.session import DATABASE, UNTRACKED, Connection, connect, format_error
 
 _log = structlog.get_logger(__name__)
@@ -183,13 +185,14 @@ async def _change_privileges(admin: Connection, statement: str) -> None:
     """Run a statement again after "tuple concurrently updated": changes of an ACL take no lock."""
     for _ in range(_MAX_ATTEMPTS - 1):
         with suppress(psycopg.errors.InternalError_):
-            await admin.execute(statement.encode())
+            await run_without_event_triggers(partial(_fetch, admin), statement)
             return
-    await admin.execute(statement.encode())
+    await run_without_event_triggers(partial(_fetch, admin), statement)
 
 
 async def _fetch(connection: Connection, query: str, parameters: Any = None) -> list[tuple[Any, ...]]:
-    return await (await connection.execute(query.encode(), parameters)).fetchall()
+    cursor = await connection.execute(query.encode(), parameters)
+    return await cursor.fetchall() if cursor.description else []
 
 
 async def read_table(session: Connection, oid: int, name_parts: tuple[str, str], query: str) -> list[tuple[Any, ...]]:

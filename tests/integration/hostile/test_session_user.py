@@ -84,7 +84,7 @@ async def test_user_code_sees_no_superuser_outside_the_exceptions(lab: Lab) -> N
     await lab.execute("a", "CREATE DATABASE shop")
     admin = await lab.connect("a", dbname="shop")
     await admin.execute(f"CREATE EXTENSION amcheck; CREATE EXTENSION pg_prewarm; {SCHEMA}")
-    await admin.execute("REVOKE CONNECT ON DATABASE shop FROM PUBLIC")
+    await admin.execute("REVOKE CONNECT ON DATABASE shop FROM PUBLIC; ALTER EVENT TRIGGER on_ddl ENABLE ALWAYS")
     standby, _ = await lab.standby("b")
 
     await read_catalogs(primary, standby)

@@ -86,7 +86,7 @@ INSERT INTO app.items DEFAULT VALUES;
 SET CONSTRAINTS ALL IMMEDIATE;
 ANALYZE app.items;
 REFRESH MATERIALIZED VIEW app.stored;
-SELECT state::text, 'a'::varchar = 'b'::varchar, unnest('1'::int2vector) FROM app.items, app.parts, app.shown;
+SELECT note, state::text, 'a'::varchar = 'b'::varchar, unnest('1'::int2vector) FROM app.items, app.parts, app.shown;
 SELECT count(current_user);
 DELETE FROM app.items WHERE false;
 SET LOCAL session_replication_role = replica;
