@@ -97,7 +97,7 @@ async def test_dump_data_checks_rehearsal_and_rescue(lab: Lab, monkeypatch: pyte
         plan = await recovery.plan(RestoreTarget())
         await recovery.restore_files(plan)
         await recovery.replay(plan)
-        await check_data(recovery.server, [("shop", "SELECT true FROM app.items, app.shown")], ignore)
+        await check_data(recovery.server, [("shop", "SELECT note = 0 FROM app.items, app.shown")], ignore)
     request = RehearsalRequest([(1, "ALTER TABLE app.items ALTER amount TYPE bigint")], "shop", OWNER)
     rehearsal = await rehearse(request, source.repository, lab.installation, lab.root / "copy", ignore)
     assert list(rehearsal.statements[0].rewritten_bytes) == ["app.items"]
