@@ -58,7 +58,8 @@ CREATE OR REPLACE FUNCTION planted() RETURNS int IMMUTABLE LANGUAGE plpgsql AS '
 """
 STATE = """
 SELECT (SELECT array_agg(ROW(relname, relreplident)::text ORDER BY oid) FROM pg_class WHERE oid >= 16384),
-       (SELECT count(*) FROM pg_trigger), (SELECT count(*) FROM pg_event_trigger), (SELECT count(*) FROM pg_roles),
+       (SELECT count(*) FROM pg_trigger), (SELECT count(*) FROM pg_event_trigger),
+       (SELECT count(*) FROM pg_roles WHERE rolname <> 'holdfast_login'),  -- the permanent group of owner logins
        (SELECT count(*) FROM pg_publication), (SELECT count(*) FROM pg_replication_slots),
        (SELECT count(*) FROM pg_subscription), has_function_privilege('app', 'lo_creat(int)', 'EXECUTE')
 """
