@@ -89,7 +89,7 @@ class Declaration(DynamicSettings):
     roles: dict[RoleName, DeclaredRole] = Field({})
     databases: dict[Name, DeclaredDatabase] = Field({})
     subscription_trigger: bool = False
-    """Whether to install the trigger in the databases that need it, and in the declared ones. It is never dropped."""
+    """True to install the trigger in the databases that need it, and in the declared ones. It is never dropped."""
 
 
 @dataclass(frozen=True, slots=True)
