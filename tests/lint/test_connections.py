@@ -32,7 +32,7 @@ ALLOWED = {
 
 def opens_connection(source: str) -> bool:
     nodes = list(ast.walk(ast.parse(source)))
-    origins = {}
+    origins: dict[str, str] = {}
     for node in nodes:
         if isinstance(node, ast.Import | ast.ImportFrom):
             prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""

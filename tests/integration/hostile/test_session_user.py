@@ -7,7 +7,7 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.queries import suggest_index
-from holdfast.health.tuning.prewarm.queries import BufferCache
+from holdfast.health.tuning.prewarm.queries import BufferCache, PrewarmBatch
 from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
 from holdfast.incident.forensics.consistency.queries import ConsistencyReader
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
@@ -37,7 +37,7 @@ async def read_log(lab: Lab, node: str) -> str:
     return lab.server_log(node)
 
 
-async def read_catalogs(primary: Server, standby: Server) -> None:
+async def read_catalogs(primary: Server) -> None:
     instance = primary.instance
     await read_inventory(instance.build_superuser_conninfo())
     await take_diagnostic_snapshot(instance, "test", kernel_log=False, secrets=False)
@@ -50,11 +50,9 @@ async def read_catalogs(primary: Server, standby: Server) -> None:
             assert await read()
         for name in ("items", "parts", "part", "stored"):
             assert await facts.describe_table("app", name)
-    cache = BufferCache(standby.instance)
-    plan = await cache.plan_prewarm(await BufferCache(instance).list_hot_blocks(1 << 20))
-    assert {batch.database for batch in plan.batches} == {"shop"}
-    for batch in plan.batches:
-        await cache.prewarm(batch)
+    cache = BufferCache(instance)
+    lines = [line.partition(" ")[2] for line in (await cache.list_hot_blocks(1 << 20)).splitlines()]
+    assert await cache.prewarm(PrewarmBatch("shop", 0, "\n".join(lines)))
     await cache.close_sessions()
 
 
@@ -87,7 +85,7 @@ async def test_user_code_sees_no_superuser_outside_the_exceptions(lab: Lab) -> N
     await admin.execute("REVOKE CONNECT ON DATABASE shop FROM PUBLIC; ALTER EVENT TRIGGER on_ddl ENABLE ALWAYS")
     standby, _ = await lab.standby("b")
 
-    await read_catalogs(primary, standby)
+    await read_catalogs(primary)
     await read_tables(lab, primary, standby)
     logs = {node: await read_log(lab, node) for node in "ab"}
     assert list_kinds(logs["a"] + logs["b"], as_superuser=True) == set()
