@@ -9,7 +9,6 @@ import pytest
 from tests.support.project_files import ROOT
 
 ALLOWED = {
-    "postgres/session.py": "It implements connections.",
     "postgres/admin.py": "An import contract protects it.",
     "postgres/isolated_server.py": "An import contract protects it.",
     "postgres/instance.py": "It opens the agent's sessions in the database postgres.",

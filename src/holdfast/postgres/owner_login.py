@@ -49,7 +49,7 @@ SELECT bool_or(is_own AND relforcerowsecurity)
    AND bool_and(is_own OR NOT EXISTS (SELECT FROM reachable r WHERE has_any_column_privilege(r.oid, c.oid, 'SELECT')))
   FROM pg_class c, pg_has_role(%(owner)s::name, relowner, 'USAGE') AS is_own WHERE relrowsecurity
 """
-"""Whether an owner's tables need BYPASSRLS, and it would reveal no rows of another role's table."""
+"""True if an owner's tables need BYPASSRLS, and it would reveal no rows of another role's table."""
 _GRANTS_QUERY: Final = """
 SELECT format('GRANT CONNECT ON DATABASE %%I', current_database())
  WHERE NOT has_database_privilege(%(login)s::name, current_database(), 'CONNECT')

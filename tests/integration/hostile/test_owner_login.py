@@ -78,7 +78,7 @@ async def test_login_is_removed_despite_its_own_changes_and_the_loss_of_its_crea
         session = await login.connect(dsn, {"application_name": login.name})
         await session.execute("SET ROLE NONE; CREATE TABLE tenant.t (); RESET ROLE; CREATE TABLE tenant.kept ()")
         await session.execute("BEGIN; SET ROLE NONE; ALTER ROLE SESSION_USER PASSWORD 'known'")
-        await lab.execute("a", "CREATE VIEW obstacle AS TABLE tenant.t")
+        await lab.execute("a", "CREATE VIEW dependent AS TABLE tenant.t")
         creator = f"pg_stat_activity WHERE application_name = '{login.name}' AND usename = 'postgres'"
         await lab.execute("a", f"SELECT pg_terminate_backend(pid, 60000) FROM {creator}")
 
@@ -87,7 +87,7 @@ async def test_login_is_removed_despite_its_own_changes_and_the_loss_of_its_crea
         assert await lab.execute("a", LOGINS) == [(False, False)]
         with pytest.raises(psycopg.OperationalError):
             await session.execute("SELECT")
-        await lab.execute("a", "DROP VIEW obstacle")
+        await lab.execute("a", "DROP VIEW dependent")
         await repairs.drop_abandoned_logins()
         assert await lab.execute("a", LOGINS) == []
     assert await lab.execute("a", "SELECT tablename FROM pg_tables WHERE schemaname = 'tenant'") == [("kept",)]
