@@ -11,6 +11,7 @@ from typing import Any, Self
 from pydantic import ValidationError
 
 from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import JsonRecord, get_adapter
@@ -58,6 +59,10 @@ class LostTransaction:
     tokens: tuple[str, ...] = ()
     timeline: int | None = None
     """Timeline of the COMMIT or PREPARE record; None stands for that of the report."""
+    commit_token: str | None = None
+    """The proxy's token, with commit tracking. ``tokens`` are those of the application."""
+    client_response: ClientResponse = ClientResponse.NOT_RECORDED
+    """Derived from the event log whenever a command reads the report. A node stores only the default."""
 
     @property
     def is_internal(self) -> bool:

@@ -1,0 +1,72 @@
+"""The response that the client of a lost commit received, and the events that record it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from enum import StrEnum
+from typing import Final
+
+INTERRUPTED_EVENT: Final = "commits.interrupted"
+"""A proxy's record of the commits that it did not acknowledge."""
+ANSWERED_EVENT: Final = "outcomes.answered"
+"""An agent's record of the transactions that it is about to report as absent."""
+
+
+class ClientResponse(StrEnum):
+    """The evidence on the response to a commit that the new primary does not have."""
+
+    POSSIBLY_COMMITTED = "possibly_committed"
+    ROLLED_BACK = "rolled_back"
+    REPLAYED = "replayed"
+    ROLLED_BACK_OR_REPLAYED = "rolled_back_or_replayed"
+    OUTCOME_UNKNOWN = "outcome_unknown"
+    DISCONNECTED = "disconnected"
+    REPORTED_ABSENT = "reported_absent"
+    POSSIBLY_INTERRUPTED = "possibly_interrupted"
+    AWAITED_QUORUM = "awaited_quorum"
+    NOT_RECORDED = "not_recorded"
+
+    @property
+    def is_restored_by_default(self) -> bool:
+        """True if the client may have seen a success, and nothing indicates that it had a reason to retry."""
+        return self is ClientResponse.POSSIBLY_COMMITTED
+
+    @property
+    def is_unacknowledged(self) -> bool:
+        """True if a record of this very commit proves that its client saw no success."""
+        return self in _UNACKNOWLEDGED
+
+    @property
+    def description(self) -> str:
+        """A phrase that can follow a transaction or a number of them."""
+        return _DESCRIPTIONS[self]
+
+
+_UNACKNOWLEDGED: Final = frozenset(
+    (
+        ClientResponse.ROLLED_BACK,
+        ClientResponse.REPLAYED,
+        ClientResponse.ROLLED_BACK_OR_REPLAYED,
+        ClientResponse.OUTCOME_UNKNOWN,
+        ClientResponse.DISCONNECTED,
+    )
+)
+_DESCRIPTIONS: Final = {
+    ClientResponse.POSSIBLY_COMMITTED: "possibly reported as committed",
+    ClientResponse.ROLLED_BACK: "reported as rolled back",
+    ClientResponse.REPLAYED: "replayed by the proxy",
+    ClientResponse.ROLLED_BACK_OR_REPLAYED: "resolved as not committed for the proxy",
+    ClientResponse.OUTCOME_UNKNOWN: "reported as outcome unknown",
+    ClientResponse.DISCONNECTED: "unanswered when the session ended",
+    ClientResponse.REPORTED_ABSENT: "reported as absent by a lookup",
+    ClientResponse.POSSIBLY_INTERRUPTED: "possibly reported as outcome unknown",
+    ClientResponse.AWAITED_QUORUM: "presumably still waiting for a standby",
+    ClientResponse.NOT_RECORDED: "with no record of the response",
+}
+
+
+def count_responses(responses: Iterable[ClientResponse]) -> dict[ClientResponse, int]:
+    """Return the number of each response that occurs, in the order of the enumeration."""
+    counts = Counter(responses)
+    return {response: counts[response] for response in ClientResponse if counts[response]}
