@@ -73,7 +73,7 @@ def show(ctx: click.Context, as_json: bool) -> None:
     reports, unreachable, loss_assessment, synchronous, attribution = run_with_cluster(work)
     if as_json:
         listed = (_serialize_report(a, quorum_required=a in synchronous) for a in reports)
-        proved = {"nothing_lost": loss_assessment.nothing_lost, "doubts": loss_assessment.doubts}
+        proved = asdict(loss_assessment)
         _stream_json({"reports": listed, "unreachable": unreachable, **proved, "interrupted": asdict(attribution)})
     else:
         _print_reports(reports, unreachable, loss_assessment, synchronous)
@@ -222,7 +222,7 @@ def _print_reports(
     loss_assessment: LossAssessment,
     synchronous: list[LostTransactionReport],
 ) -> None:
-    from holdfast.incident.forensics.lost.loss_proof import NOT_CHECKED
+    from holdfast.incident.forensics.lost.loss_proof import NOT_CHECKED, describe_lost_commits
 
     for report in reports:
         internal_count = len(report.transactions) - len(report.client_transactions)
@@ -236,7 +236,7 @@ def _print_reports(
             echo(f"  {_format_transaction(transaction)}{f'  epoch {transaction.timeline}' if spans_epochs else ''}")
         if report.duplicate_count:
             echo(f"  and {report.duplicate_count} client transactions that are listed for another node")
-        if report in synchronous and report.client_transactions:
+        if report in synchronous and report.possibly_acknowledged:
             echo("  the quorum never confirmed them, so a session that waited for it received no acknowledgement")
         if report.read_error:
             echo(f"  the list is incomplete: {report.read_error}")
@@ -248,6 +248,8 @@ def _print_reports(
         echo("no divergent WAL has been listed")
     if unreachable:
         echo(f"no response from {', '.join(unreachable)}: their lost transactions are not listed", err=True)
+    if loss_assessment.responses:
+        echo(describe_lost_commits(loss_assessment.responses))
     if loss_assessment.nothing_lost:
         echo("No acknowledged commit was lost: proved from the event log and any divergent WAL.")
         echo(f"Not checked: {NOT_CHECKED}.")
@@ -297,7 +299,8 @@ def _format_transaction(transaction: LostTransaction) -> str:
     more = ", and possibly more in earlier WAL" if transaction.is_partial else ""
     client_text = f"  client {transaction.client.description}" if transaction.client is not None else ""
     tokens = "".join(f"  token {token}" for token in transaction.tokens)
-    return f"xid {transaction.xid}  {state} {transaction.committed_at}  {changes_text}{more}{client_text}{tokens}"
+    details = f"{changes_text}{more}{client_text}{tokens}  ({transaction.client_response.description})"
+    return f"xid {transaction.xid}  {state} {transaction.committed_at}  {details}"
 
 
 def _format_row(row: SalvagedRow) -> str:
@@ -323,7 +326,7 @@ def _count_tuples(tuples: object) -> dict[str, int]:
 
 
 def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -> dict[str, object]:
-    from holdfast.incident.forensics.lost.loss_proof import has_no_client_transactions
+    from holdfast.incident.forensics.lost.loss_proof import is_proved_unacknowledged
 
     return {
         "node": report.member.node,
@@ -337,7 +340,7 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
         "omitted": list(report.omitted),
         "duplicate_count": report.duplicate_count,
         "read_error": report.read_error,
-        "proved_unacknowledged": has_no_client_transactions(report),
+        "proved_unacknowledged": is_proved_unacknowledged(report),
         "quorum_required": quorum_required,
         "rows": None if report.salvage is None else asdict(report.salvage),
         "transactions": (
@@ -351,6 +354,7 @@ def _serialize_report(report: LostTransactionReport, *, quorum_required: bool) -
                 "in_doubt_gid": t.in_doubt_gid,
                 "is_partial": t.is_partial,
                 "client": None if t.client is None else asdict(t.client),
+                "client_response": t.client_response,
                 "tokens": list(t.tokens),
                 "relations": {name: _count_tuples(tuples) for name, tuples in t.relations.items()},
             }

@@ -23,6 +23,7 @@ from holdfast.incident.failover_history import DEMOTION_KINDS, FailoverHistory, 
 from holdfast.incident.forensics.lost.attribution import Attribution, attribute_transactions
 from holdfast.incident.forensics.lost.loss_proof import (
     assess_losses,
+    describe_lost_commits,
     find_durability_exceptions,
     remove_duplicates,
     was_synchronous,
@@ -248,12 +249,14 @@ def _assess_data_loss(
     replaced = [a for a in lost_reports if not opened.isdisjoint(a.superseding_epochs)]
     lost = [t for a in remove_duplicates(replaced) for t in a.client_transactions]
     # Under a quorum these are normally commits in flight, so the RPO is unknown rather than missed.
-    local = [t for a in replaced if not was_synchronous(a, events) for t in a.client_transactions]
+    local = [t for a in replaced if not was_synchronous(a, events) for t in a.possibly_acknowledged]
     committed_at = [t.committed_at for t in local]
     loss_window_ms = (
         0 if assessment.nothing_lost else slo_impact.compute_loss_window_ms(committed_at, history.began_at_ms)
     )
-    return slo_impact.DataLoss(assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms)
+    return slo_impact.DataLoss(
+        assessment.nothing_lost, len(lost), assessment.doubts, loss_window_ms, assessment.responses
+    )
 
 
 def _assess_region_loss(
@@ -323,9 +326,12 @@ def _summarize_lost_proxy(proxy: LostProxy) -> str:
 def _summarize_loss(losses: slo_impact.DataLoss, history: FailoverHistory) -> str:
     if history.former_region is not None and not history.switchover:
         return f"Acknowledged commits may have been lost: {losses.doubts[0]}."
+    known = f"{describe_lost_commits(losses.responses)} " if losses.responses else ""
+    if losses.nothing_lost and known:
+        return f"{known}No acknowledged commit was lost: proved from the WAL of the former primary and the event log."
     if losses.nothing_lost:
         return "No acknowledged commit was lost: proved from the WAL of the former primary."
-    return f"It is unknown whether acknowledged commits were lost: {losses.doubts[0]}."
+    return f"{known}It is unknown whether acknowledged commits were lost: {losses.doubts[0]}."
 
 
 def _summarize_rejoin(history: FailoverHistory) -> str:

@@ -499,6 +499,8 @@ _OTHER_TEMPLATES = {
     "subscription.changed": "set synchronous_commit = on for subscription {subscription} in database {database}",
     "agent.installed": "started, and has not joined a cluster yet",
     "proxy.sessions_ended": "ended the sessions of the lost proxy at {address} ({sessions})",
+    "commits.interrupted": "recorded the commits of epoch {commit_epoch} that it did not acknowledge",
+    "outcomes.answered": "reported transactions of epoch {commit_epoch} as absent",
     "agent.stopped": "stopped",
 }
 """Message templates of the kinds that appear only in the full event log."""

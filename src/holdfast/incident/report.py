@@ -81,6 +81,7 @@ class _LostRow(NamedTuple):
     xid: int
     committed_at: str
     changes: str
+    response: str
 
 
 def render_incident_html(
@@ -294,8 +295,8 @@ def _build_tiles(incident: Incident) -> list[_Tile]:
             "Acknowledged writes lost",
             "0"
             if incident.losses.nothing_lost
-            else f"up to {format_count(incident.losses.transactions)}"
-            if incident.losses.transactions
+            else f"up to {format_count(incident.losses.possibly_acknowledged)}"
+            if incident.losses.possibly_acknowledged
             else unknown_text,
             "proved" if incident.losses.nothing_lost else "transactions; see below",
         ),
@@ -315,7 +316,10 @@ def _render_causes(incident: Incident) -> list[str]:
 def _build_lost_rows(lost_reports: Sequence[LostTransactionReport]) -> tuple[list[_LostRow], int]:
     """Return the first `MAX_LISTED` transactions, and the number of the others."""
     lost = ((report.member.node, t) for report in remove_duplicates(lost_reports) for t in report.client_transactions)
-    rows = [_LostRow(node, t.xid, t.committed_at, _format_changes(t.relations)) for node, t in islice(lost, MAX_LISTED)]
+    rows = [
+        _LostRow(node, t.xid, t.committed_at, _format_changes(t.relations), t.client_response.description)
+        for node, t in islice(lost, MAX_LISTED)
+    ]
     return rows, sum(1 for _ in lost)
 
 
@@ -332,8 +336,8 @@ def _render_lost_table(lost_reports: Sequence[LostTransactionReport]) -> list[st
     lost, _ = _build_lost_rows(lost_reports)
     if not lost:
         return []
-    rows = [(row.node, str(row.xid), row.committed_at, row.changes) for row in lost]
-    return ["", *_render_table(("node", "xid", "committed (UTC)", "changes"), rows)]
+    rows = [(row.node, str(row.xid), row.committed_at, row.changes, row.response) for row in lost]
+    return ["", *_render_table(("node", "xid", "committed (UTC)", "changes", "response to the client"), rows)]
 
 
 def _render_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

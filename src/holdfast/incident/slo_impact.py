@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import calendar
-import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from pydantic import JsonValue
 
 from holdfast.api.monitoring.error_budget import DAY_MS
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.formatting import format_count, format_duration
+from holdfast.core.model.lost_transactions import parse_commit_time_ms
 
 CLASS_TABLE_HEADER: Final = ("class", "held", "refused", "failed", "longest wait", "error budget used")
-_COMMIT_TIMESTAMP: Final = re.compile(r"\A(\d+)-(\d\d)-(\d\d) (\d\d):(\d\d):(\d\d)(\.\d+)? UTC\Z")
 _COUNTER_NAMES: Final = frozenset(("held", "refused", "unknown", "rolled_back", "longest_ms"))
 
 
@@ -39,7 +38,7 @@ class DataLoss:
     """Data loss of an incident.
 
     ``nothing_lost`` means it is proved that no acknowledged commit was lost; otherwise ``doubts`` gives the reasons.
-    ``transactions`` counts the lost client transactions, which may have been acknowledged. ``loss_window_ms`` is the
+    ``transactions`` counts the lost client transactions, whether acknowledged or not. ``loss_window_ms`` is the
     age of the oldest one at the start of the incident, or None if unknown.
     """
 
@@ -47,6 +46,12 @@ class DataLoss:
     transactions: int
     doubts: tuple[str, ...] = ()
     loss_window_ms: int | None = None
+    responses: dict[ClientResponse, int] = field(default_factory=dict)
+    """Number of ``transactions`` by the response that their clients received."""
+
+    @property
+    def possibly_acknowledged(self) -> int:
+        return self.transactions - sum(n for response, n in self.responses.items() if response.is_unacknowledged)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,16 +122,9 @@ def compute_loss_window_ms(committed_at: Sequence[str], onset_ms: float) -> int 
     ``committed_at`` holds timestamps in PostgreSQL's format. The result is at least 1 ms: a commit after the onset
     (clock skew, or a partitioned primary) is still lost.
     """
-    times_ms = [_parse_unix_ms(text) for text in committed_at]
+    times_ms = [parse_commit_time_ms(text) for text in committed_at]
     known = [ms for ms in times_ms if ms is not None]
     return max(1, round(onset_ms - min(known))) if known and len(known) == len(times_ms) else None
-
-
-def _parse_unix_ms(text: str) -> float | None:
-    match = _COMMIT_TIMESTAMP.match(text)
-    if match is None:
-        return None
-    return 1000 * (calendar.timegm(tuple(map(int, match.groups()[:6]))) + float(match[7] or 0))
 
 
 def compute_slo_impact(

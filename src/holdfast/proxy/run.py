@@ -25,6 +25,7 @@ from holdfast.api.rehearsal.scheduler import RehearsalScheduler
 from holdfast.core.config.reload import merge_reloadable
 from holdfast.core.config.settings import ProxySettings
 from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.client_response import INTERRUPTED_EVENT
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX, DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError, StoredStateError
@@ -53,6 +54,7 @@ from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
 from holdfast.proxy.endpoint.error_counter import ErrorCounter
 from holdfast.proxy.endpoint.impact import CommitGapMonitor, ImpactMonitor
+from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommitLog
 from holdfast.proxy.endpoint.login_throttle import LoginThrottle
 from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_file_limit
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
@@ -263,8 +265,11 @@ class Proxy:
             for kind in EndpointKind
         }
         self.endpoints[EndpointKind.WRITE].opt_outs = DurabilityOptOuts(
-            lambda reason: self._record_event("durability.weakened", None, {"reason": reason})
+            lambda user, reason: self._record_event("durability.weakened", None, {"reason": reason, "user": user})
         )
+        self._interrupted_commits = InterruptedCommitLog(partial(self._record_event, INTERRUPTED_EVENT, None))
+        for endpoint in self.endpoints.values():
+            endpoint.interrupted_commits = self._interrupted_commits
 
     def _create_read_lease(self, settings: ProxySettings, dcs: Dcs, process_name: str) -> ReadLease:
         return ReadLease(
@@ -358,6 +363,7 @@ class Proxy:
             partial(self._address.count_clients, self._sessions),
             self._event_log.run,
             self._impact.run,
+            self._interrupted_commits.run,
             self._budget.run,
             self.errors.run,
             self._quarantine_records.run,
@@ -451,6 +457,8 @@ class Proxy:
         if was_publishing:
             await asyncio.gather(self._health_record.withdraw(), self._address.record.withdraw(), self._budget.close())
         if self._service_tasks:
+            self._interrupted_commits.release_abandoned()
+            self._interrupted_commits.flush()
             self._impact.flush()
             self._impact.commit_gap.report(is_final=True)
             await self._event_log.flush()
@@ -523,6 +531,7 @@ class Proxy:
             self._reroute(is_repeated=is_repeated)
             if self.routing.epoch != epoch:
                 self._collect_opt_outs()
+                self._interrupted_commits.release_abandoned()
             if self.routing.is_switchover_pending() and not was_switchover_pending:
                 self._close_idle_servers()
             if isinstance(change, WatchResync):

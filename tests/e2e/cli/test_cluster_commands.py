@@ -24,6 +24,7 @@ import psycopg
 import pytest
 
 from holdfast.api.requests import describe_requester
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.lost_transactions import (
@@ -300,8 +301,9 @@ def test_quarantined_query_can_be_listed_kept_and_released(running: Running) -> 
 
 
 def has_unreplicated_commits(running: Running) -> bool:
-    """Return True if commits were in flight at a crash, which happens by chance."""
-    return any(report["transactions"] for report in run_json("incident", "lost", "show", *running.config)["reports"])
+    """Return True if commits without a recorded response were in flight at a crash, which happens by chance."""
+    reports = run_json("incident", "lost", "show", *running.config)["reports"]
+    return not all(ClientResponse(t["client_response"]).is_unacknowledged for a in reports for t in a["transactions"])
 
 
 def test_drill_passes_on_running_cluster(running: Running) -> None:

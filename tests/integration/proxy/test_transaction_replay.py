@@ -9,6 +9,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientResponse, InterruptedCommits
 from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
@@ -166,6 +167,10 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
     assert pair.proxy.latency_status()["ports"]["write"]["normal"]["failed_service"] == len(MISMATCHED + IN_DOUBT)
     assert pair.n2.query("select array_agg(id order by id) from orders", "app") == [([*range(1, 8)],)]
     assert pair.n2.query("table counter", "app") == [(2,)]
+    events = await pair.cluster.wait_for_events(INTERRUPTED_EVENT, lambda found: any(e.detail["tokens"] for e in found))
+    records = [InterruptedCommits.model_validate(event.detail) for event in events]
+    assert [response for record in records for response in record.tokens.values()] == [ClientResponse.REPLAYED]
+    assert {database for record in records for database in record.untracked} == {"app"}
 
 
 async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair: Pair) -> None:

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 import psycopg
 import structlog
 
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.event import Event
@@ -106,6 +107,7 @@ class Evaluator:
         self._standbys_consistent: dict[str, bool] = {}
         self._lost_transactions: LostTransactionStats | None = None
         self._no_loss_proven: bool | None = None
+        self._client_responses: dict[ClientResponse, int] = {}
         self._reported_outage_ms: int | None = None
         self._comparison: OverloadComparison | None = None
         self.fault_at_ms = 0.0
@@ -268,6 +270,7 @@ class Evaluator:
             self._evidence.append(f"could not query the cluster for lost transactions: {error}")
             return
         self._no_loss_proven = proof.nothing_lost
+        self._client_responses = proof.responses
         self._evidence += [f"the cluster cannot prove zero data loss: {doubt}" for doubt in proof.doubts]
         if proof.nothing_lost and (check_result.lost or check_result.lost_async):
             self._problems.append("the cluster reports zero data loss, but acknowledged writes are missing")
@@ -387,6 +390,7 @@ class Evaluator:
             injection_ms=round(self._injection_ms, 1),
             lost_transactions=self._lost_transactions,
             no_loss_proven=self._no_loss_proven,
+            client_responses=self._client_responses,
             **(to_result_fields(self._comparison) if self._comparison is not None else {}),
         )
 

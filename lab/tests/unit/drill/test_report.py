@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast.core.model.event import Event
 from holdfast.core.model.formatting import format_duration
@@ -131,13 +132,15 @@ def test_headline_of_failed_run_states_failure() -> None:
 def test_headline_distinguishes_restored_losses() -> None:
     writes = make_result().writes.model_copy(update={"lost": 3})
     complete = LostTransactionStats(known=3, listed=4, matched=3, salvaged_rows=9, wrong_rows=0)
-    restored = make_result(writes=writes, lost_transactions=complete, no_loss_proven=False)
+    responses = {ClientResponse.POSSIBLY_COMMITTED: 3, ClientResponse.ROLLED_BACK: 1}
+    restored = make_result(writes=writes, lost_transactions=complete, no_loss_proven=False, client_responses=responses)
     expected = "3 acknowledged writes are lost, all of them reported and restored by the salvage script."
     assert format_headline(restored).endswith(expected)
     rows = dict(format_figures(restored))
     assert rows["  lost transactions / reported"] == "3 / 3, 4 including in-flight"
     assert rows["  salvaged rows"] == "9, 0 wrong, 0 not restored"
-    assert rows["  zero data loss"] == "not proven by the cluster"
+    assert "  zero data loss" not in rows
+    assert rows["  commits only on a failed node"] == "4 (3 possibly reported as committed, 1 reported as rolled back)"
     for name, value in (("matched", 2), ("wrong_rows", 1), ("unrestored_rows", 1)):
         actual = complete.model_copy(update={name: value})
         assert format_headline(make_result(writes=writes, lost_transactions=actual)).endswith(

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
-from typing import Final
+from hashlib import blake2b
+from typing import Final, Literal
+
+from pydantic import BaseModel
 
 INTERRUPTED_EVENT: Final = "commits.interrupted"
 """A proxy's record of the commits that it did not acknowledge."""
 ANSWERED_EVENT: Final = "outcomes.answered"
 """An agent's record of the transactions that it is about to report as absent."""
+INTERRUPTION_WINDOW_MS: Final = 60_000
+"""Time after its interruption for which a statement without a token is assumed to be able to commit."""
 
 
 class ClientResponse(StrEnum):
@@ -70,3 +75,30 @@ def count_responses(responses: Iterable[ClientResponse]) -> dict[ClientResponse,
     """Return the number of each response that occurs, in the order of the enumeration."""
     counts = Counter(responses)
     return {response: counts[response] for response in ClientResponse if counts[response]}
+
+
+def describe_responses(counts: Mapping[ClientResponse, int]) -> str:
+    """Return text such as ``2 reported as rolled back, 1 replayed by the proxy``."""
+    return ", ".join(f"{count:,} {response.description}" for response, count in counts.items())
+
+
+class InterruptedCommits(BaseModel):
+    """Detail of `INTERRUPTED_EVENT`, for commits that were sent to the primary of ``commit_epoch``."""
+
+    commit_epoch: int
+    tokens: dict[str, ClientResponse] = {}
+    untracked: dict[str, tuple[int, int]] = {}
+    """For commits without a token, by database: Unix milliseconds of the first request and the last interruption."""
+
+
+class AbsentAnswers(BaseModel):
+    """Detail of `ANSWERED_EVENT`. ``is_truncated`` means that further answers on ``commit_epoch`` are not recorded."""
+
+    commit_epoch: int
+    keys: list[str]
+    is_truncated: bool = False
+
+
+def build_answer_key(kind: Literal["commit", "application", "xid"], value: str) -> str:
+    """Return the digest of a token or a 32-bit XID. It bounds the record's size, and omits the application's text."""
+    return blake2b(f"{kind} {value}".encode(errors="replace"), digest_size=10).hexdigest()

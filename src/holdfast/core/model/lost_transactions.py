@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import calendar
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -24,6 +26,7 @@ IN_DOUBT_COMMENT = "-- COMMIT if the transaction was to be committed"
 STATISTICS_CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
 _STATISTICS_RELATIONS = (*STATISTICS_CATALOGS, "pg_toast.pg_toast_2619", "pg_toast.pg_toast_3429")
 """The catalogs that ANALYZE writes and their TOAST tables, which are named after the catalogs' fixed OIDs."""
+_COMMIT_TIMESTAMP = re.compile(r"\A(\d+)-(\d\d)-(\d\d) (\d\d):(\d\d):(\d\d)(\.\d+)? UTC\Z")
 INTERNAL_SCHEMA = "postgres.holdfast."
 """Prefix of Holdfast's own relations. Their heartbeat rows are lost at every divergence and are not reported."""
 
@@ -143,6 +146,11 @@ class LostTransactionReport(JsonRecord):
     def client_transactions(self) -> tuple[LostTransaction, ...]:
         return tuple(t for t in self.transactions if not t.is_internal)
 
+    @property
+    def possibly_acknowledged(self) -> tuple[LostTransaction, ...]:
+        """The client transactions for which no record rules out an acknowledgement."""
+        return tuple(t for t in self.client_transactions if not t.client_response.is_unacknowledged)
+
     def with_relation_names(self, names: Mapping[str, str]) -> LostTransactionReport:
         """Return the report with ``tablespace/database/filenode`` keys replaced by the given names."""
 
@@ -186,6 +194,14 @@ def share_relations(items: tuple[tuple[str, TupleCounts], ...]) -> Mapping[str, 
 def share_client(client: ClientIdentity) -> ClientIdentity:
     """Return one object for equal clients."""
     return client
+
+
+def parse_commit_time_ms(text: str) -> float | None:
+    """Convert `LostTransaction.committed_at` to Unix milliseconds; return None if it is malformed."""
+    match = _COMMIT_TIMESTAMP.match(text)
+    if match is None:
+        return None
+    return 1000 * (calendar.timegm(tuple(map(int, match.groups()[:6]))) + float(match[7] or 0))
 
 
 def parse_reports(raw: bytes) -> list[LostTransactionReport]:

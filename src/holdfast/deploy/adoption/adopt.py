@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
+from pydantic import JsonValue
 
 from holdfast.agent.config_service import COPY_FILE
 from holdfast.agent.persistent_state import RELEASED_FILE, IdGenerator, PersistentState, PersistentStateFile
@@ -32,6 +33,7 @@ from holdfast.core.model.cluster_state import (
 )
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.event import Event
 from holdfast.core.model.server_view import Upstream
 from holdfast.core.pgwire.scram import ITERATIONS, derive_keys
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs
@@ -517,4 +519,8 @@ class _NodeAdoption:
         )
         if await self.dcs.compare_and_swap(self.keys.cluster_state, state.to_json(), ABSENT_REVISION) is None:
             raise HoldfastError("the cluster state was created concurrently: run the command again")
+        detail: dict[str, JsonValue] = {"leader": self.plan.node, "quorum": str(quorum), "is_adopted": True}
+        timestamp = self.dcs.clock.tick()
+        event = Event(timestamp.ms, self.plan.node, "epoch.serving", state.epoch, None, detail, timestamp)
+        await self.dcs.append_event(event)
         await self.dcs.delete_prefix(self.keys.adoption)

@@ -70,9 +70,9 @@ def evaluate_game_day(
         problems.append(f"the cluster was not healthy again within {GAME_DAY_RECOVERY_TIMEOUT_MS // 60_000} minutes")
     max_rpo_ms = None
     notes = [f"the RPO is unknown: {doubt}" for doubt in incident.losses.doubts[:1] if rpo_ms is None]
-    with_commits = [report for report in remove_duplicates(lost_reports) if report.client_transactions]
+    with_commits = [report for report in remove_duplicates(lost_reports) if report.possibly_acknowledged]
     if rpo_ms is None and 0 < len(with_commits) == len(incident.losses.doubts):  # each such report causes one doubt
-        committed_at = [t.committed_at for report in with_commits for t in report.client_transactions]
+        committed_at = [t.committed_at for report in with_commits for t in report.possibly_acknowledged]
         max_rpo_ms = compute_loss_window_ms(committed_at, incident.history.began_at_ms)
         commits = pluralize(len(committed_at), "commit")
         notes = [

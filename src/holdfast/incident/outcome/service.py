@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from hmac import compare_digest
 
 import aiohttp
 from aiohttp import web
@@ -12,6 +13,7 @@ from aiohttp import web
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.core.model import commit_token, outcome
+from holdfast.core.model.client_response import build_answer_key
 from holdfast.core.model.cluster_state import ClusterState, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, IncompatibleVersionError
@@ -19,6 +21,7 @@ from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import find_timeline_starts
 from holdfast.dcs.interface import APPENDS_PER_TRIM, MAX_EVENTS
 from holdfast.incident.outcome import application_token_rules
+from holdfast.incident.outcome.answer_log import AnswerLog
 from holdfast.incident.outcome.commit_token_rules import TokenEvidence, decide_token, plan_token_scan
 from holdfast.incident.outcome.queries import read_next_xid, read_transaction_status
 from holdfast.incident.outcome.rules import OutcomeEvidence, decide_outcome
@@ -65,6 +68,7 @@ class OutcomeService:
         self._token = token
         self._tls = agent.settings.tls
         self._lock = asyncio.Lock()
+        self._answers = AnswerLog(agent.dcs)
         self._token_requests: list[_TokenRequest] = []
         self._confirm_task: asyncio.Task[None] | None = None
 
@@ -154,8 +158,26 @@ class OutcomeService:
         if await self._read_leader_epoch() != current_epoch:
             raise HoldfastError("the primary changed during the lookup. Retry it")
         evidence = TokenEvidence(current_epoch, history, is_confirmed, running, matches)
+        results = {lookup: decide_token(lookup, evidence, starts) for lookup in lookups}
+        aborted = [lookup for lookup in lookups if results[lookup].outcome is outcome.TransactionOutcome.ABORTED]
+        for epoch in ended_epochs:
+            keys = [build_answer_key("commit", lookup.token) for lookup in aborted if lookup.epoch == epoch]
+            await self._answers.record(current_epoch, epoch, keys)
         for request in requests:
-            request.results = tuple(decide_token(lookup, evidence, starts) for lookup in request.lookups)
+            request.results = tuple(results[lookup] for lookup in request.lookups)
+
+    async def record_answer(self, result: outcome.OutcomeResult, authorization: str) -> None:
+        """Record a result after which the client may repeat a lost transaction. Call this before sending it."""
+        if result.is_present is not False or result.epoch is None or result.rule == "aborted.not-listed":
+            return
+        is_operator = any(compare_digest(authorization.encode(), f"Bearer {token}".encode()) for token in self._token)
+        if is_operator and result.outcome is outcome.TransactionOutcome.LOST:
+            return  # inspecting a listed transaction must not remove it from the recovery script
+        keys = [] if result.token is None else [build_answer_key("application", result.token)]
+        if result.xid is not None:
+            keys.append(build_answer_key("xid", str(result.xid % (1 << outcome.XID_BITS))))
+        async with self._lock:
+            await self._answers.record(await self._read_leader_epoch(), result.epoch, keys)
 
     async def close(self) -> None:
         if self._confirm_task is not None:
@@ -238,7 +260,9 @@ def build_routes(service: OutcomeService | None) -> list[ServiceRoute]:
 
     async def handle_one(request: web.Request) -> web.Response:
         try:
-            return web.json_response(body=(await resolve(request.query)).to_json())
+            result = await resolve(request.query)
+            await require_service().record_answer(result, request.headers.get("Authorization", ""))
+            return web.json_response(body=result.to_json())
         except HoldfastError as error:
             return build_error_response(error)
 

@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
-from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.commit_token import MESSAGE_PREFIX, TokenMessage, is_app_token
 from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts, share_client, share_relations
 from holdfast.core.model.lsn import Lsn
@@ -102,7 +101,7 @@ class DivergentWalParser:
     _tuple_counts: dict[int, dict[str, _TupleCounter]] = field(default_factory=lambda: defaultdict(dict))
     _prepared: dict[int, LostTransaction] = field(default_factory=dict)
     _prepared_before_divergence: dict[int, str] = field(default_factory=dict)
-    _clients: dict[int, ClientIdentity] = field(default_factory=dict)
+    _markers: dict[int, TokenMessage] = field(default_factory=dict)
     _tokens: dict[int, list[str]] = field(default_factory=dict)
 
     def feed_batch(self, records: list[str]) -> None:
@@ -147,7 +146,7 @@ class DivergentWalParser:
 
     def _handle_message(self, line: str) -> None:
         if (marker := parse_commit_marker(line)) is not None:
-            self._clients[marker[0]] = share_client(marker[2].client)
+            self._markers[marker[0]] = marker[2]
         elif (token := parse_application_token(line)) is not None and token[0] is not None:
             self._tokens.setdefault(token[0], []).append(token[1])
 
@@ -175,7 +174,7 @@ class DivergentWalParser:
 
     def _discard(self, xids: tuple[int, ...]) -> None:
         for xid in xids:
-            self._clients.pop(xid, None)
+            self._markers.pop(xid, None)
             self._tokens.pop(xid, None)
             self._tuple_counts.pop(xid, None)
 
@@ -200,6 +199,7 @@ class DivergentWalParser:
                 self._prepared_before_divergence[xid] = name
             return
         subxids = subxids or (prepared.subxids if prepared is not None else ())
+        marker = next((self._markers[x] for x in (xid, *subxids) if x in self._markers), None)
         lost = LostTransaction(
             xid,
             lsn,
@@ -208,7 +208,8 @@ class DivergentWalParser:
             name,
             self._sum_tuple_counts(xid, subxids),
             self._prepared_before_divergence.get(xid),
-            client=next((self._clients[x] for x in (xid, *subxids) if x in self._clients), None),
+            client=None if marker is None else share_client(marker.client),
+            commit_token=None if marker is None else marker.token,
             tokens=tuple(token for x in (xid, *subxids) for token in self._tokens.get(x, ())),
         )
         self.previous_record[lsn] = self.last_lsn

@@ -10,16 +10,16 @@ from holdfast.core.pgwire.startup import StartupMessage
 
 
 class DurabilityOptOuts:
-    """Recent opt-outs by role and database. ``record`` is called with a description, once per epoch for each."""
+    """Recent opt-outs by role and database. ``record`` receives the role and a description, once per epoch for each."""
 
-    def __init__(self, record: Callable[[str], None] = lambda reason: None) -> None:
+    def __init__(self, record: Callable[[str, str], None] = lambda user, reason: None) -> None:
         self._record = record
         self._seen: dict[tuple[str, str], tuple[int, float]] = {}
 
     def add(self, login: StartupMessage, epoch: int) -> None:
         key = login.user, login.database
         if key not in self._seen or self._seen[key][0] != epoch:
-            self._record(_describe(*key))
+            self._record(login.user, _describe(*key))
         self._seen[key] = epoch, time.monotonic()
 
     def list_recent(self) -> list[str]:

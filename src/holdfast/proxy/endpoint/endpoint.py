@@ -27,6 +27,7 @@ from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
 from holdfast.proxy.endpoint.holds import FirstAttemptLatch, HoldFailedError, ServerRequester, StatementHold
+from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommitLog
 from holdfast.proxy.endpoint.login_verifier import LoginVerifier
 from holdfast.proxy.endpoint.lost_sessions import InterruptedTransactions
 from holdfast.proxy.endpoint.preconnect import Preconnect, drop_unused_connection
@@ -124,6 +125,7 @@ class Endpoint:
     commit_tracker: CommitTracker = field(init=False)
     commit_verifier: CommitVerifier = field(init=False)
     replays: ReplayTracker = field(default_factory=ReplayTracker)
+    interrupted_commits: InterruptedCommitLog = field(default_factory=InterruptedCommitLog)
     opt_outs: DurabilityOptOuts = field(default_factory=DurabilityOptOuts)
     stale_cache: StaleCache = field(default_factory=StaleCache)
     orphans: OrphanedStatements = field(init=False)

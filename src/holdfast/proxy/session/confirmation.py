@@ -12,12 +12,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS
 from holdfast.core.sql.readonly import TEXT_BYTES_MAX, is_read_only
 from holdfast.proxy.endpoint.commit_verifier import CommitRequirement
+from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.protocol.connection_loss import classify_connection_loss
+from holdfast.proxy.protocol.connection_loss import ConnectionLoss, classify_connection_loss
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.view import SessionView
@@ -114,6 +116,34 @@ class Confirmation:
             if not replies.has_failed:
                 now_s = time.monotonic()
                 tracker.record_delayed_commit(withheld_s or now_s, now_s)
+
+
+def describe_interrupted_commit(
+    session: SessionView, server: ServerConnection, loss: ConnectionLoss
+) -> InterruptedCommit | None:
+    """Return the commit that the unanswered work on ``server`` may have made, if any."""
+    if not (server.target.is_primary and loss.is_outcome_unknown) or _is_read_only_batch(session):
+        return None
+    # A COMMIT whose command tag has been forwarded counts as acknowledged.
+    tokens = [r.token.text for r in session.response_queue.pending() if r.token is not None and not r.completed_count]
+    now_ms = round(time.time() * 1000)
+    sent_ms = now_ms - round((time.monotonic() - session.sent_s) * 1000)
+    database = server.database if loss.token is None else None
+    return InterruptedCommit(server.target.epoch, tokens, database, sent_ms, now_ms)
+
+
+def record_abandoned_commit(session: SessionView) -> None:
+    """Record the work of an ending session, if it may commit. A client that has timed out is likely to repeat it."""
+    server = session.server
+    if server is None or session.response_queue.head is None:
+        return
+    commit = describe_interrupted_commit(session, server, classify_connection_loss(session.response_queue))
+    if commit is None:
+        return
+    if commit.epoch == session.endpoint.routing.epoch:
+        session.endpoint.interrupted_commits.add_abandoned(commit)
+    else:
+        session.endpoint.interrupted_commits.add(commit, ClientResponse.DISCONNECTED)
 
 
 def _stays_in_block(session: SessionView) -> bool:

@@ -8,6 +8,7 @@ from typing import Protocol
 
 import structlog
 
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.session_effects import PinReason
@@ -121,6 +122,7 @@ class LossRecovery:
     def abandon(self) -> None:
         """Stop, because the session has ended."""
         if self.replay is None:
+            self._record_response(ClientResponse.DISCONNECTED)
             self._session.end_recovery(None)
         else:
             self.replay.interrupt()
@@ -130,8 +132,10 @@ class LossRecovery:
         session = self._session
         self._count_replay(replay.failure or ReplayResult.REPLAYED)
         if session.phase is Phase.CLOSED:
+            self._record_response(ClientResponse.ROLLED_BACK_OR_REPLAYED)
             session.end_recovery(None)
         elif replay.failure is None:
+            self._record_response(ClientResponse.REPLAYED)
             session.end_recovery(Replayed(replay.unsent + replay.held_input))
         else:
             session.rewind(self._interruption.loss.status, *replay.prepared_at_loss)
@@ -174,12 +178,17 @@ class LossRecovery:
             session.state.pin(PinReason.UNVERIFIED)
         return response
 
+    def _record_response(self, response: ClientResponse) -> None:
+        if (commit := self._interruption.commit) is not None:
+            self._session.endpoint.interrupted_commits.add(commit, response)
+
     def _record_loss(self) -> None:
         session = self._session
         interruption = self._interruption
         loss = interruption.loss
         if interruption.outcome is not TransactionOutcome.UNKNOWN:
             loss = replace(loss, is_outcome_unknown=False)
+        self._record_response(ClientResponse.OUTCOME_UNKNOWN if loss.is_outcome_unknown else ClientResponse.ROLLED_BACK)
         session.endpoint.record_server_loss(
             session.client.build_identity(session.login),
             session.permit.traffic_class,

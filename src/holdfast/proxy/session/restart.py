@@ -11,6 +11,7 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.commit_settings import SKIPS_WAIT
 from holdfast.core.sql.readonly import is_read_only
+from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import has_parameters
 from holdfast.proxy.protocol.connection_loss import (
@@ -27,6 +28,7 @@ from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
 from holdfast.proxy.protocol.response_queue import EXTENDED_MESSAGES, PendingResponse
 from holdfast.proxy.session.attempt import EarlierLoss
 from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
+from holdfast.proxy.session.confirmation import describe_interrupted_commit
 from holdfast.proxy.session.decisions import Restart
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
@@ -153,6 +155,7 @@ class Interruption:
     """True if the transaction may have changed session state that only the server could have reported."""
     lost_at_s: float
     """Unix time."""
+    commit: InterruptedCommit | None = None
     cause: Cause = Cause.SERVER_LOST
     facts: Fact = Fact.NONE
     outcome: TransactionOutcome = TransactionOutcome.UNKNOWN
@@ -280,6 +283,7 @@ def describe_loss(
         is_abort_final=is_abort_final,
         may_have_state=bool(session.activity.summarize().rate(session.catalog.hazards)),
         lost_at_s=time.time(),
+        commit=describe_interrupted_commit(session, server, loss),
     )
     if interruption.is_truncated:
         return interruption

@@ -77,7 +77,7 @@ from holdfast.proxy.session.admission import SessionAdmission
 from holdfast.proxy.session.base import DetachReason
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.commit_tracking import CommitTracking
-from holdfast.proxy.session.confirmation import Confirmation
+from holdfast.proxy.session.confirmation import Confirmation, record_abandoned_commit
 from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, Wait, WaitResult
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.fatal_errors import is_meant_for_session, qualify_termination
@@ -304,6 +304,7 @@ class Session(FastPath):
         if self.is_closed:
             return
         self.fall_back()
+        record_abandoned_commit(self)
         wait_task = self._wait_task
         self._move_to(Phase.CLOSED)
         if self._recovery is not None:

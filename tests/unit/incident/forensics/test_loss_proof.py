@@ -248,3 +248,26 @@ def test_reports_that_end_on_different_timelines_share_their_common_transactions
     n1, n2 = report(shared, last, timeline=2, epoch=3), report(shared, last, node="n2", timeline=4, epoch=3)
     assert list_xids(n1, n2) == [[7, 8], [8]]
     assert [(a.timeline, a.transactions) for a in n2.split_by_timeline()] == [(2, (shared,)), (4, (last,))]
+
+
+@pytest.mark.parametrize(
+    "beginning",
+    [
+        [n1_event("cluster.created", 22), serving(22, "n1")],
+        [replace(serving(22, "n1"), detail={"leader": "n1", "is_adopted": True})],
+    ],
+    ids=["upgrade-or-restore", "adoption"],
+)
+def test_only_epochs_after_the_first_are_doubted(beginning: list[Event]) -> None:
+    assert assess_losses([*beginning, replace(UNLOGGED, epoch=21)], [], [], 22).nothing_lost
+    events = [*beginning, opened(23, QUORUM), serving(23, "n2"), n1_event("node.rejoined", 23)]
+    assert find_salvage_gaps(events, [], [], 23) == []
+    (missing,) = find_salvage_gaps(events, [], [], 24)
+    assert "before epoch 24" in missing
+    (earlier,) = find_salvage_gaps([*FAILOVER, *beginning][1:], [], [], 22)
+    assert earlier.endswith("before epoch 2")
+
+
+def test_epochs_without_records_are_one_doubt() -> None:
+    (doubt,) = assess_losses([serving(22, "n1")], [], [], 22).doubts
+    assert doubt.endswith("before epoch 2, nor for 20 more epoch numbers up to 22")

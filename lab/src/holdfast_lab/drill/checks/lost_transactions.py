@@ -201,6 +201,9 @@ class LossVerifier:
             missing = await self._find_missing_transactions(connection)
             known = [t.key for t in missing if t.is_acknowledged]
             listed = {(a.get_timeline(t), t.xid) for a in reports for t in a.client_transactions}
+            unproved = {(a.get_timeline(t), t.xid) for a in reports for t in a.possibly_acknowledged}
+            if denied := sorted((listed - unproved).intersection(known)):
+                self.problems.append(f"acknowledged transactions are reported as unacknowledged: {denied[:5]}")
             comparison = compare(
                 self._workload.schema, rows, listed, self._attempted_payloads(history), lost, ledger_transactions, known
             )

@@ -7,6 +7,7 @@ from datetime import datetime
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, NonNegativeFloat
 
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.event import Event
 from holdfast.incident.phases import PHASES
 from holdfast_lab.drill.results.measurement import Measurement
@@ -228,6 +229,8 @@ class DrillResult(_ResultModel):
     primary_read_errors: int = 0
     lost_transactions: LostTransactionStats | None = None
     """None for drills that allow no data loss."""
+    client_responses: dict[ClientResponse, int] = {}
+    """Commits in divergent WAL, by the response that the cluster has determined."""
     no_loss_proven: bool | None = None
     """True if `holdfast incident lost show` proves that nothing was lost; None if unknown. Must not be true after a
     loss.

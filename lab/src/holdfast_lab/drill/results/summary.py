@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from holdfast.core.model.client_response import describe_responses
 from holdfast.core.model.formatting import format_count, format_duration, pluralize
 from holdfast_lab.drill.results.measurement import RECOVERY, STALL
 from holdfast_lab.drill.results.result import CriticalClientStats, DrillResult, LostTransactionStats, RampResult
@@ -142,8 +143,7 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
     if result.writes.lost_async:
         rows.insert(4, ("  lost (asynchronous commit)", format_count(result.writes.lost_async)))
     if result.no_loss_proven is not None:
-        proven = "proven" if result.no_loss_proven else "not proven"
-        rows.insert(4, ("  zero data loss", f"{proven} by the cluster"))
+        rows[4:4] = _format_loss_assessment(result)
     if (lost_stats := result.lost_transactions) is not None:
         listed = (
             f"{format_count(lost_stats.known)} / {format_count(lost_stats.matched)}, "
@@ -161,6 +161,16 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
         rows.insert(1, ("  outage in the incident report", format_duration(result.reported_outage_ms)))
     rows += [("incident report", path) for path in result.incident_reports]
     return rows
+
+
+def _format_loss_assessment(result: DrillResult) -> list[tuple[str, str]]:
+    """Return the cluster's own findings, which do not use the clients' history."""
+    rows = [("  zero data loss", "proven by the cluster")] if result.no_loss_proven else []
+    if responses := result.client_responses:
+        rows.append(
+            ("  commits only on a failed node", f"{sum(responses.values()):,} ({describe_responses(responses)})")
+        )
+    return rows or [("  commits only on a failed node", "none listed, but the cluster's evidence is incomplete")]
 
 
 def _format_ramp(ramp: RampResult) -> list[tuple[str, str]]:

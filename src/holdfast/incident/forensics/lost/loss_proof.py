@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
+from holdfast.core.model.client_response import ClientResponse, count_responses, describe_responses
 from holdfast.core.model.cluster_state import NO_QUORUM, Quorum, Region
 from holdfast.core.model.event import Event
 from holdfast.core.model.findings import UNLOGGED_TABLES
@@ -30,12 +31,20 @@ class LossAssessment:
     """Conclusion on acknowledged commits: ``nothing_lost`` if that is proved, otherwise ``doubts`` say why not.
 
     Premises include that the WAL of each replaced primary was examined to its end and has no client transaction beyond
-    the divergence point, and that no weakened durability was recorded. A required quorum is not sufficient, because
-    the WAL does not record whether a session waited for it.
+    the divergence point, except those recorded as unacknowledged, and that no weakened durability was recorded. A
+    required quorum is not sufficient, because the WAL does not record whether a session waited for it.
     """
 
     nothing_lost: bool
     doubts: tuple[str, ...] = ()
+    responses: dict[ClientResponse, int] = field(default_factory=dict)
+    """Number of listed client transactions by the response that their clients received."""
+
+
+def describe_lost_commits(responses: Mapping[ClientResponse, int]) -> str:
+    """Return a sentence on the listed commits, of which there must be at least one."""
+    commits = pluralize(sum(responses.values()), "commit")
+    return f"{commits} did not reach the new primary: {describe_responses(responses)}."
 
 
 def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
@@ -53,9 +62,24 @@ def get_quorums_by_epoch(events: Sequence[Event]) -> dict[int, Quorum | None]:
 
 
 def find_skipped_epochs(events: Sequence[Event]) -> set[int]:
-    """Return the epochs that were left to the other region, or to the nodes absent from a forced failover."""
+    """Return the numbers that an event shows not to be epochs of this cluster. Missing events show nothing.
+
+    They precede its first epoch, or were left to the other region or to the nodes absent from a forced failover.
+    """
     skipping = (e for e in events if e.kind == "epoch.opened" and "skipped_epoch" in e.detail)
-    return {number for e in skipping for number in range(int(str(e.detail["skipped_epoch"])), e.epoch)}
+    skipped = {number for e in skipping for number in range(int(str(e.detail["skipped_epoch"])), e.epoch)}
+    for first in _find_first_epochs(events):
+        # A cluster that was released and adopted again can have earlier epochs of its own.
+        earlier = (e.epoch for e in events if e.kind in ("epoch.opened", "epoch.serving") and e.epoch < first)
+        skipped.update(range(max(earlier, default=0) + 1, first))
+    return skipped
+
+
+def _find_first_epochs(events: Sequence[Event]) -> set[int]:
+    """Return the epochs that replaced no primary. After an upgrade, restore or adoption, the first one is not 1."""
+    created = {e.epoch for e in events if e.kind == "cluster.created"}
+    adopted = {e.epoch for e in events if e.kind == "epoch.serving" and e.detail.get("is_adopted")}
+    return (created | adopted) - get_quorums_by_epoch(events).keys()
 
 
 def was_quorum_required(events: Sequence[Event], epochs: range) -> bool:
@@ -74,9 +98,9 @@ def was_synchronous(report: LostTransactionReport, events: Sequence[Event]) -> b
     return was_quorum_required(events, report.superseding_epochs)
 
 
-def has_no_client_transactions(report: LostTransactionReport) -> bool:
-    """Return True if the divergent WAL was read completely and contains no client transaction."""
-    return not (report.client_transactions or report.duplicate_count or report.read_error)
+def is_proved_unacknowledged(report: LostTransactionReport) -> bool:
+    """Return True if the divergent WAL was read completely and has no commit that may have been acknowledged."""
+    return not (report.possibly_acknowledged or report.duplicate_count or report.read_error)
 
 
 def remove_duplicates(reports: Sequence[LostTransactionReport]) -> list[LostTransactionReport]:
@@ -144,11 +168,12 @@ def assess_losses(
     doubts = [f"{node} is unreachable, so its reports are missing" for node in unreachable]
     epochs, region_gaps = _list_epochs(events, reports, epoch, region) if only_epochs is None else (only_epochs, [])
     selected = [a for a in reports if only_epochs is None or not set(a.superseding_epochs).isdisjoint(only_epochs)]
-    for report in remove_duplicates(selected):
+    selected = remove_duplicates(selected)
+    for report in selected:
         node = report.member.node
         if report.read_error:
             doubts.append(f"the WAL of {node} was not read to its end: {report.read_error}")
-        if count := len(report.client_transactions):
+        if count := len(report.possibly_acknowledged):
             missing = "1 transaction that is" if count == 1 else f"{count} transactions that are"
             doubt = f"{node} may have acknowledged {missing} not in epoch {report.epoch}"
             if region_gaps and report.epoch not in epochs:
@@ -160,7 +185,8 @@ def assess_losses(
     planned = {previous.get(number) for number in _find_switchovers(events)}
     exceptions = [e for e in events if e.epoch not in planned or e.detail.get("code") == UNLOGGED_TABLES]
     doubts += find_durability_exceptions(exceptions, previous.values())
-    return LossAssessment(not doubts, tuple(doubts))
+    responses = count_responses(t.client_response for a in selected for t in a.client_transactions)
+    return LossAssessment(not doubts, tuple(doubts), responses)
 
 
 def _list_epochs(
@@ -215,6 +241,7 @@ def find_unexamined_wal(
     """Describe each accounting step that was skipped, has failed or is pending for the epochs given."""
     quorums_by_epoch = get_quorums_by_epoch(events)
     examined = _find_examined_epochs(events, reports) | _find_switchovers(events) | find_skipped_epochs(events)
+    examined |= _find_first_epochs(events)
     leaders = {e.epoch: str(e.detail.get("leader")) for e in events if e.kind == "epoch.serving"}
     result = find_failed_analyses(events, reports, epochs)
     for event in events:
@@ -222,14 +249,20 @@ def find_unexamined_wal(
         if isinstance(others, list) and event.epoch in epochs:
             examined.add(event.epoch)
             result += _explain_forced_failover(events, reports, event.epoch, [str(node) for node in others])
+    unrecorded = []
     for number in (n for n in epochs if n not in examined):
         former = leaders.get(max((served for served in leaders if served < number), default=0))
         quorum = quorums_by_epoch.get(number)
         if former is None or quorum is None:
-            result.append(f"the event log does not name the primary or its quorum before epoch {number}")
+            unrecorded.append(number)
         elif reason := _explain_unexamined(events, former, number):
             mode = "required a quorum" if quorum.num_sync else "were asynchronous"
             result.append(f"commits {mode} before epoch {number}, and the former primary {former} {reason}")
+    if unrecorded:
+        doubt = f"the event log does not name the primary or its quorum before epoch {min(unrecorded)}"
+        if other_count := len(unrecorded) - 1:
+            doubt += f", nor for {pluralize(other_count, 'more epoch number')} up to {max(unrecorded)}"
+        result.append(doubt)
     return result
 
 

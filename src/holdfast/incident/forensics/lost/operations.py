@@ -19,6 +19,7 @@ from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.incident.forensics.lost import loss_proof
 from holdfast.incident.forensics.lost.attribution import Attribution, attribute_transactions
 from holdfast.incident.forensics.lost.files import read_lines
+from holdfast.incident.forensics.lost.responses import classify_responses
 from holdfast.incident.forensics.lost.salvage.extract import end_open_transaction, extract_transactions
 from holdfast.system.storage.encryption import Decryptor
 
@@ -26,7 +27,7 @@ _RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
 
 
 async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactionReport], list[str]]:
-    """Return all reports, oldest epoch first, and the names of the unreachable agents."""
+    """Return all reports, oldest epoch first and with the clients' responses, and the unreachable agents' names."""
     reports: list[LostTransactionReport] = []
     unreachable: list[str] = []
     for name in cluster.nodes:
@@ -34,7 +35,11 @@ async def read_lost_reports(cluster: ClusterClient) -> tuple[list[LostTransactio
             reports += await cluster.agent_client(name).fetch_lost_reports()
         except AgentUnavailableError:
             unreachable.append(name)
-    return sorted(await _resolve_relation_names(cluster, reports), key=lambda a: (a.epoch, a.member.node)), unreachable
+    reports = await _resolve_relation_names(cluster, reports)
+    if any(report.client_transactions for report in reports):
+        with suppress(DcsUnavailableError):  # the responses then count as not recorded
+            reports = await asyncio.to_thread(classify_responses, reports, await cluster.events())
+    return sorted(reports, key=lambda a: (a.epoch, a.member.node)), unreachable
 
 
 def drop_duplicate_reports(reports: list[LostTransactionReport]) -> list[LostTransactionReport]:

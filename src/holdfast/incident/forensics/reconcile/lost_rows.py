@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport
 from holdfast.incident.forensics.lost.operations import SalvageCopy, SalvagedRow
 from holdfast.incident.forensics.lost.types import RowValues
@@ -69,12 +70,15 @@ class LostRowSource:
         lost_rows: list[LostRow] = []
         kinds: list[str] = []
         for index, row in self.iter_rows(table):
-            lost_rows.append(_make_lost_row(index, row, spec, columns))
+            response = self.transactions[index].transaction.client_response
+            lost_rows.append(_make_lost_row(index, row, spec, columns, response))
             kinds.append(row.change)
         return lost_rows, kinds
 
 
-def _make_lost_row(index: int, row: SalvagedRow, spec: ReconcileSpec, columns: Sequence[str]) -> LostRow:
+def _make_lost_row(
+    index: int, row: SalvagedRow, spec: ReconcileSpec, columns: Sequence[str], response: ClientResponse
+) -> LostRow:
     before, after = (None if i is None else make_row_image(i, spec, columns) for i in (row.before, row.after))
     if row.after is None and row.change != "delete":
         return LostRow(LostChange(index, before, None), "review.unknown-key")  # no after image
@@ -83,7 +87,7 @@ def _make_lost_row(index: int, row: SalvagedRow, spec: ReconcileSpec, columns: S
         return LostRow(LostChange(index, None, None), "review.unknown-key")
     if row.change == "update" and before is None and after is not None:
         before = RowImage(b"", after.values)  # the empty digest matches no current row
-    return LostRow(LostChange(index, before, after), spec.get_row_key(image))
+    return LostRow(LostChange(index, before, after, response), spec.get_row_key(image))
 
 
 def make_row_image(row: RowValues, spec: ReconcileSpec, columns: Sequence[str]) -> RowImage:

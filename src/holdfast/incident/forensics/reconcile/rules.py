@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from holdfast.core.model.client_response import ClientResponse
+
 RowKey = tuple[str, ...]
 """Canonical text of each key column."""
 ComparedValues = tuple[str | None, ...]
@@ -44,6 +46,10 @@ RULES: Final[Mapping[str, tuple[ReconcileAction, str]]] = {
         ReconcileAction.REVIEW,
         "in the ledger and lost, but the row with this key has since been changed or replaced",
     ),
+    "review.possibly-repeated": (
+        ReconcileAction.REVIEW,
+        "in the ledger and lost, but its client may not have seen the commit, and may have repeated it",
+    ),
     "review.deleted": (ReconcileAction.REVIEW, "in the ledger, but deleted by a lost transaction"),
     "review.not-found": (
         ReconcileAction.REVIEW,
@@ -61,9 +67,18 @@ RULES: Final[Mapping[str, tuple[ReconcileAction, str]]] = {
 }
 """Action and description of each rule. Exactly one rule applies to each ledger entry and each lost row."""
 
+_REPORTED_ABSENT: Final = (
+    ClientResponse.ROLLED_BACK,
+    ClientResponse.REPLAYED,
+    ClientResponse.ROLLED_BACK_OR_REPLAYED,
+    ClientResponse.REPORTED_ABSENT,
+)
+"""Responses after which a second attempt is to be expected, possibly with another key."""
+
 _LOST_ROW_RULE_PRIORITY = (
     "reapply.in-ledger",
     "reapply.change",
+    "review.possibly-repeated",
     "review.key-conflict",
     "review.deleted",
     "differs.lost",
@@ -89,6 +104,7 @@ class LostChange:
     transaction: int
     before: RowImage | None
     after: RowImage | None
+    response: ClientResponse = ClientResponse.POSSIBLY_COMMITTED
 
     @property
     def sort_key(self) -> tuple[int, bool]:
@@ -135,6 +151,12 @@ def classify_entry(
         return "nothing.in-database" if matches else "differs.lost"
     if last.after is None:
         return "review.deleted"
+    # The ledger decides a commit in doubt, unless another row already accounts for the entry.
+    has_other_row = matches and not is_unique
+    if any(
+        c.response in _REPORTED_ABSENT or (has_other_row and not c.response.is_restored_by_default) for c in missing
+    ):
+        return "review.possibly-repeated"
     is_change = bool(current_rows) if is_unique else last.before is not None
     return "reapply.change" if is_change else "reapply.in-ledger"
 

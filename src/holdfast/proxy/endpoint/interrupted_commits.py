@@ -1,0 +1,74 @@
+"""Record of the commits that a primary may have executed, but that the proxy did not acknowledge."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from pydantic import JsonValue
+
+from holdfast.core.model.client_response import INTERRUPTION_WINDOW_MS, ClientResponse, InterruptedCommits
+
+_EVENT_INTERVAL_S: Final = 1.0
+_COMMITS_PER_EVENT: Final = 2000
+
+
+@dataclass(frozen=True, slots=True)
+class InterruptedCommit:
+    """Unanswered work of one session. ``sent_ms`` and ``ended_ms`` are Unix time."""
+
+    epoch: int
+    tokens: Sequence[str]
+    untracked_database: str | None
+    """The session's database, if the work may also have committed without a token."""
+    sent_ms: int
+    ended_ms: int
+
+
+@dataclass(slots=True)
+class InterruptedCommitLog:
+    """Buffer of interrupted commits. ``record`` receives the detail of each event."""
+
+    record: Callable[[dict[str, JsonValue]], None] = lambda detail: None
+    _pending: list[tuple[InterruptedCommit, ClientResponse]] = field(default_factory=list)
+    _abandoned: deque[InterruptedCommit] = field(default_factory=deque)
+    _wakeup: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def add(self, commit: InterruptedCommit, response: ClientResponse) -> None:
+        self._pending.append((commit, response))
+        self._wakeup.set()
+
+    def add_abandoned(self, commit: InterruptedCommit) -> None:
+        """Keep a commit whose session has ended. That is common, so it is recorded only by `release_abandoned`."""
+        self._abandoned.append(commit)
+        while self._abandoned[0].ended_ms < commit.ended_ms - INTERRUPTION_WINDOW_MS:
+            self._abandoned.popleft()
+
+    def release_abandoned(self) -> None:
+        """Record the latest abandoned commits, because their epoch or this process is ending."""
+        while self._abandoned:
+            self.add(self._abandoned.popleft(), ClientResponse.DISCONNECTED)
+
+    async def run(self) -> None:
+        while True:
+            await self._wakeup.wait()
+            self._wakeup.clear()
+            self.flush()
+            await asyncio.sleep(_EVENT_INTERVAL_S)
+
+    def flush(self) -> None:
+        """Record every pending commit, however many there are."""
+        while batch := self._pending[:_COMMITS_PER_EVENT]:
+            del self._pending[:_COMMITS_PER_EVENT]
+            records: dict[int, InterruptedCommits] = {}
+            for commit, response in batch:
+                record = records.setdefault(commit.epoch, InterruptedCommits(commit_epoch=commit.epoch))
+                record.tokens.update(dict.fromkeys(commit.tokens, response))
+                if (database := commit.untracked_database) is not None:
+                    sent_ms, ended_ms = record.untracked.get(database, (commit.sent_ms, commit.ended_ms))
+                    record.untracked[database] = min(sent_ms, commit.sent_ms), max(ended_ms, commit.ended_ms)
+            for record in records.values():
+                self.record(record.model_dump(mode="json"))
