@@ -133,6 +133,7 @@ async def test_killed_start_resumes_under_writes_and_clients_keep_their_address(
     assert "holdfast_subscriptions" not in status.stdout
     await run("upgrade", "major", "cutover", "--dir", root)
     await run("upgrade", "major", "finish", "--dir", root)
+    assert json.loads(await run("incident", "lost", "show", "--dir", root, "--json"))["doubts"] == []
     await run("down", "--dir", root)
     assert json.loads(await run("up", "--dir", root, "--json"))["write_port"] == cluster.file.ports.write
 

@@ -131,7 +131,7 @@ async def test_lookups_are_recorded_up_to_a_limit_and_then_count_as_missing() ->
     ],
 )
 def test_reconcile_does_not_reapply_repeated_payment(response: ClientResponse, has_second_row: bool, rule: str) -> None:
-    lost = [LostChange(0, None, RowImage(b"first", ("500",)), response)]
+    lost = [LostChange(0, None, RowImage(b"first", ("500",)), response=response)]
     current = [RowImage(b"second", ("500",))] if has_second_row else []
     assert classify_entry(("500",), lost, current, is_unique=False, is_complete=True) == rule
     assert classify_lost_changes([("500",)], lost, current, is_unique=False) == [rule]

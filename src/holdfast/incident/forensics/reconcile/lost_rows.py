@@ -87,7 +87,7 @@ def _make_lost_row(
         return LostRow(LostChange(index, None, None), "review.unknown-key")
     if row.change == "update" and before is None and after is not None:
         before = RowImage(b"", after.values)  # the empty digest matches no current row
-    return LostRow(LostChange(index, before, after, response), spec.get_row_key(image))
+    return LostRow(LostChange(index, before, after, response=response), spec.get_row_key(image))
 
 
 def make_row_image(row: RowValues, spec: ReconcileSpec, columns: Sequence[str]) -> RowImage:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -104,7 +104,7 @@ class LostChange:
     transaction: int
     before: RowImage | None
     after: RowImage | None
-    response: ClientResponse = ClientResponse.POSSIBLY_COMMITTED
+    response: ClientResponse = field(default=ClientResponse.POSSIBLY_COMMITTED, kw_only=True)
 
     @property
     def sort_key(self) -> tuple[int, bool]:
