@@ -33,6 +33,7 @@ from holdfast.cli.lost import print_rows, print_script
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.incident.forensics.lost.loss_proof import list_omissions
 from holdfast.incident.forensics.lost.operations import drop_duplicate_reports
+from holdfast.incident.forensics.lost.salvage.selection import Selection
 from holdfast.incident.forensics.lost.service import build_routes, report_lost_transactions
 from holdfast.postgres.rejoin import inspect_source
 from holdfast.postgres.server import Server
@@ -135,7 +136,7 @@ async def run_command(root: Path, command: str) -> None:
             if command == "rows":
                 await print_rows(cluster, selected, notes, None, root / "key", as_json=True)
             else:
-                await print_script(cluster, selected, notes, root / "key", as_json=False)
+                await print_script(cluster, selected, notes, root / "key", Selection(), as_json=False)
 
 
 async def read_output(lab: Lab, command: str) -> AsyncIterator[bytes]:

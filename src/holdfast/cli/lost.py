@@ -17,6 +17,7 @@ from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.output import cluster_options, echo, json_option
 from holdfast.cli.reconcile import identity_option, reconcile
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.quoting import escape_for_terminal
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from holdfast.incident.forensics.lost.attribution import Attribution
     from holdfast.incident.forensics.lost.loss_proof import LossAssessment
     from holdfast.incident.forensics.lost.operations import SalvagedRow
+    from holdfast.incident.forensics.lost.salvage.selection import Selection
 
 _MAX_VALUE_LENGTH = 60
 """Values are truncated to this length in text output only."""
@@ -99,18 +101,58 @@ def rows(table: str | None, node: str | None, epoch: int | None, identity: Path 
 
 
 @lost.command("sql")
+@click.option("--include", multiple=True, type=click.INT, metavar="XID", help="Also restore this transaction.")
+@click.option(
+    "--include-response",
+    multiple=True,
+    type=click.Choice([response.value for response in ClientResponse]),
+    metavar="RESPONSE",
+    help="Also restore the transactions whose clients had this response, as named in the script's summary.",
+)
+@click.option("--exclude", multiple=True, type=click.INT, metavar="XID", help="Do not restore this transaction.")
+@click.option(
+    "--accept-changed-references",
+    is_flag=True,
+    help="Assume that referenced rows which were written after the failover were updated, not replaced.",
+)
+@click.option("--dbname", help="Only the transactions of this database.")
+@click.option("--dry-run", is_flag=True, help="Print a script that shows the same summary, but commits nothing.")
 @node_option
 @epoch_option
 @identity_option
 @cluster_options
 @json_option
-def script(node: str | None, epoch: int | None, identity: Path | None, as_json: bool) -> None:
-    """Print an SQL script that reapplies the lost rows. Holdfast never runs it; review it first.
+def script(
+    *,
+    include: tuple[int, ...],
+    include_response: tuple[str, ...],
+    exclude: tuple[int, ...],
+    accept_changed_references: bool,
+    dbname: str | None,
+    dry_run: bool,
+    node: str | None,
+    epoch: int | None,
+    identity: Path | None,
+    as_json: bool,
+) -> None:
+    """Print a psql script that restores lost transactions. Review it, and run it as the tables' owner.
 
-    Each statement checks the row's old values, so it skips a row that has changed since, or a key that is in use.
+    By default, it restores those that a client may have seen succeed, and lists the others. Each is restored as a
+    whole or not at all, and only once. psql exits with status 3 if anything needs a decision.
     """
+    from holdfast.incident.forensics.lost.salvage.selection import Selection
+
+    selection = Selection(
+        included=frozenset(include),
+        excluded=frozenset(exclude),
+        responses=frozenset(map(ClientResponse, include_response)),
+        database=dbname,
+        accepts_changed_references=accept_changed_references,
+    )
     reports, notes = _select_reports_with_rows(node, epoch)
-    run_with_cluster(lambda cluster: print_script(cluster, reports, notes, identity, as_json=as_json))
+    run_with_cluster(
+        lambda cluster: print_script(cluster, reports, notes, identity, selection, as_json=as_json, is_dry_run=dry_run)
+    )
 
 
 async def print_rows(
@@ -145,16 +187,16 @@ async def print_script(
     reports: list[LostTransactionReport],
     notes: list[str],
     identity: Path | None,
+    selection: Selection,
     *,
     as_json: bool,
+    is_dry_run: bool = False,
 ) -> None:
-    """Download the recovery scripts and print them one line at a time. Raises the errors of `SalvageCopy`."""
+    """Download the salvaged rows and print the recovery script in pieces. Raises the errors of `SalvageCopy`."""
     from holdfast.incident.forensics.lost.operations import SalvageCopy
 
     with SalvageCopy(cluster, identity) as copy:
-        for report in reports:
-            await copy.download_script(report)
-        lines = copy.read_combined_script(reports)
+        lines = (await copy.download_script(reports, selection)).generate(notes, is_dry_run=is_dry_run)
         if as_json:
             _stream([json.dumps(_summarize(reports, notes)).removesuffix("}"), ', "sql": "'])
             _stream(json.dumps(line)[1:-1] for line in lines)

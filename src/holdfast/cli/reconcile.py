@@ -265,9 +265,7 @@ def _print_script_summary(result: ReconcileResult, sql_file: Path | None, rolled
     if sql_file is not None:
         echo(f"The script is in {sql_file}: review it, then run it on the primary with psql -f")
         if rolled_back:
-            echo(
-                f"  The script rolls back {pluralize(rolled_back, 'transaction')} for you to review; see its comments."
-            )
+            echo(f"  The script leaves {pluralize(rolled_back, 'transaction')} for you to decide; see its summary.")
     elif chosen:
         echo("Add --sql FILE to write a script for them.")
 

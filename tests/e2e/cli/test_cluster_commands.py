@@ -28,7 +28,7 @@ from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.lost_transactions import (
-    RECOVERY_SCRIPT,
+    CHANGES_FILE,
     LostTransaction,
     LostTransactionReport,
     SalvageResult,
@@ -415,7 +415,7 @@ def test_lost_show_claims_proof_only_without_unreplicated_commits(running: Runni
     assert ("No acknowledged commit was lost" in holdfast("incident", "lost", "show", *running.config).stdout) is proved
 
 
-SALVAGED = SalvageResult(True, 1, {"app.public.t": "rows/app.public.t.jsonl"}, (), 5)
+SALVAGED = SalvageResult(True, 1, {"app.public.t": "rows/app.public.t.jsonl"}, (), 5, changes=CHANGES_FILE)
 LOST = LostTransaction(
     7, Lsn(0x5000110), "2026-11-26 01:02:03.0 UTC", relations={"app.public.t": TupleCounts(updated=1)}
 )
@@ -441,7 +441,7 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
             member, 901, 900, Lsn(0x5000100), Lsn(0x5000200), str(evidence), (LOST,), salvage=salvaged
         )
         (evidence / "lost.json").write_bytes(report.to_json())
-        (evidence / RECOVERY_SCRIPT).write_text("BEGIN;\n-- as it was written\nCOMMIT;\n")
+        (evidence / CHANGES_FILE).write_text("")
         (evidence / "rows" / "app.public.t.jsonl").write_text(json.dumps(ROW) + "\n")
         where = (*running.config, "--node", "n2", "--epoch", "901")
         shown = run_json("incident", "lost", "show", *running.config)
@@ -460,17 +460,16 @@ def test_lost_commands_show_salvaged_rows_and_script(running: Running, tmp_path:
         )
         assert_refused(holdfast("incident", "lost", "sql", *running.config, "--epoch", "7"), "--node n2 --epoch 901")
         script = holdfast("incident", "lost", "sql", *where)
-        assert (script.stdout, script.stderr) == (
-            (evidence / RECOVERY_SCRIPT).read_text(),
-            "incomplete: one row is missing\n",
-        )
+        assert script.stderr == "incomplete: one row is missing\n"
+        assert "transaction 7: needs a decision" in script.stdout
+        assert "incomplete: needs a decision: one row is missing" in script.stdout
         assert run_json("incident", "lost", "sql", *where)["sql"] == script.stdout
         running.write("reconciled")
         (ledger := tmp_path / "ledger.csv").write_text("text\nreconciled\nnever written\n")
         arguments = ("--ledger", ledger, "--table", "app.public.messages", "--key", "text")
         done = holdfast("incident", "lost", "reconcile", *arguments, *running.config)
         assert (done.returncode, "never written" in done.stdout, "reconciled" in done.stdout) == (1, True, False), done
-        (evidence / RECOVERY_SCRIPT).unlink()
+        (evidence / CHANGES_FILE).unlink()
         assert_refused(holdfast("incident", "lost", "sql", *where), "could not read", "the host of n2")
     finally:
         shutil.rmtree(evidence)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from pathlib import Path
 
 import psutil
 import psycopg
@@ -16,10 +17,12 @@ from holdfast.incident.forensics.lost.operations import (
     read_salvaged_rows,
     read_script,
 )
+from holdfast.incident.forensics.lost.salvage.selection import Selection
 from holdfast_lab.sandbox.cluster import LocalCluster
 from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, force_failover, frozen, make_asynchronous, policy_cluster, postmaster
 from tests.support.installations import version_id
+from tests.support.postgres.recovery import run_psql
 
 __all__ = ["policy_cluster"]
 pytestmark = [
@@ -84,7 +87,7 @@ async def test_transaction_lost_on_two_nodes_is_salvaged_once(policy_cluster: Lo
     assert {a.member.node: a.duplicate_count for a in remove_duplicates(current)} == {ahead: 1, old: 0}
     (needed,) = drop_duplicate_reports(current)
     assert [row.after for row in await read_salvaged_rows(policy_cluster, needed)] == [{"n": "1"}, {"n": "2"}]
-    script = await read_script(policy_cluster, needed)
-    async with await connect(policy_cluster.write_dsn) as connection:
-        await connection.execute(script.replace("\n\\", "\n-- ").encode())
+    script = await read_script(policy_cluster, [needed], Selection())
+    run = await run_psql(Path(policy_cluster.file.postgresql.path, "psql"), policy_cluster.write_dsn, script)
+    assert run.status == 0, run
     assert await count(policy_cluster.write_dsn) == 2

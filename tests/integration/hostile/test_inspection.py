@@ -15,7 +15,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
+from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import format_name, quote_identifier
 from holdfast.health.activity.sampler import ActivitySampler
@@ -27,7 +27,6 @@ from holdfast.health.tuning.workload.deadlock_log import DeadlockLogReader
 from holdfast.health.tuning.workload.queries import list_client_sessions
 from holdfast.incident.forensics.capture.diagnostic_snapshot import take_diagnostic_snapshot
 from holdfast.incident.forensics.consistency.queries import ConsistencyReader
-from holdfast.incident.forensics.lost.salvage.extract import extract_transactions
 from holdfast.incident.forensics.reconcile.queries import KeyedTable
 from holdfast.postgres import replication, schema
 from holdfast.postgres.activity_stats import sample_activity
@@ -39,6 +38,7 @@ from holdfast.postgres.wal.control_file import WalEndFinder
 from tests.support.postgres import hostile
 from tests.support.postgres.hostile import COLUMN, DATABASE, OWNER, SCHEMA, TABLE, VALUE, Connection, HostileDatabase
 from tests.support.postgres.lab import PARAMETERS, PASSWORD, Lab, ignore_progress
+from tests.support.postgres.recovery import build_script
 
 pytestmark = pytest.mark.live
 
@@ -186,16 +186,16 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
     first_row = json.loads(files[format_name(DATABASE, SCHEMA, TABLE)].read_text().split("\n")[0])
     assert first_row["after"][COLUMN] == VALUE
 
-    script = (evidence / RECOVERY_SCRIPT).read_text()
+    script = build_script(lost)
     assert all(line.isprintable() for line in script.split("\n"))
     assert "cannot run the recovery script as privileged role" in await setup.run_psql("b", script)
     await setup.as_superuser("b", f"ALTER ROLE {quote_identifier(OWNER)} BYPASSRLS")
     login = {"user": OWNER, "password": hostile.PASSWORD}
-    first, *others = lost.client_transactions
-    for chosen in ([first], others):
-        part = extract_transactions(script.splitlines(keepends=True), {t.xid: [] for t in chosen})
-        assert await setup.run_psql("b", "".join(part), **login) == ""
-    assert "no row of" in await setup.run_psql("b", script, **login)
+    await setup.as_superuser("b", f"ALTER TABLE public.granted OWNER TO {quote_identifier(OWNER)}")  # has a trigger
+    xids = [t.xid for t in lost.client_transactions]
+    for excluded in (xids[1:], xids[-1:]):
+        assert await setup.run_psql("b", build_script(lost, excluded=frozenset(excluded)), **login) == ""
+    assert "the recovery is not complete" in await setup.run_psql("b", script, **login)
     setup.assert_contained()
     assert await setup.as_superuser("b", "SELECT relname FROM pg_class WHERE relforcerowsecurity") == [("guarded",)]
     rows, *small = await setup.read_tables("b")
@@ -217,7 +217,8 @@ async def test_salvage_reports_a_table_that_only_the_superuser_could_read(setup:
     assert lost.salvage is not None
     assert not lost.salvage.is_complete
     assert f"rows of {format_name(DATABASE, SCHEMA, TABLE)} were not read" in lost.salvage.notes[-1]
-    assert "VALUES ('2')" in (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
+    assert '{"id": "2"}' in build_script(lost)
+    assert "not all of its rows were salvaged" in build_script(lost)
     setup.assert_contained()
 
 

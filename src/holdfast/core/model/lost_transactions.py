@@ -19,10 +19,8 @@ from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.json_record import JsonRecord, get_adapter
 from holdfast.core.model.lsn import Lsn
 
-RECOVERY_SCRIPT = "lost.sql"
-"""Script in the evidence directory that restores the lost rows."""
-IN_DOUBT_COMMENT = "-- COMMIT if the transaction was to be committed"
-"""Line that ends a prepared transaction of unknown outcome in that script."""
+CHANGES_FILE = "changes.jsonl"
+"""File in the evidence directory from which recovery scripts are generated."""
 STATISTICS_CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
 _STATISTICS_RELATIONS = (*STATISTICS_CATALOGS, "pg_toast.pg_toast_2619", "pg_toast.pg_toast_3429")
 """The catalogs that ANALYZE writes and their TOAST tables, which are named after the catalogs' fixed OIDs."""
@@ -90,8 +88,8 @@ class SalvageResult:
     duration_ms: int = 0
     incomplete_rows: int = 0
     """Number of ``rows`` that lack an image."""
-    script: str | None = RECOVERY_SCRIPT
-    """File of the recovery script; None if none was written."""
+    changes: str | None = None
+    """Name of the `CHANGES_FILE`; None if none was written, as by version 0.2."""
     sizes_bytes: Mapping[str, int] = field(default_factory=dict)
     """Size of each file, by which a reader detects truncation."""
     encrypted_to: tuple[str, ...] = ()

@@ -27,6 +27,7 @@ _TRANSACTION_END = re.compile(
 )
 _ABORTED = re.compile(r"\AABORT(?:_PREPARED (?:gid )?(\d+)\b)?")
 _NEXT_XID = re.compile(r"\ARUNNING_XACTS nextXid (\d+)|\bxid \d+:(\d+); oid")
+_COMPLETED_XID = re.compile(r"\ARUNNING_XACTS nextXid \d+ latestCompletedXid (\d+)")
 _SUBXIDS = re.compile(r"subxacts: ([\d ]+)")
 _TUPLE_COUNT = re.compile(r"(?:ntuples: )?(\d+)(?: tuples)?")
 _MESSAGE = re.compile(
@@ -97,6 +98,10 @@ class DivergentWalParser:
     """One more than the newest transaction ID in the divergent WAL, regardless of its outcome."""
     first_seen_xid: int | None = None
     """The oldest transaction ID whose writes are known to lie entirely within the WAL that was read."""
+    first_new_xid: int | None = None
+    """Lower bound of the IDs that the new primary assigns: one more than the newest before the divergence point."""
+    sequences: set[str] = field(default_factory=set)
+    """The ``tablespace/database/filenode`` of each sequence that the divergent WAL changes."""
     last_lsn: Lsn = _ZERO_LSN
     _tuple_counts: dict[int, dict[str, _TupleCounter]] = field(default_factory=lambda: defaultdict(dict))
     _prepared: dict[int, LostTransaction] = field(default_factory=dict)
@@ -109,7 +114,7 @@ class DivergentWalParser:
         last = _RECORD.match(records[-1])
         is_before_divergence = last is not None and Lsn.parse(last["lsn"]) < self.divergence_lsn
         if is_before_divergence and self.lost_xids is not None:
-            records = [*_select_records(records[:-1], self.lost_xids), records[-1]]
+            records = [*self._select_records(records[:-1], self.lost_xids), records[-1]]
         for record in records:
             self.feed(record)
 
@@ -125,8 +130,13 @@ class DivergentWalParser:
             self.next_record[self.committed[-1].lsn] = lsn
         xid_match = _NEXT_XID.search(desc) if match["rmgr"] in ("Standby", "XLOG") else None
         if lsn >= self.divergence_lsn:
-            self._observe_xid(int(xid_match[1] or xid_match[2]) - 1 if xid_match else xid)
+            self.next_xid = _advance(self.next_xid, int(xid_match[1] or xid_match[2]) - 1 if xid_match else xid)
             self.lost_xids = None
+            if match["rmgr"] == "Sequence" and (sequence := _RELATION.search(desc)):
+                self.sequences.add(sequence[1])
+        else:
+            completed = _COMPLETED_XID.match(desc)
+            self.first_new_xid = _advance(self.first_new_xid, int(completed[1]) if completed else xid)
         if match["rmgr"] == "Standby" and desc.startswith("LOCK "):
             self.lock_lsns.append(lsn)
         if match["rmgr"] in ("Heap", "Heap2"):
@@ -150,12 +160,19 @@ class DivergentWalParser:
         elif (token := parse_application_token(line)) is not None and token[0] is not None:
             self._tokens.setdefault(token[0], []).append(token[1])
 
-    def _observe_xid(self, xid: int) -> None:
-        if xid == 0:
-            return
-        candidate = (xid + 1) % _XID_MODULUS
-        if self.next_xid is None or _precedes(self.next_xid, candidate):
-            self.next_xid = candidate
+    def _select_records(self, records: list[str], xids: set[int]) -> Iterator[str]:
+        """Yield the records of the given transactions and those on the server's state, without parsing the others."""
+        others = set()
+        for record in records:
+            end = record.find(", lsn: ")
+            xid = record[end - _XID_WIDTH : end].lstrip()
+            is_other = xid.isdecimal() and int(xid) not in xids
+            if not is_other or record.startswith(("rmgr: Standby", "rmgr: XLOG")):
+                yield record
+            else:
+                others.add(xid)
+        for xid in others:
+            self.first_new_xid = _advance(self.first_new_xid, int(xid))
 
     def _may_have_begun_earlier(self, transaction: LostTransaction) -> bool:
         return self.first_seen_xid is None or _precedes(transaction.xid, self.first_seen_xid)
@@ -266,11 +283,7 @@ def _precedes(xid: int, other: int) -> bool:
     return (xid - other) % _XID_MODULUS >= _XID_MODULUS // 2
 
 
-def _select_records(records: list[str], xids: set[int]) -> Iterator[str]:
-    """Yield the records of the given transactions and those on the server's state, without parsing the others."""
-    for record in records:
-        end = record.find(", lsn: ")
-        xid = record[end - _XID_WIDTH : end].lstrip()
-        is_other = xid.isdecimal() and int(xid) not in xids
-        if not is_other or record.startswith(("rmgr: Standby", "rmgr: XLOG")):
-            yield record
+def _advance(bound: int | None, xid: int) -> int | None:
+    """Return an exclusive upper bound that also covers ``xid``, unless that is invalid."""
+    candidate = (xid + 1) % _XID_MODULUS
+    return candidate if xid != 0 and (bound is None or _precedes(bound, candidate)) else bound

@@ -186,8 +186,8 @@ async def test_promotion_needs_fencing_and_rejoin_counts_lost_transactions(unpai
     assert not any(report["quorum_required"] or report["proved_unacknowledged"] for report in shown["reports"])
     assert "their clients saw them succeed" in shown["doubts"][0]
     assert [row["after"] for row in (await run_lost("rows"))["rows"]] == [{"id": str(n)} for n in range(3)]
-    assert (await run_lost("sql"))["sql"].count("INSERT INTO") == 3
+    assert (await run_lost("sql"))["sql"].count("-- insert into") == 3
     await query(standby, "INSERT INTO notes VALUES (0)")
     (ledger := tmp_path / "ledger.csv").write_text("id\n0\n1\n")
     await run_lost("reconcile", "--ledger", ledger, "--key", "id", "--sql", tmp_path / "reapply.sql")
-    assert (tmp_path / "reapply.sql").read_text().count("INSERT INTO") == 1
+    assert (tmp_path / "reapply.sql").read_text().count(": selected\n") == 1

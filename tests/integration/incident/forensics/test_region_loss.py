@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,13 +9,14 @@ from typing import Any
 import pytest
 
 from holdfast.core.model.cluster_state import NO_QUORUM, Member
-from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport
+from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.region import REGION_SLOT_NODE
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.incident.forensics.lost.operations import drop_duplicate_reports
 from holdfast.postgres.server import Server
-from tests.integration.incident.forensics.test_salvage import T, get_notes, lose_transactions, rows_in, run_script
+from tests.integration.incident.forensics.test_salvage import T, get_notes, lose_transactions, rows_in
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation
+from tests.support.postgres.recovery import restore
 
 pytestmark = pytest.mark.live
 
@@ -91,7 +91,7 @@ async def test_region_that_failed_over_lists_all_timelines_and_is_rewound_to_a_l
     )
     assert drop_duplicate_reports([second, replace(standby_report, salvage=None)])[0].member.node == "b"
 
-    await run_script(lab, "remote", (Path(second.evidence_dir) / RECOVERY_SCRIPT).read_text())
+    await restore(lab, "remote", standby_report)
     assert await lab.execute("remote", ROWS) == expected
     for server, upstream in ((b, "remote"), (c, "b")):
         await lab.join(server, upstream, Member(server.instance.node, new_incarnation()))
@@ -169,5 +169,6 @@ async def test_rows_changed_before_a_checkpoint_are_salvaged_in_their_last_versi
         "DELETE FROM t WHERE id = 2; INSERT INTO emptied VALUES (1); TRUNCATE emptied; VACUUM t; CHECKPOINT",
     )
     assert "which no longer existed, is unavailable for 1 row" in get_notes(lost)
-    await run_script(lab, "b", (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text())
-    assert await lab.execute("b", ROWS) == [(1, "c")], json.dumps(rows_in(lost))
+    assert [row["after"] for row in rows_in(lost) if row["after"]] == [{"id": "1", "words": "c"}]
+    assert (await restore(lab, "b", lost)).status == 3
+    assert await lab.execute("b", ROWS) == []  # no transaction is known as a whole

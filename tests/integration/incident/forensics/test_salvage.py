@@ -19,18 +19,18 @@ import pytest
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.lost_transactions import IN_DOUBT_COMMENT, RECOVERY_SCRIPT, LostTransactionReport, TupleCounts
+from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransactionReport, TupleCounts
 from holdfast.incident.forensics.lost import files
 from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.incident.forensics.lost.operations import drop_duplicate_reports
 from holdfast.incident.forensics.lost.salvage import isolated_server, output, spool
 from holdfast.incident.forensics.lost.salvage.isolated_server import IsolatedCopy
-from holdfast.incident.forensics.lost.salvage.preamble import TRUST_OPTION
 from holdfast.incident.forensics.lost.salvage.tables import TupleReader
 from holdfast.incident.forensics.lost.service import report_lost_transactions
 from holdfast.postgres.instance import Instance
 from holdfast.system.storage.encryption import Decryptor, Encryptor
 from tests.support.postgres.lab import PARAMETERS, Lab, ignore_progress, new_incarnation
+from tests.support.postgres.recovery import restore
 
 pytestmark = pytest.mark.live
 
@@ -90,12 +90,6 @@ TRANSACTIONS = (
 )  # fmt: skip
 
 
-async def run_script(lab: Lab, node: str, text: str) -> None:
-    """Run a recovery script, skipping its psql meta-commands."""
-    session = await lab.connect(node, options=TRUST_OPTION)
-    await session.execute("\n".join(line for line in text.splitlines() if not line.startswith("\\")).encode())
-
-
 async def content(lab: Lab, node: str) -> dict[str, list[Any]]:
     return {name: await lab.execute(node, f"SELECT t::text FROM {name} t ORDER BY 1") for name in TABLES}
 
@@ -136,11 +130,11 @@ async def test_recovery_script_restores_all_lost_rows(lab: Lab) -> None:
     assert salvage.is_complete
     assert lost.read_error == ""
     assert len(lost.client_transactions) == len(TRANSACTIONS) + 1
-    text = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
-    await run_script(lab, "b", text)
-    assert await content(lab, "b") == expected
-    # The script rolls back prepared transactions unless the operator edits it.
-    await run_script(lab, "b", text.replace(f"ROLLBACK; {IN_DOUBT_COMMENT}", "COMMIT;"))
+    run = await restore(lab, "b", lost)
+    assert await content(lab, "b") == expected, run.summary
+    prepared = lost.client_transactions[-1].xid
+    assert "but not committed" in run.outcomes[prepared]
+    assert (await restore(lab, "b", lost, included=frozenset({prepared}))).status == 0
     assert await lab.execute("b", "SELECT words FROM plain WHERE id IN (12, 400) ORDER BY id") == [
         ("prepared",),
         ("prepared",),
@@ -188,16 +182,15 @@ async def test_script_changes_no_row_that_only_resembles_the_lost_one(lab: Lab) 
         CREATE TABLE empty (); INSERT INTO empty SELECT FROM generate_series(1, 3);
         CREATE TABLE parted (id int, k int) PARTITION BY LIST (k);
         CREATE TABLE part PARTITION OF parted (PRIMARY KEY (id)) DEFAULT; INSERT INTO parted VALUES (1, 1)"""
-    deletes = "DELETE FROM shapes; DELETE FROM empty WHERE ctid = '(0,1)'; DELETE FROM parted"
+    deletes = "".join(f"DELETE FROM shapes WHERE id = {n}; " for n in (1, 2, 3))
+    deletes += "DELETE FROM empty WHERE ctid = '(0,1)'; DELETE FROM parted"
     lost = await lose_transactions(lab, shared=shared, lost=deletes)
     await lab.execute("b", "UPDATE shapes SET b = '(9,9),(8,8)' WHERE id = 1")
     await lab.execute("b", "UPDATE shapes SET i = '30 days' WHERE id = 2")
-    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
-    await run_script(lab, "b", script)
+    await restore(lab, "b", lost)
     assert await lab.execute("b", "SELECT id FROM shapes ORDER BY id") == [(1,), (2,)]
     assert await lab.execute("b", "SELECT count(*) FROM empty") == [(2,)]
     assert await lab.execute("b", "TABLE parted") == []
-    assert '"parted" WHERE (tableoid, ctid) IN' in script  # the key of one partition does not identify a row
 
 
 def rows_in(lost: LostTransactionReport) -> list[dict[str, Any]]:
@@ -208,7 +201,7 @@ def rows_in(lost: LostTransactionReport) -> list[dict[str, Any]]:
 
 def modes_in(evidence: Path) -> tuple[set[int], set[int]]:
     """Return the permission bits of the directory and of the files that contain rows."""
-    files = [evidence / RECOVERY_SCRIPT, *(evidence / "rows").iterdir()]
+    files = [evidence / CHANGES_FILE, *(evidence / "rows").iterdir()]
     return {stat.S_IMODE(evidence.stat().st_mode)}, {stat.S_IMODE(path.stat().st_mode) for path in files}
 
 
@@ -338,10 +331,8 @@ async def test_before_images_lost_to_checkpoint_are_reported(lab: Lab) -> None:
     assert {"id": "4", "words": "four"} in afters
     assert f"{T}: before image of update is unavailable for 1 row" in get_notes(lost)
     assert f"{T}: before image of delete is unavailable for 1 row" in get_notes(lost)
-    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
-    assert "-- the before image of this row is unavailable: check its current values before running this" in script
-    await run_script(lab, "b", script)
-    assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [(1, "uno"), (2, "two"), (3, "three"), (4, "four")]
+    assert (await restore(lab, "b", lost)).summary.count("not all of its rows were salvaged") == 2
+    assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [(1, "one"), (2, "two"), (3, "three"), (4, "four")]
 
 
 @pytest.mark.extended
@@ -377,7 +368,7 @@ async def test_rows_of_diverged_standby_are_restored_once(
         assert get_notes(partial) == ""
     assert get_notes(complete) == ""
     assert drop_duplicate_reports([partial, complete]) == drop_duplicate_reports([complete, partial]) == [complete]
-    await run_script(lab, "b", (Path(complete.evidence_dir) / RECOVERY_SCRIPT).read_text())
+    await restore(lab, "b", complete)
     assert await lab.execute("b", "SELECT * FROM t ORDER BY id") == [(1, "uno"), (3, "three"), (4, "four")]
 
 
@@ -403,16 +394,15 @@ async def test_script_suggests_commit_prepared_for_in_doubt_transaction(lab: Lab
     assert [(r["before"], r["after"]) for r in rows_in(lost)] == [
         ({"id": "1", "words": "one"}, {"id": "1", "words": "decided"})
     ]
-    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
-    (wanted,) = [line for line in script.splitlines() if "COMMIT PREPARED" in line]
-    await lab.execute("b", wanted.removeprefix("-- "))
-    await run_script(lab, "b", script)
+    outcome = (await restore(lab, "b", lost)).outcomes[transaction.xid]
+    await lab.execute("b", outcome.removeprefix("needs a decision: run "))
+    assert (await restore(lab, "b", lost)).outcomes == {transaction.xid: "already restored: by COMMIT PREPARED"}
     assert await lab.execute("b", "SELECT words FROM t WHERE id = 1") == [("decided",)]
 
 
 @pytest.mark.extended
 async def test_rows_are_salvaged_with_table_definition_at_commit(lab: Lab) -> None:
-    """The script does not contain DDL, so it rolls back transactions that changed the catalog."""
+    """The script does not contain DDL, so the operator must repeat it."""
     ddl = (
         "ALTER TABLE t ADD more int; UPDATE t SET more = 5 WHERE id = 3; TRUNCATE t; INSERT INTO t VALUES (9, 'new', 9)"
     )
@@ -423,9 +413,11 @@ async def test_rows_are_salvaged_with_table_definition_at_commit(lab: Lab) -> No
         ({"id": "3", "words": "three", "more": None}, {"id": "3", "words": "three", "more": "5"}),
         (None, {"id": "9", "words": "new", "more": "9"}),
     ]
-    script = (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
-    assert script.count("ROLLBACK; -- change to COMMIT after repeating its DDL manually") == 2
-    assert script.count("-- this transaction also changed pg_catalog.pg_") == 2
+    run = await restore(lab, "b", lost)
+    assert run.summary.count("also changed pg_catalog.pg_") == run.summary.count("depends on transaction") == 2
+    await lab.execute("b", "ALTER TABLE t ADD more int")
+    await restore(lab, "b", lost, included=frozenset({lost.client_transactions[1].xid}))
+    assert await lab.execute("b", "SELECT id, more FROM t WHERE id > 2") == [(3, 5)]
 
 
 @pytest.mark.extended
@@ -478,7 +470,8 @@ async def test_salvage_without_space_for_all_rows_is_incomplete(lab: Lab, monkey
     assert "more than half of the free space" in get_notes(lost)
     assert lost.salvage is not None
     assert 0 < len(rows_in(lost)) == lost.salvage.rows < 5000
-    assert "\nCOMMIT;" not in (Path(lost.evidence_dir) / RECOVERY_SCRIPT).read_text()
+    assert (await restore(lab, "b", lost)).status == 3
+    assert await lab.execute("b", "SELECT count(*) FROM t") == [(2,)]
 
 
 @pytest.mark.extended
@@ -573,7 +566,7 @@ async def test_unusable_salvage_dir_is_reported_and_does_not_prevent_rewind(lab:
 async def test_salvage_can_be_disabled(lab: Lab) -> None:
     lost = await lose_transactions(lab, salvage=False)
     assert (lost.salvage, len(lost.client_transactions)) == (None, 3)
-    assert not (Path(lost.evidence_dir) / RECOVERY_SCRIPT).exists()
+    assert not (Path(lost.evidence_dir) / CHANGES_FILE).exists()
 
 
 async def test_leftover_salvage_copy_is_removed_at_start(lab: Lab) -> None:

@@ -15,19 +15,22 @@ import pytest
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.cli.lost import print_rows, print_script
 from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.model.client_response import ClientResponse
 from holdfast.core.model.cluster_state import Member
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, TupleCounts
 from holdfast.core.model.lsn import Lsn
 from holdfast.incident.forensics.lost.files import PartWriter
 from holdfast.incident.forensics.lost.salvage import output
+from holdfast.incident.forensics.lost.salvage.selection import Selection, State
 from holdfast.incident.forensics.lost.service import build_routes
-from holdfast.incident.forensics.lost.types import RowChange, TableColumn, TableDefinition
+from holdfast.incident.forensics.lost.types import RowChange, SalvagedTransaction, TableDefinition
 from holdfast.system.storage.encryption import Encryptor
 from tests.support.agent.routes import NODE, serve_routes
 
+SELECTION = Selection(included=frozenset({7}))
 KEY = pyrage.x25519.Identity.generate()
-TABLE = TableDefinition("app", "public", "t", (TableColumn("note", "text"),))
+TABLE = TableDefinition("app", "public", "t", (("note", "text"),))
 ROWS = [{"note": f"ü\r\n{number}"} for number in range(20)]
 LOST = LostTransaction(
     7, Lsn(110), "then", relations={TABLE.full_name: TupleCounts(20)}, client=ClientIdentity("u", "d", "a", "h")
@@ -53,8 +56,8 @@ def store(state_dir: Path, *, is_encrypted: bool = True) -> LostTransactionRepor
     files = output.SalvageOutput(report, Encryptor([str(KEY.to_public())]) if is_encrypted else None)
     files.create()
     with suppress(OSError):
-        files.write_transaction(LOST, (RowChange(TABLE, None, row) for row in ROWS), set())
-        files.finish([])
+        files.write_transaction(LOST, (RowChange(TABLE, None, row) for row in ROWS), SalvagedTransaction("app"))
+        files.finish()
     return replace(report, salvage=files.build_result([], 1))
 
 
@@ -65,13 +68,13 @@ async def test_encrypted_rows_are_printed_with_the_key(
     async with serve_routes(tmp_path, *build_routes(tmp_path)) as cluster:
         await print_rows(cluster, [report], [], None, identity, as_json=True)
         assert [row["after"] for row in json.loads(capsys.readouterr().out)["rows"]] == ROWS
-        await print_script(cluster, [report], [], identity, as_json=True)
+        await print_script(cluster, [report], [], identity, SELECTION, as_json=True)
     script = json.loads(capsys.readouterr().out)["sql"]
-    assert script.endswith("\nCOMMIT;\n")
-    with tarfile.open(Path(report.evidence_dir, "lost.sql.age.tar")) as archive:
+    assert script.count("-- insert into public.t") == len(ROWS)
+    with tarfile.open(Path(report.evidence_dir, "changes.jsonl.age.tar")) as archive:
         parts = [pyrage.decrypt(file.read(), [KEY]) for file in map(archive.extractfile, archive) if file]
     assert len(parts) > 1
-    assert b"".join(parts).decode() == script
+    assert [json.loads(line)[-1] for line in b"".join(parts).splitlines()[1:-1]] == ROWS
 
 
 async def test_missing_or_wrong_key_is_an_error_before_any_output(
@@ -82,7 +85,7 @@ async def test_missing_or_wrong_key_is_an_error_before_any_output(
     identity.write_text(str(pyrage.x25519.Identity.generate()))
     async with serve_routes(tmp_path, *build_routes(tmp_path)) as cluster:
         with pytest.raises(ConfigurationError, match=f"encrypted to {KEY.to_public()}.*--identity"):
-            await print_script(cluster, [report], [], None, as_json=True)
+            await print_script(cluster, [report], [], None, SELECTION, as_json=True)
         with pytest.raises(HostEnvironmentError, match="Check --identity"):
             await print_rows(cluster, [report], [], None, identity, as_json=True)
     assert capsys.readouterr().out == ""
@@ -91,7 +94,7 @@ async def test_missing_or_wrong_key_is_an_error_before_any_output(
 @pytest.mark.parametrize("damage", ["truncation", "header", "content"])
 async def test_damaged_file_is_an_error(tmp_path: Path, identity: Path, damage: str) -> None:
     report = store(tmp_path)
-    path = tmp_path / "evidence" / "epoch-2" / "lost.sql.age.tar"
+    path = tmp_path / "evidence" / "epoch-2" / "changes.jsonl.age.tar"
     with tarfile.open(path) as archive:
         last = archive.getmembers()[-1]
     with path.open("r+b") as file:
@@ -101,11 +104,11 @@ async def test_damaged_file_is_an_error(tmp_path: Path, identity: Path, damage: 
             file.truncate(last.offset)
     async with serve_routes(tmp_path, *build_routes(tmp_path)) as cluster:
         with pytest.raises(HostEnvironmentError, match=r"has changed|could not decrypt"):
-            await print_script(cluster, [report], [], identity, as_json=False)
+            await print_script(cluster, [report], [], identity, SELECTION, as_json=False)
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-async def test_full_disk_leaves_readable_rows_and_a_script_that_rolls_back(
+async def test_full_disk_leaves_readable_rows_and_a_script_that_omits_them(
     tmp_path: Path,
     identity: Path,
     capsys: pytest.CaptureFixture[str],
@@ -115,7 +118,7 @@ async def test_full_disk_leaves_readable_rows_and_a_script_that_rolls_back(
     original = PartWriter._append
 
     def append(writer: PartWriter, name: str, data: bytes) -> int:
-        if b"15'" in data:
+        if b'15"}]' in data:
             original(writer, name, data[:50])
             raise OSError(errno.ENOSPC, "No space left on device")
         return original(writer, name, data)
@@ -127,8 +130,8 @@ async def test_full_disk_leaves_readable_rows_and_a_script_that_rolls_back(
     async with serve_routes(tmp_path, *build_routes(tmp_path)) as cluster:
         await print_rows(cluster, [report], [], None, identity, as_json=False)
         assert len(capsys.readouterr().out.splitlines()) == report.salvage.rows
-        await print_script(cluster, [report], [], identity, as_json=False)
-    assert capsys.readouterr().out.splitlines()[-1].startswith("ROLLBACK; -- incomplete")
+        await print_script(cluster, [report], [], identity, SELECTION, as_json=False)
+    assert "transaction 7: needs a decision: not all of its rows" in capsys.readouterr().out
 
 
 async def test_report_is_streamed_unchanged_and_an_empty_file_is_an_error(tmp_path: Path) -> None:
@@ -140,3 +143,26 @@ async def test_report_is_streamed_unchanged_and_an_empty_file_is_an_error(tmp_pa
         path.write_bytes(b"")
         with pytest.raises(AgentUnavailableError, match="cannot be read"):
             await cluster.agent_client(NODE).fetch_lost_reports()
+
+
+async def test_script_is_refused_for_an_earlier_version_or_a_wrong_selection(tmp_path: Path) -> None:
+    report = store(tmp_path, is_encrypted=False)
+    earlier = LostTransactionReport.from_json(report.to_json().replace(b'"changes"', b'"script"'))
+    async with serve_routes(tmp_path, *build_routes(tmp_path)) as cluster:
+        for stored, selection, message in (
+            (earlier, SELECTION, "earlier version"),
+            (report, Selection(excluded=frozenset({8})), "8 is not listed"),
+            (report, Selection(database="other"), "no rows of database other"),
+        ):
+            with pytest.raises(ConfigurationError, match=message):
+                await print_script(cluster, [stored], [], None, selection, as_json=False)
+
+
+@pytest.mark.parametrize("response", ClientResponse)
+def test_only_possibly_acknowledged_commit_is_selected_by_default(response: ClientResponse) -> None:
+    lost = replace(LOST, client_response=response)
+    state, _ = Selection().decide(1, lost, SalvagedTransaction())
+    assert (state is State.SELECTED) == (response is ClientResponse.POSSIBLY_COMMITTED)
+    assert state is not State.INCLUDED
+    assert SELECTION.decide(1, lost, SalvagedTransaction())[0] is State.INCLUDED
+    assert SELECTION.decide(1, replace(lost, is_partial=True), SalvagedTransaction())[0] is State.NEEDS_DECISION

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from holdfast.core.model.lost_transactions import LostTransaction, TupleCounts
 from holdfast.core.model.lsn import Lsn
-from holdfast.core.model.quoting import build_text_expression
-from holdfast.incident.forensics.lost.salvage import script
 from holdfast.incident.forensics.lost.salvage.spool import Spool
 from holdfast.incident.forensics.lost.salvage.steps import (
     MAX_STEP_CHANGES,
     TransactionChanges,
     plan_salvage_steps,
 )
-from holdfast.incident.forensics.lost.types import RowChange, TableColumn, TableDefinition
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, RowWrite, TupleLocation, parse_tuple_locations
 
 REL = "1663/5/20000"
@@ -142,51 +138,3 @@ def test_planner_consumes_transactions_lazily() -> None:
     assert [len(next(steps).transactions) for _ in range(3)] == [4, 4, 4]
     assert consumed == 13
     assert sum(len(step.transactions) for step in steps) == 88
-
-
-COLUMNS = (TableColumn("id", "integer"), TableColumn("note", "text"), TableColumn("doc", "json", is_comparable=False))
-TABLE = TableDefinition("app", "public", 'T "x"', COLUMNS, ("id",))
-ROW = {"id": "1", "note": "it's", "doc": None}
-
-
-def script_lines(change: RowChange, **more: str) -> list[str]:
-    transaction = replace(lost(), **more)  # type: ignore[arg-type]
-    return list(script.build_transaction(transaction, [change], []))
-
-
-NAME = '"public"."T ""x"""'
-
-
-def call(statement: str, table: str = NAME) -> str:
-    warning = f"SET LOCAL client_min_messages = warning; RAISE WARNING 'no row of % was changed', '{table}';"
-    return f"DO $$BEGIN {statement}; IF NOT FOUND THEN {warning} END IF; END$$;"
-
-
-def test_statements_match_row_by_before_image() -> None:
-    after = {**ROW, "note": None, "doc": "{}"}
-    values = """("id", "note", "doc") VALUES ('1', 'it''s', NULL)"""
-    assert script_lines(RowChange(TABLE, None, ROW))[2:] == [
-        call(f"INSERT INTO {NAME} {values} ON CONFLICT DO NOTHING"),
-        "COMMIT;",
-    ]
-    where = """WHERE "id" = '1' AND "note" = 'it''s' AND "doc" IS NULL"""
-    update = f"""UPDATE ONLY {NAME} SET "note" = NULL, "doc" = '{{}}' {where}"""
-    assert script_lines(RowChange(TABLE, ROW, after))[2] == call(update)
-    assert script_lines(RowChange(TABLE, ROW, None))[2] == call(f"DELETE FROM ONLY {NAME} {where}")
-    as_text = build_text_expression('"doc"')
-    assert f"""AND "note" IS NULL AND {as_text} = '{{}}'; IF""" in script_lines(RowChange(TABLE, after, None))[2]
-
-
-def test_statement_on_table_without_key_affects_one_row() -> None:
-    keyless = TableDefinition("app", "public", "k", (TableColumn("n", "integer"),))
-    inner = """SELECT tableoid, ctid FROM ONLY "public"."k" WHERE "n" = '1' LIMIT 1"""
-    assert script_lines(RowChange(keyless, {"n": "1"}, None))[2] == call(
-        f'DELETE FROM ONLY "public"."k" WHERE (tableoid, ctid) IN ({inner})', '"public"."k"'
-    )
-
-
-@pytest.mark.parametrize("more", [{"prepared_gid": "a\nDROP TABLE t; --"}, {"in_doubt_gid": "a\nDROP TABLE t; --"}])
-def test_newline_in_gid_cannot_escape_comment(more: dict[str, str]) -> None:
-    lines = "\n".join(script_lines(RowChange(TABLE, None, ROW), **more)).splitlines()
-    assert not [line for line in lines if line.startswith("DROP")]
-    assert lines[-1].startswith("ROLLBACK;")

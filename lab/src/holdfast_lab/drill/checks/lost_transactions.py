@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import subprocess
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -9,10 +11,12 @@ from typing import Any
 
 import psycopg
 from psycopg import sql
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from holdfast.core.model.lost_transactions import IN_DOUBT_COMMENT, LostTransactionReport
+from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.incident.forensics.lost import operations
-from holdfast.incident.forensics.lost.salvage.preamble import CONNECT, TRUST_OPTION, parse_connect
+from holdfast.incident.forensics.lost.salvage.script import TRUST_OPTION
+from holdfast.incident.forensics.lost.salvage.selection import Selection
 from holdfast.incident.forensics.lost.types import RowValues
 from holdfast_lab.drill.checks.history_checker import WriteId
 from holdfast_lab.drill.hosts.cluster import HostCluster
@@ -22,7 +26,6 @@ from holdfast_lab.drill.load.workload import Workload, read_rows
 from holdfast_lab.drill.results.result import LostTransactionStats
 from holdfast_lab.sandbox.cluster import LocalCluster
 
-_UNDECIDED = f"ROLLBACK; {IN_DOUBT_COMMENT}"
 _PRIMARY_KEYS = {PROGRESS_TABLE: ("client",), ENTRIES_TABLE: ("id",), MOVES_TABLE: ("client", "id")}
 _MAX_DIFFERENCES = 20
 """Maximum number of differences to describe individually."""
@@ -262,7 +265,8 @@ class LossVerifier:
     ) -> int:
         """Run the salvage scripts and return the number of rows that are still missing or different."""
         salvaged = [a for a in operations.drop_duplicate_reports(list(reports)) if a.salvage is not None]
-        await self._run_script(await operations.read_script(self._source, *salvaged))
+        everything = Selection(included=frozenset(t.xid for a in salvaged for t in a.client_transactions))
+        await self._run_script(await operations.read_script(self._source, salvaged, everything))
         await connection.execute("SET search_path = pg_catalog")
         copies = Counter((r.writer, r.sequence, r.payload) for r in await read_rows(connection, self._workload.schema))
         unrestored = sum(copies[(*key, self._workload.expected_payload(*key))] != 1 for key in lost)
@@ -285,24 +289,22 @@ class LossVerifier:
         return unrestored
 
     async def _run_script(self, text: str) -> None:
-        database = ""
-        script_lines = list[str]()
-        for line in [*text.splitlines(keepends=True), f"{CONNECT}end\n"]:
-            if not line.startswith("\\"):
-                script_lines.append(line)
-            if not line.startswith(CONNECT):
-                continue
-            if database:
-                dsn = self._cluster.superuser_dsn(self._primary, database)
-                async with await psycopg.AsyncConnection.connect(
-                    dsn, autocommit=True, options=TRUST_OPTION
-                ) as connection:
-                    # In one query, the first transaction would include the preamble, and its ROLLBACK would undo it.
-                    preamble, begin, rest = "".join(script_lines).partition("\nBEGIN;\n")
-                    await connection.execute(preamble.encode())
-                    await connection.execute((begin + rest).replace(_UNDECIDED, "COMMIT;").encode())
-            database = parse_connect(line)
-            script_lines = []
+        """Run a script. It may leave transactions that the proxy has replayed, so the caller checks the rows."""
+        cluster = self._cluster
+        if isinstance(cluster, HostCluster):
+            psql = cluster.bed.postgresql.get_program_path("psql")
+        else:
+            psql = f"{cluster.file.postgresql.path}/psql"
+        login = conninfo_to_dict(cluster.superuser_dsn(self._primary, "postgres"))
+        environment = {"PGPASSWORD": str(login.pop("password", "")), "PGOPTIONS": TRUST_OPTION}
+        command = [psql, "-Xw", "-f", "-", make_conninfo("", **login)]
+        done = await asyncio.to_thread(
+            subprocess.run, command, input=text, capture_output=True, encoding="utf-8", env=environment
+        )
+        lines = done.stdout.splitlines()
+        self.evidence += [line for line in lines if "needs a decision" in line][:_MAX_DIFFERENCES] + lines[-1:]
+        if "left for a decision" not in done.stdout:
+            self.problems.append(f"the recovery script failed: {done.stderr.strip()}")
 
     async def _read_table(self, connection: Connection, table: str) -> dict[tuple[str | None, ...], RowValues]:
         query = sql.SQL("SELECT * FROM {}").format(sql.Identifier(self._workload.schema, table))

@@ -52,7 +52,6 @@ MAX_KEPT_REPORTS = 10
 _UNFINISHED = SalvageResult(
     is_complete=False,
     notes=("salvage has not finished: it is still running (see `holdfast status`), or was interrupted",),
-    script=None,
 )
 """The stored result until all rows are durable."""
 _SERVER_LOG_BYTES = 1024 * 1024

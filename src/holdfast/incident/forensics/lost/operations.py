@@ -6,7 +6,7 @@ import asyncio
 import json
 import re
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePath
@@ -20,7 +20,8 @@ from holdfast.incident.forensics.lost import loss_proof
 from holdfast.incident.forensics.lost.attribution import Attribution, attribute_transactions
 from holdfast.incident.forensics.lost.files import read_lines
 from holdfast.incident.forensics.lost.responses import classify_responses
-from holdfast.incident.forensics.lost.salvage.extract import end_open_transaction, extract_transactions
+from holdfast.incident.forensics.lost.salvage.script import RecoveryScript
+from holdfast.incident.forensics.lost.salvage.selection import Selection
 from holdfast.system.storage.encryption import Decryptor
 
 _RELFILENODE_KEY = re.compile(r"\d+/\d+/\d+")
@@ -84,7 +85,7 @@ class SalvagedRow:
 
 
 class SalvageCopy:
-    """Private temporary copies of salvaged rows and recovery scripts, which are removed when the context ends.
+    """Private temporary copies of salvaged rows, which are removed when the context ends.
 
     A file can be read once it has been downloaded. Downloads raise `HostEnvironmentError` or `AgentUnavailableError`,
     and `ConfigurationError` if ``identity``, a file with an age private key, is needed or invalid. Encrypted files are
@@ -108,9 +109,14 @@ class SalvageCopy:
         for file in _select_row_files(report, table).values():
             await self._download(report, file)
 
-    async def download_script(self, report: LostTransactionReport) -> None:
-        if report.salvage is not None and report.salvage.script is not None:
-            await self._download(report, report.salvage.script)
+    async def download_script(self, reports: Sequence[LostTransactionReport], selection: Selection) -> RecoveryScript:
+        """Return the script for reports without duplicates, which is usable until the context ends.
+
+        Raises `ConfigurationError` for an invalid selection, or if a report has no change file.
+        """
+        for report in reports:
+            await self._download(report, _get_change_file(report))
+        return RecoveryScript(reports, lambda report: self._read_lines(report, _get_change_file(report)), selection)
 
     def read_rows(self, report: LostTransactionReport, table: str | None = None) -> Iterator[SalvagedRow]:
         """Yield the salvaged rows by table, in commit order."""
@@ -118,22 +124,6 @@ class SalvageCopy:
         for name, file in _select_row_files(report, table).items():
             rows = (SalvagedRow(table=name, **json.loads(line)) for line in self._read_lines(report, file))
             yield from (row for row in rows if row.xid in xids or not report.duplicate_count)
-
-    def read_script_lines(self, report: LostTransactionReport) -> Iterator[str]:
-        """Yield the lines of the recovery script, with line endings."""
-        if report.salvage is not None and report.salvage.script is not None:
-            yield from end_open_transaction(self._read_lines(report, report.salvage.script))
-
-    def read_combined_script(self, reports: Iterable[LostTransactionReport]) -> Iterator[str]:
-        """Yield the lines of the reports' recovery scripts, oldest transactions first and without duplicates."""
-        from holdfast.incident.forensics.lost.salvage.script import build_header  # loads psycopg
-
-        for report in sorted(reports, key=lambda a: [(a.get_timeline(t), t.lsn) for t in a.client_transactions[:1]]):
-            lines = self.read_script_lines(report)
-            if report.duplicate_count:
-                yield build_header(report)
-                lines = extract_transactions(lines, {t.xid: () for t in report.transactions})
-            yield from lines
 
     async def _download(self, report: LostTransactionReport, file: str) -> None:
         node = report.member.node
@@ -165,6 +155,19 @@ class SalvageCopy:
         return read_lines(path, self._decryptor if is_encrypted else None, f"{file} of {report.member.node}")
 
 
+def _get_change_file(report: LostTransactionReport) -> str:
+    salvage = report.salvage
+    if salvage is not None and salvage.changes is not None:
+        return salvage.changes
+    reason = "an earlier version of Holdfast salvaged the rows, and its script can corrupt data"
+    if salvage is None or not salvage.rows:
+        reason = "; ".join(("no rows were salvaged", *(salvage.notes if salvage else ())))
+    raise ConfigurationError(
+        f"could not generate a recovery script for {report.member.node}: {reason}. "
+        "`holdfast incident lost rows` shows the rows that are available"
+    )
+
+
 def _select_row_files(report: LostTransactionReport, table: str | None) -> dict[str, str]:
     files = {} if report.salvage is None else report.salvage.files
     if table is not None and table not in files:
@@ -181,12 +184,10 @@ async def read_salvaged_rows(
         return list(copy.read_rows(report, table))
 
 
-async def read_script(cluster: ClusterClient, *reports: LostTransactionReport) -> str:
-    """Return the recovery scripts of the reports, oldest transactions first. Raises the errors of `SalvageCopy`."""
+async def read_script(cluster: ClusterClient, reports: Sequence[LostTransactionReport], selection: Selection) -> str:
+    """Return the recovery script for reports without duplicates. Raises the errors of `SalvageCopy`."""
     with SalvageCopy(cluster) as copy:
-        for report in reports:
-            await copy.download_script(report)
-        return "".join(copy.read_combined_script(reports))
+        return "".join((await copy.download_script(reports, selection)).generate())
 
 
 async def _resolve_relation_names(

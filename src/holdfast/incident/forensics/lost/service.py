@@ -13,7 +13,7 @@ from aiohttp import web
 from holdfast.api.agent_client import CHUNK_BYTES
 from holdfast.api.service import ServiceRoute, build_file_route
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
-from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransactionReport, WalAnalysisFailure
+from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransactionReport, WalAnalysisFailure
 from holdfast.core.model.lsn import WalPosition
 from holdfast.incident.forensics.lost.divergent_wal import (
     EVIDENCE_DIR,
@@ -27,7 +27,7 @@ from holdfast.system.storage.encryption import Encryptor
 
 log = structlog.get_logger(__name__)
 
-_DOWNLOADABLE = rf"epoch-[^/]+/({re.escape(RECOVERY_SCRIPT)}({re.escape(ARCHIVE_SUFFIX)})?|rows/[^/]+)"
+_DOWNLOADABLE = rf"epoch-[^/]+/({re.escape(CHANGES_FILE)}({re.escape(ARCHIVE_SUFFIX)})?|rows/[^/]+)"
 """The files that commands need. The other evidence, such as the server log, stays on the node."""
 
 

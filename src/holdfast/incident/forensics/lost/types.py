@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from holdfast.core.model.quoting import format_name
 
@@ -12,31 +12,20 @@ RowValues = Mapping[str, str | None]
 
 
 @dataclass(frozen=True, slots=True)
-class TableColumn:
-    """Column of a table. ``is_comparable`` means that its type has an equality operator."""
-
-    name: str
-    type: str
-    is_generated: bool = False
-    is_always_identity: bool = False
-    is_comparable: bool = True
-    has_exact_equality: bool = True
-    """True if equal values are known to be identical. Boxes of the same area are equal, and so are 1.0 and 1.00."""
-
-
-@dataclass(frozen=True, slots=True)
 class TableDefinition:
     """User table. For a partition, this is the partition root, and ``partition`` names the leaf.
 
-    ``key`` holds the columns of the primary key or the replica identity, and is empty if there is neither.
+    ``columns`` holds names and types, and ``triggers`` the names of the enabled triggers.
     """
 
     database: str
     schema: str
     name: str
-    columns: tuple[TableColumn, ...]
-    key: tuple[str, ...] = ()
+    columns: tuple[tuple[str, str], ...]
+    triggers: tuple[str, ...] = ()
     partition: str | None = None
+    xmin: int = 0
+    """The transaction that last created, altered or truncated it."""
 
     @property
     def full_name(self) -> str:
@@ -54,9 +43,24 @@ class RowChange:
     before: RowValues | None
     after: RowValues | None
     missing_image: str | None = None
+    before_xmin: int | None = None
 
     @property
     def kind(self) -> str:
         if self.before is None and self.missing_image != "before":
             return "insert"
         return "delete" if self.after is None and self.missing_image != "after" else "update"
+
+
+@dataclass(slots=True)
+class SalvagedTransaction:
+    """Facts about a lost transaction that are collected while its rows are read."""
+
+    database: str | None = None
+    is_complete: bool = True
+    catalogs: tuple[str, ...] = ()
+    """The system catalogs that it changed, through DDL or large objects."""
+    table_xmins: list[int] = field(default_factory=list)
+    """`TableDefinition.xmin` of its tables."""
+    follows_unread_insert: bool = False
+    """True if one of its updates appears as an insert, because the row's earlier versions could not be read."""

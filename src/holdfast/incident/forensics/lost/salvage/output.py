@@ -1,4 +1,9 @@
-"""Writing of the row files and the recovery script, one row at a time."""
+"""Writing of the row files and the change file, one row at a time.
+
+The change file is in JSON Lines format and in commit order. A row is ``[xid, table index, xmin, before, after]``.
+Objects describe the ``origin``, each ``table`` before its first row, each ``transaction`` after its last row, and each
+``sequence``. A transaction without its object is incomplete.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +11,14 @@ import json
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
 from hashlib import blake2b
-from itertools import chain, islice
 from pathlib import Path
 from urllib.parse import quote
 
-from holdfast.core.model.lost_transactions import RECOVERY_SCRIPT, LostTransaction, LostTransactionReport, SalvageResult
-from holdfast.core.model.quoting import format_comment
+from holdfast.core.model.lost_transactions import CHANGES_FILE, LostTransaction, LostTransactionReport, SalvageResult
 from holdfast.incident.forensics.lost.files import PartWriter
-from holdfast.incident.forensics.lost.salvage import script
-from holdfast.incident.forensics.lost.salvage.preamble import build_preamble
-from holdfast.incident.forensics.lost.types import RowChange, TableDefinition
-from holdfast.postgres.session import DATABASE
+from holdfast.incident.forensics.lost.types import RowChange, SalvagedTransaction, TableDefinition
 from holdfast.system.storage.encryption import Encryptor
 
 PART_BYTES = 1024 * 1024
@@ -34,39 +35,46 @@ class SalvageOutput:
         self._report = report
         self._recipients = () if encryptor is None else encryptor.recipients
         self._writer = PartWriter(Path(report.evidence_dir), encryptor)
-        self._script = RECOVERY_SCRIPT + self._writer.suffix
+        self._changes = CHANGES_FILE + self._writer.suffix
         self._files: dict[str, str] = {}
-        self._database: str | None = None
+        self._tables: dict[TableDefinition, int] = {}
         self._rows = 0
         self._stored_rows = 0
         self._stored_incomplete_rows = 0
 
     def create(self) -> None:
-        """Begin the script, and remove the files of an earlier attempt."""
+        """Remove the files of an earlier attempt."""
         directory = Path(self._report.evidence_dir)
         shutil.rmtree(directory / _ROWS_DIR, ignore_errors=True)
-        for path in directory.glob(f"{RECOVERY_SCRIPT}*"):
+        for path in directory.glob(f"{CHANGES_FILE}*"):
             path.unlink()
         (directory / _ROWS_DIR).mkdir(mode=0o700)
-        self._writer.add(self._script, script.build_header(self._report))
 
-    def write_transaction(self, lost: LostTransaction, changes: Iterator[RowChange], catalogs: set[str]) -> None:
-        first = list(islice(changes, 1))
-        database = first[0].table.database if first else self._database or DATABASE
-        if database != self._database:
-            self._database = database
-            self._writer.add(self._script, build_preamble(database))
-        notes = [f"this transaction also changed {', '.join(sorted(catalogs))}"] if catalogs else []
-        written = self._write_rows(lost, chain(first, changes))
-        for line in script.build_transaction(lost, written, notes, has_ddl=bool(catalogs)):
-            self._writer.add(self._script, f"{line}\n")
+    def write_origin(self, system_identifier: int, first_new_xid: int | None) -> None:
+        self._add({"origin": {"system_identifier": system_identifier, "first_new_xid": first_new_xid}})
+
+    def write_sequence(self, database: str, schema: str, name: str, last_value: int) -> None:
+        self._add({"sequence": {"database": database, "schema": schema, "name": name, "last_value": last_value}})
+
+    def write_transaction(
+        self, lost: LostTransaction, changes: Iterator[RowChange], salvaged: SalvagedTransaction
+    ) -> None:
+        """Write the rows, and then ``salvaged``, which ``changes`` may update until it is exhausted."""
+        indexes: dict[TableDefinition, int] = {}
+        for change in self._write_rows(lost, changes):
+            if change.missing_image is None:
+                if change.table not in indexes:
+                    indexes[change.table] = self._add_table(change.table)
+                self._add([lost.xid, indexes[change.table], change.before_xmin, change.before, change.after])
+            else:
+                salvaged.is_complete = False
             if self._writer.buffered_bytes >= PART_BYTES:
                 self._flush()
+        salvaged.table_xmins = sorted({table.xmin for table in indexes})
+        self._add({"xid": lost.xid, "transaction": asdict(salvaged)})
 
-    def finish(self, notes: Sequence[str]) -> None:
-        """End the script with the reasons why it is incomplete, and make the files durable."""
-        for note in notes:
-            self._writer.add(self._script, format_comment(f"incomplete: {note}") + "\n")
+    def finish(self) -> None:
+        """Make the files durable."""
         try:
             self._flush()
         finally:
@@ -82,10 +90,22 @@ class SalvageOutput:
             notes=tuple(notes),
             duration_ms=duration_ms,
             incomplete_rows=self._stored_incomplete_rows,
-            script=self._script if self._script in sizes_bytes else None,
+            changes=self._changes if self._changes in sizes_bytes else None,
             sizes_bytes=sizes_bytes,
             encrypted_to=self._recipients,
         )
+
+    def _add(self, record: object) -> None:
+        self._writer.add(self._changes, json.dumps(record) + "\n")
+
+    def _add_table(self, table: TableDefinition) -> int:
+        """Return the index of a table, which its partitions share."""
+        root = replace(table, partition=None, xmin=0)
+        if root not in self._tables:
+            self._tables[root] = len(self._tables)
+            name = {"database": root.database, "schema": root.schema, "name": root.name}
+            self._add({"table": {**name, "columns": dict(root.columns), "triggers": root.triggers}})
+        return self._tables[root]
 
     def _flush(self) -> None:
         self._writer.flush()

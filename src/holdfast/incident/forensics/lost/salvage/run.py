@@ -22,7 +22,7 @@ from holdfast.incident.forensics.lost.salvage.output import SalvageOutput
 from holdfast.incident.forensics.lost.salvage.spool import Spool, TupleChange
 from holdfast.incident.forensics.lost.salvage.steps import SalvageStep, TransactionChanges, plan_salvage_steps
 from holdfast.incident.forensics.lost.salvage.tables import TupleReader
-from holdfast.incident.forensics.lost.types import RowChange, TableDefinition
+from holdfast.incident.forensics.lost.types import RowChange, SalvagedTransaction, TableDefinition
 from holdfast.postgres.crashes import is_crashed_primary
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.control_file import ControlFile
@@ -77,7 +77,7 @@ class SalvageJob:
         finally:
             await asyncio.shield(asyncio.gather(self._copy.close(), self._spool.close()))
         try:
-            await run_in_thread(self._output.finish, self._collect_notes(failure))
+            await run_in_thread(self._output.finish)
         except (HostEnvironmentError, OSError) as error:
             failure = failure or str(error)
         if failure:
@@ -133,6 +133,7 @@ class SalvageJob:
         may_share = not prepared and await is_crashed_primary(self._instance)
         await self._copy.create(first, may_share=may_share)
         await self._copy.start()
+        self._output.write_origin(await self._reader.read_system_identifier(), self._wal.first_new_xid)
         self._total_work = total_work
         self._progress("reading lost rows", 0.0)
         summaries = self._spool.summarize(committed)
@@ -143,6 +144,9 @@ class SalvageJob:
         if prepared:
             entries = await self._spool.run(lambda: list(self._spool.summarize(prepared, len(committed))))
             await self._process_prepared(SalvageStep(self._report.end_lsn, entries))
+        for key in sorted(self._wal.sequences):
+            if (sequence := await self._reader.read_sequence(key)) is not None:
+                self._output.write_sequence(*sequence)
 
     def _find_first_consistent_lsn(self, committed: Sequence[LostTransaction]) -> Lsn:
         """Return the first LSN at which the copy is consistent: the divergence point, or after a checkpoint."""
@@ -218,13 +222,21 @@ class SalvageJob:
     def _write_step(self, step: SalvageStep, tables: Mapping[str, TableDefinition]) -> None:
         for entry in step.transactions:
             catalogs = {self._reader.catalogs[key] for key in entry.relations if key in self._reader.catalogs}
-            changes = self._iter_row_changes(step, entry, tables)
-            self._output.write_transaction(entry.transaction, changes, catalogs.difference(STATISTICS_CATALOGS))
+            salvaged = SalvagedTransaction(
+                database=next(filter(None, map(self._reader.get_database, entry.relations)), None),
+                catalogs=tuple(sorted(catalogs.difference(STATISTICS_CATALOGS))),
+            )
+            changes = self._iter_row_changes(step, entry, tables, salvaged)
+            self._output.write_transaction(entry.transaction, changes, salvaged)
         self._spool.clear_images()
         self._reader.definitions.clear()
 
     def _iter_row_changes(
-        self, step: SalvageStep, entry: TransactionChanges, tables: Mapping[str, TableDefinition]
+        self,
+        step: SalvageStep,
+        entry: TransactionChanges,
+        tables: Mapping[str, TableDefinition],
+        salvaged: SalvagedTransaction,
     ) -> Iterator[RowChange]:
         # An insert at an unknown offset has no image if the transaction replaced the row. The others are missing.
         unmatched: Counter[str] = Counter()
@@ -236,22 +248,29 @@ class SalvageJob:
                 is_known = change.relation in self._reader.names or "/0/" in change.relation
                 if not (is_known or step.has_before_images):  # the catalog is already in a later state
                     self._missing[f"relation {change.relation}, which no longer existed,"] += 1
+                # Only the transaction's own DDL explains a relation that cannot be found.
+                if change.relation not in self._reader.names and not (step.has_before_images and salvaged.catalogs):
+                    salvaged.is_complete = False
                 continue
             if change.is_ambiguous and change.before is None:
                 unmatched[table.full_name] -= 1
             if change.has_unknown_offset and change.after is None:
                 unmatched[table.full_name] += 1
-            elif (row_change := self._build_row_change(change, table)) is not None:
+            elif (row_change := self._build_row_change(change, table, salvaged)) is not None:
                 yield row_change
         for name, count in unmatched.items():
             if count:
+                salvaged.is_complete = False
                 description = "after image of insert" if count > 0 else "before image"
                 self._missing[f"{name}: {description}"] += abs(count)
 
-    def _build_row_change(self, change: TupleChange, table: TableDefinition) -> RowChange | None:
+    def _build_row_change(
+        self, change: TupleChange, table: TableDefinition, salvaged: SalvagedTransaction
+    ) -> RowChange | None:
         """Return the change, if any. The first readable version of an inserted row takes the insert's place."""
         if self._spool.remove_unread_insert(change.old):
             change = change._replace(old=None, before=None)
+            salvaged.follows_unread_insert = True
         missing = None
         if change.new is not None and change.after is None:
             missing = "after"
@@ -261,7 +280,8 @@ class SalvageJob:
             missing = None if change.is_ambiguous else "before"
         if not (change.before or change.after or missing):
             return None
-        return RowChange(table, self._reader.parse(change.before), self._reader.parse(change.after), missing)
+        xmin = None if change.before is None else change.before.xmin
+        return RowChange(table, self._reader.parse(change.before), self._reader.parse(change.after), missing, xmin)
 
     def _collect_notes(self, failure: str) -> list[str]:
         """Return a description of everything that could not be salvaged."""

@@ -1,143 +1,247 @@
-"""Generation of the SQL script that restores lost rows. The operator reviews and runs it; Holdfast never does.
+"""Generation of the psql script that restores lost transactions. The operator reviews and runs it.
 
-Each statement is one line. Values are string literals, parsed under the settings in `preamble`.
+For each failover and database, the script loads the lost rows into the temporary tables of ``begin.sql``, and runs
+``restore.sql`` on them (docs/internals/decisions/2027-01-01-recovery-scripts-verify-their-outcome.md).
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Iterator
+import json
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from importlib.resources import files
+from typing import Any, Final
+from urllib.parse import quote
 
-from holdfast.core.model.lost_transactions import IN_DOUBT_COMMENT, LostTransaction, LostTransactionReport
-from holdfast.core.model.quoting import build_text_expression, format_comment, quote_identifier, quote_literal
-from holdfast.incident.forensics.lost.salvage.preamble import build_call
-from holdfast.incident.forensics.lost.types import RowChange, RowValues, TableColumn, TableDefinition
+from holdfast.core.model.errors import ConfigurationError, StoredStateError
+from holdfast.core.model.json_record import get_adapter
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport
+from holdfast.core.model.quoting import escape_for_terminal, format_comment, format_name, quote_literal
+from holdfast.core.model.session_options import RESULT_PARAMETERS, build_parameters
+from holdfast.incident.forensics.lost.salvage.selection import Selection, State
+from holdfast.incident.forensics.lost.types import SalvagedTransaction
 
-MAX_INLINE_VALUE_LENGTH = 200
-"""Longer values are compared by their MD5 hash, to keep the script readable."""
+TRUST_OPTION: Final = "-c holdfast_recovery.trust_all_roles=on"
+"""The value of ``PGOPTIONS`` with which a privileged login can run a script. A database's owner cannot set it."""
+ChangeReader = Callable[[LostTransactionReport], Iterable[str]]
+"""Source of the lines of a report's change file, which `SalvageOutput` describes."""
 
-_HEADER = """\
--- Lost transactions of {node}, replaced in epoch {epoch}: {count} after the divergence point {divergence_lsn}.
--- Holdfast does not run this script. Review it, remove unwanted changes, and run it on the primary with psql.
--- Inserts are skipped if the key now exists. Updates and deletes are skipped if the row has since been changed or
--- deleted. Each skipped statement prints a warning: review those rows manually.
--- Log in as the role that made the changes: triggers fire with your privileges. Sequences are not advanced.
--- Rows that triggers wrote are included. Remove those, or use PGOPTIONS='-c session_replication_role=replica'.
+_STATEMENT_LENGTH = 100_000
+_PLAIN_NAME = re.compile(r"[a-z_][a-z0-9_]*")
+_SETTINGS = (*RESULT_PARAMETERS, "role", "client_encoding", "client_min_messages", "statement_timeout", "jit")
+_HEADER = r"""-- Recovery script for lost transactions. Review it, and run it with psql as the tables' owner.
+-- Each transaction is restored as a whole or not at all, and only once. Rows written after the failover are kept.
+-- Writes to the affected tables wait while it runs. psql exits with status 3 if anything needs a decision.
+-- Do not remove transactions from this file: use `holdfast incident lost sql` with --include, --exclude or --dry-run.
+\set ON_ERROR_STOP on \set ON_ERROR_ROLLBACK off \set AUTOCOMMIT on \set QUIET on
+\set holdfast_restored 0 \set holdfast_earlier 0 \set holdfast_unselected 0
 """
+_BEGIN = r"""BEGIN ISOLATION LEVEL READ COMMITTED;
+SELECT pg_catalog.current_schemas(false) AS schemas \gset holdfast_
+"""
+_USER_PATH = """(SELECT concat_ws(',', 'pg_catalog', string_agg(quote_ident(s), ','), 'pg_temp')
+    FROM unnest(:'holdfast_schemas'::text[]) s)"""
+_FOOTER = r"""
+\echo :holdfast_restored restored, :holdfast_earlier already restored, :holdfast_unselected not selected, :holdfast_left left for a decision
+\if :holdfast_dry_run
+  \warn This was a rehearsal: nothing was committed.
+\endif
+SELECT :holdfast_left::pg_catalog.bool AS fails \gset holdfast_
+\if :holdfast_fails
+  DO $$ BEGIN RAISE 'the recovery is not complete' USING HINT = 'See "needs a decision" in the summary.'; END $$;
+\endif
+"""  # noqa: E501 - a psql command cannot span lines
 
 
-def build_header(lost: LostTransactionReport) -> str:
-    return _HEADER.format(
-        node=lost.member.node, epoch=lost.epoch, divergence_lsn=lost.divergence_lsn, count=len(lost.client_transactions)
-    )
+@dataclass(frozen=True, slots=True)
+class _Transaction:
+    lost: LostTransaction
+    salvaged: SalvagedTransaction
+    state: State
+    reason: str
 
 
-def build_transaction(
-    lost: LostTransaction, changes: Iterable[RowChange], notes: Iterable[str], *, has_ddl: bool = False
+@dataclass(slots=True)
+class _Source:
+    """Contents of a change file, apart from the rows."""
+
+    report: LostTransactionReport
+    origin: dict[str, int | None] = field(default_factory=dict)
+    tables: list[dict[str, Any]] = field(default_factory=list)
+    sequences: list[dict[str, Any]] = field(default_factory=list)
+    transactions: dict[str | None, list[_Transaction]] = field(default_factory=lambda: defaultdict(list))
+    """Transactions in commit order by database, which is None if no row shows it."""
+
+
+class RecoveryScript:
+    """Script for reports without duplicates. Raises `ConfigurationError` for an invalid selection."""
+
+    def __init__(self, reports: Iterable[LostTransactionReport], read: ChangeReader, selection: Selection) -> None:
+        self._read = read
+        self._selection = selection
+        ordered = sorted(reports, key=lambda a: [(a.get_timeline(t), t.lsn) for t in a.client_transactions[:1]])
+        self._sources = [self._read_source(report) for report in ordered]
+        transactions = [t for source in self._sources for group in source.transactions.values() for t in group]
+        self.undecided_count = sum(t.state is State.NEEDS_DECISION for t in transactions)
+        """Number of transactions that need a decision whatever the database contains."""
+        if unknown := (selection.included | selection.excluded) - {t.lost.xid for t in transactions}:
+            raise ConfigurationError(f"transaction {min(unknown)} is not listed. See `holdfast incident lost show`")
+        if selection.database is not None and not any(selection.database in s.transactions for s in self._sources):
+            raise ConfigurationError(f"no rows of database {selection.database} were salvaged. Check --dbname")
+
+    def generate(self, omissions: Sequence[str] = (), *, is_dry_run: bool = False) -> Iterator[str]:
+        """Yield the text in pieces. ``omissions`` describe what the reports lack, and make the script fail."""
+        sections: dict[tuple[int, str], list[_Source]] = defaultdict(list)
+        for source in self._sources:
+            for database in source.transactions:
+                if database is not None and self._selection.database in (None, database):
+                    sections[source.report.divergence_lsn, database].append(source)
+        rowless = [t for source in self._sources for t in source.transactions.get(None, ())]
+        left = [
+            f"transaction {t.lost.xid}: needs a decision: {t.reason}"
+            for t in rowless
+            if t.state is State.NEEDS_DECISION
+        ]
+        left += [f"incomplete: needs a decision: {note}" for note in omissions]
+        yield _HEADER
+        yield f"\\set holdfast_left {len(left)} \\set holdfast_dry_run {str(is_dry_run).lower()}\n"
+        for (_, database), sources in sections.items():
+            yield from self._generate_section(database, sources)
+        for t in rowless:
+            if t.state is not State.NEEDS_DECISION:
+                yield _build_echo(f"transaction {t.lost.xid}: no rows to restore: {t.reason}")
+        yield from map(_build_echo, left)
+        yield _FOOTER
+
+    def _read_source(self, report: LostTransactionReport) -> _Source:
+        source = _Source(report)
+        salvaged: dict[int, SalvagedTransaction] = {}
+        for line in self._read(report):
+            match None if line.startswith("[") else json.loads(line):
+                case {"origin": origin}:
+                    source.origin = origin
+                case {"table": table}:
+                    source.tables.append(table)
+                case {"sequence": sequence}:
+                    source.sequences.append(sequence)
+                case {"transaction": fields, "xid": xid}:
+                    salvaged[xid] = get_adapter(SalvagedTransaction).validate_python(fields)
+        for lost in report.client_transactions:
+            entry = salvaged.get(lost.xid) or SalvagedTransaction(is_complete=False)
+            state, reason = self._selection.decide(report.get_timeline(lost), lost, entry)
+            source.transactions[entry.database].append(_Transaction(lost, entry, state, reason))
+        return source
+
+    def _generate_section(self, database: str, sources: Sequence[_Source]) -> Iterator[str]:
+        # psql takes a name with "=" for a connection string, and a newline ends the command even within quotes.
+        uri = f"-reuse-previous=on postgresql:///{quote(database, safe='')}"
+        yield f"\n\\connect {database if _PLAIN_NAME.fullmatch(database) else uri}\n"
+        yield _build_echo(f"Database {format_name(database)}, after {sources[0].report.divergence_lsn}:")
+        yield _BEGIN
+        for name, value in build_parameters().items():
+            if name in _SETTINGS:
+                yield f"SET LOCAL {name} = {value if name == 'search_path' else quote_literal(value)};\n"
+        yield _read_sql("begin.sql")
+        origin = sources[0].origin
+        values = _format_values(origin.get("system_identifier"), _format_xid(origin.get("first_new_xid")))
+        accepts = self._selection.accepts_changed_references
+        yield f"INSERT INTO lost_history VALUES ({values}, {accepts},\n  {_USER_PATH});\n"
+        yield from self._generate_data(database, sources)
+        yield _read_sql("restore.sql")
+
+    def _generate_data(self, database: str, sources: Sequence[_Source]) -> Iterator[str]:
+        """Yield the statements that fill the temporary tables.
+
+        Transactions that are not selected are loaded too, because others can depend on their rows.
+        """
+        number = 0
+        first_table = 0
+        writers: dict[int, int] = {}
+        for source in sources:
+            report = source.report
+            yield f"\n-- From the WAL of {report.member.node} that epoch {report.epoch} replaced\n"
+            for table_id, table in enumerate(source.tables, first_table):
+                if table["database"] == database:
+                    values = _format_values(table_id, *(table[k] for k in ("schema", "name", "columns", "triggers")))
+                    yield f"INSERT INTO lost_table VALUES ({values});\n"
+            for sequence in source.sequences:
+                if sequence["database"] == database:
+                    values = _format_values(sequence["schema"], sequence["name"], sequence["last_value"])
+                    yield f"INSERT INTO lost_sequence VALUES ({values});\n"
+            lines = iter(self._read(report))
+            for transaction in source.transactions[database]:
+                number += 1
+                rows = _take_rows(lines, transaction.lost.xid)
+                yield from _generate_transaction(source, transaction, number, rows, first_table, writers)
+                writers.update(dict.fromkeys((transaction.lost.xid, *transaction.lost.subxids), number))
+            first_table += len(source.tables)
+
+
+def _generate_transaction(
+    source: _Source,
+    transaction: _Transaction,
+    number: int,
+    rows: Iterable[list[Any]],
+    first_table: int,
+    writers: dict[int, int],
 ) -> Iterator[str]:
-    """Yield the lines of one transaction.
-
-    It ends with ROLLBACK, leaving the decision to the operator, if it was only prepared, may still be prepared on the
-    new primary, or included DDL, which the script cannot reproduce.
-    """
-    prepared = lost.prepared_gid
-    state = "committed" if prepared is None else f"prepared as {quote_literal(prepared)}, not committed,"
-    yield f"\n-- transaction {lost.xid}, {state} {lost.committed_at}"
-    yield from map(format_comment, notes)
-    yield "BEGIN;"
-    for change in changes:
-        yield from _build_statement(change)
-    if prepared is not None:
-        yield f"ROLLBACK; {IN_DOUBT_COMMENT}"
-    elif lost.in_doubt_gid is not None:
-        yield "-- Prepared before the divergence point. If pg_prepared_xacts on the primary lists it, run this instead:"
-        yield f"-- COMMIT PREPARED {quote_literal(lost.in_doubt_gid)};"
-        yield "ROLLBACK; -- change to COMMIT if it is not listed and was not committed"
-    else:
-        yield "ROLLBACK; -- change to COMMIT after repeating its DDL manually" if has_ddl else "COMMIT;"
-
-
-def _build_statement(change: RowChange) -> Iterator[str]:
-    table = change.table
-    before = change.before
-    after = change.after
-    if table.partition is not None:
-        yield format_comment(f"partition {table.partition}")
-    if change.missing_image == "after" or (before is None and after is None):
-        yield f"-- {change.kind} in {table.full_name}: the {change.missing_image} image is unavailable"
-    elif after is None and before is not None:
-        yield build_call(
-            table.schema, table.name, f"DELETE FROM {_format_target(table)} WHERE {_build_where(table, before)}"
-        )
-    elif after is not None and change.missing_image is None and before is None:
-        yield build_call(table.schema, table.name, build_insert(table, after))
-    elif after is not None and before is not None:
-        changed = [c for c in _list_writable_columns(table) if c.name in after and before.get(c.name) != after[c.name]]
-        if not changed:
-            yield f"-- a row of {table.full_name} was updated without changing any value"
-            return
-        values = ", ".join(f"{quote_identifier(c.name)} = {quote_literal(after[c.name])}" for c in changed)
-        yield build_call(
-            table.schema, table.name, f"UPDATE {_format_target(table)} SET {values} WHERE {_build_where(table, before)}"
-        )
-    elif after is not None:
-        yield from _build_update_without_before(table, after)
-
-
-def _build_update_without_before(table: TableDefinition, after: RowValues) -> Iterator[str]:
-    if not table.key:
-        yield "-- cannot identify an updated row: no before image, and the table has no key. Its new values were:"
-        yield format_comment(build_call(table.schema, table.name, build_insert(table, after)))
-        return
-    yield "-- the before image of this row is unavailable: check its current values before running this"
-    values = ", ".join(
-        f"{quote_identifier(c.name)} = {quote_literal(after[c.name])}" for c in _list_writable_columns(table)
+    """Yield one transaction. ``writers`` maps the IDs of earlier ones and their subtransactions to their numbers."""
+    lost = transaction.lost
+    yield f"\n-- transaction {lost.xid}, {lost.committed_at}: {transaction.state}\n"
+    needed = {writers[xid] for xid in transaction.salvaged.table_xmins if xid in writers}
+    length = 0
+    for _, index, xmin, before, after in rows:
+        if xmin in writers:
+            needed.add(writers[xmin])
+        kind = "insert into" if before is None else "delete from" if after is None else "update"
+        comment = format_comment(f"{kind} {format_name(source.tables[index]['schema'], source.tables[index]['name'])}")
+        values = _format_values(number, first_table + index, before, after, _format_xid(xmin), writers.get(xmin))
+        yield f"{',' if length else 'INSERT INTO lost_row VALUES'}\n  {comment}\n  ({values})"
+        length += len(values)
+        if length > _STATEMENT_LENGTH:
+            yield ";\n"
+            length = 0
+    if length:
+        yield ";\n"
+    depends_on = "{" + ",".join(map(str, sorted(needed))) + "}"
+    name = f"{source.report.get_timeline(lost)}:{source.report.divergence_lsn}:{lost.xid}"
+    values = _format_values(
+        number, str(lost.xid), transaction.state, transaction.reason, depends_on, lost.in_doubt_gid, name
     )
-    where = " AND ".join(f"{quote_identifier(name)} = {quote_literal(after[name])}" for name in table.key)
-    yield build_call(table.schema, table.name, f"UPDATE {_format_target(table)} SET {values} WHERE {where}")
+    yield f"INSERT INTO lost_transaction VALUES ({values});\n"
 
 
-def build_insert(table: TableDefinition, row: RowValues) -> str:
-    columns = _list_writable_columns(table)
-    if not columns:
-        return f"INSERT INTO {_format_qualified_name(table)} DEFAULT VALUES"
-    names = ", ".join(quote_identifier(c.name) for c in columns)
-    values = ", ".join(quote_literal(row[c.name]) for c in columns)
-    overriding = " OVERRIDING SYSTEM VALUE" if any(c.is_always_identity for c in columns) else ""
-    return f"INSERT INTO {_format_qualified_name(table)} ({names}){overriding} VALUES ({values}) ON CONFLICT DO NOTHING"
+def _take_rows(lines: Iterator[str], xid: int) -> Iterator[list[Any]]:
+    """Consume a change file up to the end of a transaction, and yield its rows."""
+    for line in lines:
+        if line.startswith(f"[{xid},"):
+            yield json.loads(line)
+        elif line.startswith("{") and json.loads(line).get("xid") == xid:
+            return
+    raise StoredStateError(f"the salvaged rows of transaction {xid} are not in commit order")
 
 
-def _build_where(table: TableDefinition, row: RowValues) -> str:
-    """Build a condition that matches the entire before image. Without a key, it selects only one of any duplicates."""
-    columns = sorted((c for c in _list_writable_columns(table) if c.name in row), key=lambda c: c.name not in table.key)
-    conditions = " AND ".join(_build_condition(c, row[c.name], c.name in table.key) for c in columns)
-    if table.key and conditions:
-        return conditions
-    subquery = f"SELECT tableoid, ctid FROM {_format_target(table)} WHERE {conditions or 'true'} LIMIT 1"
-    return f"(tableoid, ctid) IN ({subquery})"
+def _format_xid(xid: int | None) -> str | None:
+    return None if xid is None else str(xid)
 
 
-def _build_condition(column: TableColumn, value: str | None, is_key: bool) -> str:
-    name = quote_identifier(column.name)
-    if value is None:
-        return f"{name} IS NULL"
-    if not is_key and len(value) > MAX_INLINE_VALUE_LENGTH:
-        digest = hashlib.md5(value.encode("utf-8", "surrogateescape"), usedforsecurity=False).hexdigest()
-        return f"pg_catalog.md5(pg_catalog.convert_to(pg_catalog.concat({name}), 'UTF8')) = '{digest}'"
-    same_text = f"{build_text_expression(name)} = {quote_literal(value)}"
-    if not column.is_comparable:
-        return same_text
-    equal = f"{name} = {quote_literal(value)}"  # can use an index
-    return equal if column.has_exact_equality else f"{equal} AND {same_text}"
+def _format_values(*values: object) -> str:
+    def format_value(value: object) -> str:
+        if value is None or isinstance(value, str):
+            return quote_literal(value)
+        return str(value) if isinstance(value, int) else quote_literal(json.dumps(value, ensure_ascii=False))
+
+    return ", ".join(map(format_value, values))
 
 
-def _list_writable_columns(table: TableDefinition) -> list[TableColumn]:
-    return [column for column in table.columns if not column.is_generated]
+def _build_echo(text: str) -> str:
+    """Return a command in ASCII, whose end psql finds in any client encoding."""
+    data = escape_for_terminal(text).replace("\n", " ").encode()
+    escaped = re.sub(rb"[^ -~]|['\\]", lambda match: b"\\%03o" % match[0][0], data)
+    return f"\\echo '{escaped.decode()}'\n"
 
 
-def _format_target(table: TableDefinition) -> str:
-    return _format_qualified_name(table) if table.partition is not None else f"ONLY {_format_qualified_name(table)}"
-
-
-def _format_qualified_name(table: TableDefinition) -> str:
-    return quote_identifier(table.schema, table.name)
+def _read_sql(name: str) -> str:
+    return files(__package__).joinpath(name).read_text()

@@ -74,6 +74,10 @@ class Image(NamedTuple):
     definition: int
     data: bytes
 
+    @property
+    def xmin(self) -> int:
+        return int(self.data.split(b"\t", 2)[1])
+
 
 class TupleChange(NamedTuple):
     """Insert (no ``old``), delete (no ``new``) or update of a row, with the images that could be read.

@@ -14,7 +14,7 @@ from psycopg.errors import LockNotAvailable
 from holdfast.core.model.quoting import format_name, quote_identifier
 from holdfast.incident.forensics.lost.salvage.isolated_server import IsolatedCopy
 from holdfast.incident.forensics.lost.salvage.spool import Image
-from holdfast.incident.forensics.lost.types import RowValues, TableColumn, TableDefinition
+from holdfast.incident.forensics.lost.types import RowValues, TableDefinition
 from holdfast.postgres.isolated_server import Connection
 from holdfast.postgres.session import format_error
 from holdfast.postgres.wal.heap_records import UNKNOWN_OFFSET, TupleLocation
@@ -27,7 +27,8 @@ _ESCAPED_CHARACTERS = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v
 """All that COPY TO emits (manual, "COPY", "Text Format")."""
 _DATABASES_QUERY = "SELECT oid::text, datname FROM pg_catalog.pg_database WHERE datallowconn"
 _TABLE_QUERY = """
-SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coalesce(r.relname, c.relname),
+SELECT c.oid::bigint, c.xmin::text::bigint, n.nspname, c.relname,
+       coalesce(rn.nspname, n.nspname), coalesce(r.relname, c.relname),
        c.relkind = 'r' AND n.nspname NOT IN ('pg_catalog', 'pg_toast', 'information_schema')
   FROM pg_catalog.pg_class c
   JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -36,34 +37,20 @@ SELECT c.oid::bigint, n.nspname, c.relname, coalesce(rn.nspname, n.nspname), coa
  WHERE c.oid = pg_catalog.pg_filenode_relation(%s, %s)
 """
 _COLUMNS_QUERY = """
-SELECT a.attname, pg_catalog.format_type(a.atttypid, a.atttypmod), a.attgenerated <> '', a.attidentity = 'a',
-       k.typcategory IN ('S', 'N', 'B', 'D', 'T', 'I', 'R') AND k.typinput::text !~ '^reg' OR EXISTS (
-         SELECT FROM pg_catalog.pg_operator o
-          WHERE o.oprname = '=' AND o.oprnamespace = 'pg_catalog'::regnamespace
-            AND o.oprleft = k.oid AND o.oprright = k.oid),
-       (k.oid = ANY ('{bool,int2,int4,int8,uuid,bytea,text,varchar,date,timestamp,timestamptz}'::regtype[])
-        OR k.oid = 'numeric'::regtype AND a.atttypmod >= 0)
-       AND NOT EXISTS (SELECT FROM pg_catalog.pg_collation WHERE oid = a.attcollation AND NOT collisdeterministic)
-  FROM pg_catalog.pg_attribute a
-  JOIN pg_catalog.pg_type t ON t.oid = a.atttypid
-  JOIN pg_catalog.pg_type k ON k.oid = CASE WHEN t.typcategory = 'A' THEN t.typelem ELSE t.oid END
- WHERE a.attrelid = %s AND a.attnum > 0 AND NOT a.attisdropped
- ORDER BY a.attnum
+SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute
+ WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped ORDER BY attnum
 """
-_KEY_QUERY = """
-SELECT a.attname
-  FROM pg_catalog.pg_index i, unnest(i.indkey) WITH ORDINALITY AS k (attnum, place)
-  JOIN pg_catalog.pg_attribute a ON a.attnum = k.attnum
- WHERE i.indrelid = (SELECT coalesce(pg_partition_root(id), id) FROM CAST(%s AS oid) AS id)
-   AND a.attrelid = i.indrelid AND k.place <= i.indnkeyatts
-   AND i.indexrelid = (SELECT indexrelid FROM pg_catalog.pg_index
-                        WHERE indrelid = i.indrelid AND (indisprimary OR indisreplident) AND indisvalid
-                        ORDER BY indisprimary DESC LIMIT 1)
- ORDER BY k.place
+_TRIGGERS_QUERY = """
+SELECT DISTINCT tgname FROM pg_trigger, CAST(%s AS oid) AS id
+ WHERE tgrelid = ANY (id || ARRAY(SELECT relid::oid FROM pg_partition_tree(pg_partition_root(id))))
+   AND NOT tgisinternal AND tgenabled IN ('O', 'A') ORDER BY 1
 """
-"""The key of the partition root, which the script changes. A partition's own key can also match rows of others."""
-# The planner evaluates parts of index and statistics expressions. The copy is a standby, where no function can be
-# created to contain that code (`holdfast.postgres.as_owner`), but it trusts every local login.
+_SEQUENCE_QUERY = """
+SELECT nspname, relname, pg_sequence_last_value(c.oid) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+ WHERE c.oid = pg_filenode_relation(%s, %s) AND relkind = 'S' AND relpersistence = 'p'
+"""
+# The copy is a standby, where no login can be created. If no existing one can see all rows of a table, only the
+# superuser remains. The planner evaluates parts of index and statistics expressions, so this check must precede that.
 _USER_CODE_QUERY = """
 SELECT n.nspname, c.relname, EXISTS (
     SELECT FROM (SELECT 'pg_class'::regclass, indexrelid FROM pg_index WHERE indrelid = c.oid
@@ -80,8 +67,10 @@ SELECT n.nspname, c.relname, EXISTS (
 _LOGIN_ROLE_QUERY = """
 SELECT r.rolname FROM pg_roles r, pg_class c
  WHERE c.oid = pg_filenode_relation(%s, %s) AND r.rolcanlogin AND r.rolconnlimit <> 0
+   AND r.rolname !~ '^holdfast_'
    AND has_database_privilege(r.oid, current_database(), 'CONNECT')
    AND has_schema_privilege(r.oid, c.relnamespace, 'USAGE') AND has_table_privilege(r.oid, c.oid, 'SELECT')
+   AND (NOT c.relrowsecurity OR r.rolbypassrls OR pg_has_role(r.oid, c.relowner, 'USAGE') AND NOT c.relforcerowsecurity)
    AND NOT has_function_privilege(r.oid, 'lo_export(oid, text)', 'EXECUTE')
    AND NOT EXISTS (SELECT FROM pg_roles p WHERE pg_has_role(r.oid, p.oid, 'MEMBER') AND (p.rolsuper
                    OR p.rolname IN ('pg_execute_server_program', 'pg_write_server_files', 'pg_read_server_files')))
@@ -133,7 +122,7 @@ class TupleReader:
             return None
         _ctid, _xmin, *values = image.data[:-1].decode(errors="surrogateescape").split("\t")
         columns = self.definitions[image.definition].columns
-        return {column.name: _unescape(value) for column, value in zip(columns, values, strict=True)}
+        return {name: _unescape(value) for (name, _), value in zip(columns, values, strict=True)}
 
     async def read(self, locations: Iterable[TupleLocation], on_tuple: TupleCallback) -> None:
         """Pass on the visible tuples at the given locations, skipping locked tables. Raises `psycopg.Error`."""
@@ -155,23 +144,23 @@ class TupleReader:
         if access is None:
             return
         *name, runs_user_code = access
-        if not runs_user_code:
-            await self._copy_tuples(session, quote_identifier(*name), table, locations, on_tuple)
-            return
+        failure = "an index calls a user's function, and no unprivileged login role can read them"
         login = await (await session.execute(_LOGIN_ROLE_QUERY, (int(tablespace), int(filenode)))).fetchone()
-        if login is None:
-            self.skipped_tables[full_name] = (
-                "an index calls a user's function, and no unprivileged login role can read them"
-            )
-            return
-        try:
-            session = await self.copy.connect(table.database, login[0])
-            async with session.transaction(force_rollback=True):
-                await self._copy_tuples(session, quote_identifier(*name), table, locations, on_tuple)
-        except LockNotAvailable:
-            raise
-        except psycopg.Error as error:  # user code must not end the salvage of other tables
-            self.skipped_tables[full_name] = f"as role {format_name(login[0])}: {self.describe_error(error)}"
+        if login is not None:
+            try:
+                unprivileged = await self.copy.connect(table.database, login[0])
+                async with unprivileged.transaction(force_rollback=True):
+                    await self._copy_tuples(unprivileged, quote_identifier(*name), table, locations, on_tuple)
+            except LockNotAvailable:
+                raise
+            except psycopg.Error as error:  # user code must not end the salvage of other tables
+                failure = f"as role {format_name(login[0])}: {self.describe_error(error)}"
+            else:
+                return
+        if runs_user_code:
+            self.skipped_tables[full_name] = failure
+        else:
+            await self._copy_tuples(session, quote_identifier(*name), table, locations, on_tuple)
 
     async def _copy_tuples(
         self,
@@ -184,7 +173,7 @@ class TupleReader:
         """Read with COPY, which holds only one row in memory at a time, however wide the rows are."""
         definition = len(self.definitions)
         self.definitions.append(table)
-        values = ", ".join(["ctid", "xmin", *(quote_identifier(column.name) for column in table.columns)])
+        values = ", ".join(["ctid", "xmin", *(quote_identifier(column) for column, _ in table.columns)])
         for condition in _build_conditions(locations):
             statement = f"COPY (SELECT {values} FROM ONLY {name} WHERE {condition}) TO STDOUT"
             async with session.cursor().copy(statement.encode()) as lines:
@@ -193,6 +182,26 @@ class TupleReader:
                     block, offset = ctid[1:-1].split(b",")
                     location = TupleLocation(locations[0].relation, int(block), int(offset))
                     await on_tuple(location, int(xmin), Image(definition, data))
+
+    async def read_system_identifier(self) -> int:
+        session = await self.copy.connect("postgres")
+        ((identifier,),) = await (await session.execute("SELECT system_identifier FROM pg_control_system()")).fetchall()
+        return int(identifier)
+
+    async def read_sequence(self, key: str) -> tuple[str, str, str, int] | None:
+        """Return the database, schema, name and last value of a used sequence. Raises `psycopg.Error`."""
+        with suppress(LockNotAvailable):
+            if await self._get_relation(key) is not None and (database := self.get_database(key)) is not None:
+                tablespace, _, filenode = key.split("/")
+                session = await self.copy.connect(database)
+                row = await (await session.execute(_SEQUENCE_QUERY, (int(tablespace), int(filenode)))).fetchone()
+                if row is not None and row[2] is not None:
+                    return database, row[0], row[1], row[2]
+        return None
+
+    def get_database(self, key: str) -> str | None:
+        """Return the database of a relation that has been looked up, or None for a shared catalog."""
+        return self._databases.get(key.split("/")[1])
 
     async def find_table(self, key: str) -> TableDefinition | None:
         """Return the user table that has a filenode at the current replay position. Raises `psycopg.Error`."""
@@ -213,26 +222,25 @@ class TupleReader:
             session = await self.copy.connect("postgres")
             self._databases = dict(await (await session.execute(_DATABASES_QUERY)).fetchall())
         tablespace, database_oid, filenode = relation.split("/")
-        database = self._databases.get(database_oid)
+        database = "postgres" if database_oid == "0" else self._databases.get(database_oid)
         if database is None:
-            if database_oid != "0":
-                self.unreadable_databases.add(database_oid)
+            self.unreadable_databases.add(database_oid)
             return None
         session = await self.copy.connect(database)
         row = await (await session.execute(_TABLE_QUERY, (int(tablespace), int(filenode)))).fetchone()
         if row is None:
             return None
-        oid, schema, name, root_schema, root, is_user_table = row
+        oid, xmin, schema, name, root_schema, root, is_user_table = row
         full_name = format_name(database, schema, name)
         if not is_user_table:
             if schema == "pg_catalog":
                 self.catalogs[relation] = format_name(schema, name)
             return _Relation(full_name, None)
-        columns = [TableColumn(*record) for record in await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall()]
-        key = [record[0] for record in await (await session.execute(_KEY_QUERY, (oid,))).fetchall()]
+        columns = tuple(await (await session.execute(_COLUMNS_QUERY, (oid,))).fetchall())
+        triggers = tuple(record[0] for record in await (await session.execute(_TRIGGERS_QUERY, (oid,))).fetchall())
         is_partition = (root_schema, root) != (schema, name)
         partition = format_name(schema, name) if is_partition else None
-        return _Relation(full_name, TableDefinition(database, root_schema, root, tuple(columns), tuple(key), partition))
+        return _Relation(full_name, TableDefinition(database, root_schema, root, columns, triggers, partition, xmin))
 
 
 def _build_conditions(locations: list[TupleLocation]) -> Iterator[str]:

@@ -1,0 +1,502 @@
+
+-- The procedure from here to the summary is the same in every recovery script.
+
+CREATE TEMP TABLE lost_key (key jsonb, number int);  -- referenced keys that lost transactions created
+CREATE TEMP TABLE lost_trigger (is_constraint boolean, disable_sql text, enable_sql text);
+CREATE INDEX ON lost_key USING hash (key);
+CREATE INDEX ON lost_row (number, table_id);
+CREATE INDEX ON lost_transaction (new_xmin);
+ANALYZE lost_row (number, table_id, written_by, id), lost_transaction, lost_table, lost_history;
+
+CREATE FUNCTION pg_temp.list_partitions(regclass) RETURNS SETOF regclass LANGUAGE sql STABLE ROWS 3 AS $$
+  SELECT $1 UNION SELECT relid FROM pg_partition_tree($1) $$;
+
+CREATE FUNCTION pg_temp.format_target(oid) RETURNS text LANGUAGE sql AS $$
+  SELECT CASE relkind WHEN 'p' THEN '' ELSE 'ONLY ' END || $1::regclass::text FROM pg_class WHERE oid = $1 $$;
+
+CREATE FUNCTION pg_temp.format_operator(oid) RETURNS text LANGUAGE sql AS $$
+  SELECT format('OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname) FROM pg_operator WHERE oid = $1 $$;
+
+-- Values are compared as their output functions print them. Equality can be missing or inexact, and a cast can lie.
+CREATE FUNCTION pg_temp.format_text(name) RETURNS text LANGUAGE sql AS $$
+  SELECT format('CASE WHEN pg_catalog.num_nulls(t.%1$I) = 0 THEN pg_catalog.concat(t.%1$I) END COLLATE "C"', $1) $$;
+
+CREATE FUNCTION pg_temp.format_value(image text, a pg_attribute) RETURNS text LANGUAGE sql AS $$
+  SELECT format('(r.%s ->> %L::text)::%s', image, a.attname, format_type(a.atttypid, a.atttypmod)) $$;
+
+-- Return whether a row version was written after the failover, other than by restoring transactions up to a number.
+CREATE FUNCTION pg_temp.is_new(xid, int) RETURNS boolean LANGUAGE sql STABLE COST 1000 AS $$
+  SELECT coalesce(age($1) BETWEEN age(pg_snapshot_xmax(pg_current_snapshot())::xid) AND age(first_new_xid), true)
+         AND coalesce((SELECT number FROM lost_transaction WHERE new_xmin = $1::text LIMIT 1) > $2, true)
+    FROM lost_history $$;
+
+-- The server's own counters include the effects of cascades and triggers, in tables of every owner.
+CREATE FUNCTION pg_temp.count_changes() RETURNS numeric LANGUAGE sql AS $$
+  SELECT sum(pg_stat_get_xact_tuples_inserted(t) + pg_stat_get_xact_tuples_updated(t)
+             + pg_stat_get_xact_tuples_deleted(t)) FROM lost_history, unnest(all_tables) t $$;
+
+-- Build the statements for a table. In them, t is a current row, r a lost row, and $1 the transaction's number.
+CREATE PROCEDURE pg_temp.build_statements(lost lost_table) LANGUAGE plpgsql AS $$
+DECLARE
+  target text := pg_temp.format_target(lost.relation);
+  own_rows text := format('r.number = $1 AND r.table_id = %s', lost.id);
+  same_row text := own_rows || ' AND t.tableoid = r.found_in AND t.ctid = r.found_at';
+  same_key text;
+  list record;
+BEGIN
+  SELECT format('pg_catalog.jsonb_object(%L::text[], ARRAY[%s]::text[])', coalesce(array_agg(attname), '{}'),
+                string_agg(pg_temp.format_text(attname), ', ')) AS image,
+         '(' || string_agg(quote_ident(attname), ', ') FILTER (WHERE attgenerated = '') || ')' AS names,
+         string_agg(pg_temp.format_value('after', a), ', ') FILTER (WHERE attgenerated = '') AS new_values,
+         string_agg(format('%I = %s', attname, pg_temp.format_value('after', a)), ', ')
+           FILTER (WHERE attgenerated = '' AND attidentity <> 'a') AS assignments,
+         count(*) AS count
+    INTO list FROM pg_attribute a
+   WHERE attrelid = lost.relation AND lost.columns ->> attname::text = format_type(atttypid, atttypmod);
+  IF list.count < (SELECT count(*) FROM jsonb_object_keys(lost.columns)) THEN
+    RAISE 'its columns are not those of the lost rows';
+  END IF;
+
+  SELECT string_agg(format(' AND t.%I %s %s', attname, pg_temp.format_operator(amopopr),
+                           pg_temp.format_value('before', a)), '')
+    INTO same_key FROM pg_index, unnest(indkey::int2[], indclass::oid[]) k (number, class), pg_attribute a,
+         pg_opclass c, pg_amop, pg_am m
+   WHERE indrelid = lost.relation AND indisunique AND indpred IS NULL AND (attrelid, attnum) = (indrelid, k.number)
+     AND attnotnull AND lost.columns ? attname::text AND c.oid = k.class AND m.oid = opcmethod AND amname = 'btree'
+     AND (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
+   GROUP BY indexrelid, indisprimary ORDER BY indisprimary DESC LIMIT 1;
+
+  UPDATE lost_table SET
+    -- A row must have the same values and the same xmin. Duplicates are paired one to one.
+    locate_sql = format($sql$
+      WITH wanted AS (
+        SELECT id, before, coalesce((SELECT new_xmin FROM lost_transaction WHERE number = written_by), before_xmin) AS v
+          FROM lost_row r WHERE %s AND before IS NOT NULL),
+      versions (image, v, id, relation, location) AS (
+        SELECT before, v, id, NULL, NULL FROM wanted UNION ALL
+        SELECT %s, t.xmin::text, NULL, t.tableoid, t.ctid FROM %s t
+         WHERE EXISTS (SELECT FROM wanted r WHERE t.xmin = r.v::xid %s)),
+      pairs (id, relation, location) AS (
+        SELECT unnest(array_agg(id) FILTER (WHERE id IS NOT NULL)),
+               unnest(array_agg(relation) FILTER (WHERE id IS NULL)),
+               unnest(array_agg(location) FILTER (WHERE id IS NULL)) FROM versions GROUP BY image, v)
+      UPDATE lost_row r SET found_in = relation, found_at = location FROM pairs WHERE r.id = pairs.id
+      $sql$, own_rows, list.image, target, same_key),
+    -- $2 lists the tables whose updated rows are deleted and inserted instead.
+    delete_sql = format('DELETE FROM %s t USING pg_temp.lost_row r WHERE %s '
+      'AND (r.after IS NULL OR r.table_id = ANY ($2)) RETURNING NULL::jsonb', target, same_row),
+    update_sql = format('UPDATE %s t SET %s FROM pg_temp.lost_row r WHERE %s AND r.after IS NOT NULL RETURNING %s',
+      target, list.assignments, same_row, list.image),
+    insert_sql = format('INSERT INTO %s AS t %s OVERRIDING SYSTEM VALUE SELECT %s FROM pg_temp.lost_row r WHERE %s '
+      'AND r.after IS NOT NULL AND (r.before IS NULL OR r.table_id = ANY ($2)) ORDER BY r.id RETURNING %s',
+      relation, list.names, list.new_values, own_rows, list.image),
+    -- Replacing a row must not reset a new column, evade a constraint trigger, or cascade.
+    is_replaceable = list.count = (SELECT count(*) FROM pg_attribute
+                                    WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped)
+      AND NOT EXISTS (SELECT FROM pg_constraint, pg_temp.list_partitions(relation) p
+                       WHERE conrelid = p AND contype = 't' OR confrelid = p AND confdeltype <> 'a'),
+    new_trigger = (SELECT min(tgname::text) FROM pg_trigger, pg_temp.list_partitions(relation) p
+                    WHERE tgrelid = p AND NOT tgisinternal AND tgenabled IN ('O', 'A') AND NOT triggers ? tgname::text)
+   WHERE id = lost.id;
+END $$;
+
+-- A foreign key only ensures that some row has the key. Build queries that complain if it may be another row.
+CREATE PROCEDURE pg_temp.build_reference_checks(lost lost_table) LANGUAGE plpgsql AS $$
+DECLARE
+  fk record;
+BEGIN
+  FOR fk IN
+    SELECT k.oid, conrelid, confrelid, conrelid = part AS is_child, confrelid = part AS is_parent,
+           string_agg(format('t.%I %s %s', p.attname, pg_temp.format_operator(op), pg_temp.format_value('after', c)),
+                      ' AND ') AS to_parent,
+           string_agg(format('%s %s t.%I', pg_temp.format_value('after', p), pg_temp.format_operator(op), c.attname),
+                      ' AND ') AS to_child,
+           string_agg(format('r.before -> %1$L IS DISTINCT FROM r.after -> %1$L', c.attname), ' OR ') AS is_changed,
+           string_agg(format('r.before ->> %L', p.attname), ', ' ORDER BY p.attnum) AS old_key,
+           string_agg(format('r.after ->> %L', p.attname), ', ' ORDER BY p.attnum) AS new_key,
+           string_agg(pg_temp.format_text(p.attname), ', ' ORDER BY p.attnum) AS current_key
+      FROM pg_temp.list_partitions(lost.relation) part, pg_constraint k,
+           unnest(conkey, confkey, conpfeqop) u (child, parent, op), pg_attribute c, pg_attribute p
+     WHERE contype = 'f' AND conparentid = 0 AND part IN (conrelid, confrelid)
+       AND (c.attrelid, c.attnum, p.attrelid, p.attnum) = (conrelid, child, confrelid, parent)
+     GROUP BY 1, 2, 3, 4, 5 ORDER BY 1
+  LOOP
+    IF fk.is_child THEN
+      UPDATE lost_table SET check_sql = check_sql || format($sql$
+        SELECT min(CASE
+          WHEN creator.number < $1 AND creator.state NOT IN ('restored', 'already restored')
+            THEN format('depends on transaction %%s, which is not restored', creator.xid)
+          WHEN NOT (SELECT accepts_changed_references FROM lost_history) AND pg_temp.is_new(t.xmin, $1)
+            THEN format('refers to key %%s of %%s, whose row was changed or replaced after the failover; if it is the '
+                        'same row, use --accept-changed-references', ARRAY[%1$s], t.tableoid::regclass) END)
+          FROM lost_row r JOIN %2$s t ON %3$s LEFT JOIN lost_transaction creator ON creator.number = (
+               SELECT max(k.number) FROM lost_key k WHERE k.key = jsonb_build_array(%4$s, %1$s) AND k.number <= $1)
+         WHERE r.number = $1 AND r.table_id = %5$s AND r.after IS NOT NULL AND (%6$s)
+        $sql$, fk.current_key, pg_temp.format_target(fk.confrelid), fk.to_parent, fk.oid, lost.id, fk.is_changed)
+       WHERE id = lost.id;
+    END IF;
+    IF fk.is_parent THEN
+      EXECUTE format('INSERT INTO lost_key SELECT jsonb_build_array(%s, %2$s), number FROM lost_row r WHERE '
+        'table_id = $1 AND after IS NOT NULL AND ARRAY[%2$s] <> ARRAY[%3$s]', fk.oid, fk.new_key, fk.old_key)
+        USING lost.id;
+      CONTINUE WHEN NOT EXISTS (SELECT FROM lost_row WHERE table_id = lost.id AND before IS NOT NULL);
+      UPDATE lost_table SET check_sql = check_sql || format($sql$
+        SELECT min(format('gives key %%s to another row, but a row of %%s that was written after the failover '
+                          'refers to it', ARRAY[%1$s], t.tableoid::regclass)) FILTER (WHERE pg_temp.is_new(t.xmin, $1))
+          FROM lost_row r JOIN %3$s t ON %4$s
+         WHERE r.number = $1 AND r.table_id = %5$s AND r.after IS NOT NULL AND ARRAY[%1$s] <> ARRAY[%2$s]
+           AND (SELECT count(before) FROM lost_row WHERE number = $1 AND table_id = %5$s) > 0
+        $sql$, fk.new_key, fk.old_key, pg_temp.format_target(fk.conrelid), fk.to_child, lost.id)
+       WHERE id = lost.id;
+    END IF;
+  END LOOP;
+END $$;
+
+-- Without a foreign key, take a column such as order_id or orderId for a reference to the primary key of orders.
+CREATE PROCEDURE pg_temp.build_undeclared_checks(parent lost_table) LANGUAGE plpgsql AS $$
+DECLARE
+  key_name text := (SELECT attname FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid
+                     WHERE conrelid = parent.relation AND contype = 'p' AND conkey = ARRAY[attnum]);
+  names text[] := ARRAY(SELECT lower(replace(prefix || key_name, '_', '')) FROM unnest(ARRAY['', parent.name,
+    regexp_replace(parent.name, 's$', ''), regexp_replace(parent.name, 'es$', ''),
+    regexp_replace(parent.name, 'ies$', 'y')]) prefix);
+  child record;
+BEGIN
+  FOR child IN SELECT id, attname FROM lost_table JOIN pg_attribute ON attrelid = relation
+                WHERE schema = parent.schema AND relation <> parent.relation
+                  AND lower(replace(attname, '_', '')) = ANY (names) AND attname ~* '.id$'
+                  AND NOT EXISTS (SELECT FROM pg_constraint
+                                   WHERE conrelid = relation AND contype = 'f' AND attnum = ANY (conkey)) LOOP
+    UPDATE lost_table SET check_sql = check_sql || format($sql$
+      SELECT min(format('depends on transaction %%s, which is not restored, if %%I refers to its row', xid, %1$L))
+        FROM lost_row r JOIN lost_transaction creator ON creator.number = (
+             SELECT max(k.number) FROM lost_key k
+              WHERE k.key = jsonb_build_array(%2$s, r.after -> %1$L) AND k.number <= $1)
+       WHERE r.number = $1 AND r.table_id = %3$s AND r.after -> %1$L IS DISTINCT FROM r.before -> %1$L
+         AND state NOT IN ('restored', 'already restored')
+      $sql$, child.attname, parent.relation::oid, id) WHERE id = child.id;
+  END LOOP;
+  IF FOUND THEN
+    INSERT INTO lost_key SELECT jsonb_build_array(parent.relation::oid::bigint, after -> key_name), number FROM lost_row
+     WHERE table_id = parent.id AND after IS NOT NULL AND after -> key_name IS DISTINCT FROM before -> key_name;
+  END IF;
+END $$;
+
+-- The effects of triggers and rules are among the lost rows. No other session sees them disabled.
+CREATE PROCEDURE pg_temp.disable_triggers(relation regclass) LANGUAGE plpgsql AS $$
+DECLARE
+  item record;
+  statement text;
+BEGIN
+  FOR item IN
+    SELECT t::regclass, kind, name, mode, is_constraint FROM (
+      SELECT tgrelid, 'TRIGGER', tgname, tgenabled, tgconstraint <> 0, tgtype & 1 = 0 FROM pg_trigger
+       WHERE NOT tgisinternal UNION ALL
+      SELECT ev_class, 'RULE', rulename, ev_enabled, false, true FROM pg_rewrite
+    ) o (t, kind, name, mode, is_constraint, is_per_statement)
+     WHERE mode IN ('O', 'A') AND (t IN (SELECT pg_temp.list_partitions(relation))
+        -- A referential action fires these even if it finds no row.
+        OR is_per_statement AND t IN (
+           SELECT conrelid FROM pg_constraint JOIN pg_class c ON c.oid = conrelid
+            WHERE confrelid IN (SELECT pg_temp.list_partitions(relation)) AND pg_has_role(relowner, 'USAGE')))
+  LOOP
+    INSERT INTO lost_trigger VALUES (item.is_constraint,
+      format('ALTER TABLE ONLY %s DISABLE %s %I', item.t, item.kind, item.name),
+      format('ALTER TABLE ONLY %s ENABLE %s %s %I', item.t, CASE item.mode WHEN 'A' THEN 'ALWAYS' END, item.kind,
+             item.name))
+      RETURNING disable_sql INTO statement;
+    IF NOT item.is_constraint THEN
+      EXECUTE statement;
+    END IF;
+  END LOOP;
+EXCEPTION WHEN insufficient_privilege THEN
+  RAISE 'only its owner can prevent its triggers and rules from firing a second time';
+END $$;
+
+CREATE PROCEDURE pg_temp.advance_sequence(relation regclass, used numeric) LANGUAGE plpgsql AS $$
+DECLARE
+  s pg_sequence := (SELECT q FROM pg_sequence q WHERE seqrelid = relation);
+  next_value numeric;
+BEGIN
+  IF used IS NULL OR s.seqcache = 1 AND (pg_sequence_last_value(relation) - used) * s.seqincrement >= 0 THEN
+    RETURN;
+  END IF;
+  -- This blocks nextval, discards the values that sessions have cached, and lets a rollback undo setval.
+  EXECUTE format('ALTER SEQUENCE %s INCREMENT BY %s', relation, s.seqincrement);
+  EXECUTE format('SELECT last_value::numeric + is_called::int * $1 FROM %s', relation)
+    INTO next_value USING s.seqincrement;
+  IF (used - next_value) * s.seqincrement >= 0 THEN
+    PERFORM setval(relation, (used - (used - next_value) % s.seqincrement)::bigint);
+  END IF;
+END $$;
+
+CREATE PROCEDURE pg_temp.advance_column_sequences(lost lost_table) LANGUAGE plpgsql AS $$
+DECLARE
+  s record;
+BEGIN
+  FOR s IN
+    SELECT seqrelid::regclass, CASE WHEN seqincrement > 0 THEN max(value) ELSE min(value) END AS used
+      FROM (SELECT objid, refobjsubid FROM pg_depend
+             WHERE (classid, refclassid, refobjid) = ('pg_class'::regclass, 'pg_class'::regclass, lost.relation) UNION
+            SELECT refobjid, adnum FROM pg_attrdef d JOIN pg_depend ON (classid, objid) = (d.tableoid, d.oid)
+             WHERE adrelid = lost.relation AND refclassid = 'pg_class'::regclass) link (seqrelid, attnum)
+      JOIN pg_sequence USING (seqrelid) JOIN pg_attribute USING (attnum),
+           lost_row JOIN lost_transaction USING (number),
+           CAST(substring(after ->> attname::text FROM '^-?[0-9]{1,19}$') AS numeric) value
+     WHERE attrelid = lost.relation AND table_id = lost.id AND state IN ('selected', 'included')
+       AND value BETWEEN seqmin AND seqmax AND after -> attname::text IS DISTINCT FROM before -> attname::text
+     GROUP BY seqrelid, seqincrement
+  LOOP
+    CALL pg_temp.advance_sequence(s.seqrelid, s.used);
+  END LOOP;
+END $$;
+
+-- Lock and prepare the tables and sequences. A problem with one of them concerns only the transactions that need it.
+CREATE PROCEDURE pg_temp.prepare_tables() LANGUAGE plpgsql AS $$
+DECLARE
+  lost lost_table;
+  s record;
+  needed int[] := ARRAY(SELECT DISTINCT table_id FROM lost_row JOIN lost_transaction USING (number)
+                         WHERE state IN ('selected', 'included'));
+  lockable oid[] := ARRAY(SELECT c.oid FROM lost_table JOIN pg_class c ON c.oid = relation WHERE id = ANY (needed)
+                             AND has_table_privilege(c.oid, 'UPDATE, DELETE')
+                             AND has_schema_privilege(relnamespace, 'USAGE'));
+  targets text := (SELECT string_agg(pg_temp.format_target(t), ', ') FROM unnest(lockable) t);
+BEGIN
+  IF targets IS NOT NULL THEN
+    SET LOCAL lock_timeout = '3s';  -- long enough to cancel autovacuum; this lock blocks no writer
+    EXECUTE format('LOCK %s IN SHARE UPDATE EXCLUSIVE MODE', targets);
+    SET LOCAL lock_timeout = '500ms';  -- in a deadlock, give way before the application does
+    EXECUTE format('LOCK %s IN SHARE ROW EXCLUSIVE MODE', targets);
+  END IF;
+  FOR lost IN SELECT * FROM lost_table ORDER BY id LOOP
+    CALL pg_temp.build_reference_checks(lost);
+    CALL pg_temp.build_undeclared_checks(lost);
+    CONTINUE WHEN lost.id <> ALL (needed);
+    BEGIN
+      IF lost.relation IS NULL THEN
+        RAISE 'it does not exist';
+      END IF;
+      CALL pg_temp.build_statements(lost);
+      CALL pg_temp.disable_triggers(lost.relation);
+      CALL pg_temp.advance_column_sequences(lost);
+    EXCEPTION WHEN raise_exception OR insufficient_privilege THEN
+      UPDATE lost_table SET problem = format('cannot change table %I.%I: %s', schema, name, SQLERRM) WHERE id = lost.id;
+    END;
+  END LOOP;
+  FOR s IN SELECT l.*, c.oid::regclass FROM lost_sequence l JOIN pg_namespace n ON nspname = schema
+             JOIN pg_class c ON (relnamespace, relname, relkind) = (n.oid, name, 'S') LOOP
+    BEGIN
+      CALL pg_temp.advance_sequence(s.oid, s.last_value::numeric);
+    EXCEPTION WHEN insufficient_privilege OR numeric_value_out_of_range THEN
+      UPDATE lost_sequence SET problem = format('could not advance sequence %s to %s: %s', s.oid, last_value, SQLERRM)
+       WHERE (schema, name) = (s.schema, s.name);
+    END;
+  END LOOP;
+END $$;
+
+-- Make a transaction's changes, and raise an error unless exactly those happened. Each step is one statement with
+-- deletes (d), updates (u) or inserts (i). Foreign keys act at its end, so that the order of the rows does not matter.
+CREATE PROCEDURE pg_temp.change_rows(current int, steps text[], replaced int[]) LANGUAGE plpgsql AS $$
+DECLARE
+  expected_count numeric := pg_temp.count_changes();
+  user_path text := (SELECT h.user_path FROM lost_history h);
+  step text;
+  statement text;
+  row_count bigint;
+  is_exact boolean;
+  problem text;
+BEGIN
+  -- The restored rows get the ID of this subtransaction, as does this one.
+  UPDATE lost_transaction SET state = 'restored', reason = NULL WHERE number = current;
+  UPDATE lost_transaction SET new_xmin = xmin::text WHERE number = current;
+  SET CONSTRAINTS ALL DEFERRED;
+  FOREACH step IN ARRAY steps LOOP
+    SELECT format('WITH %s, changed (table_id, image) AS (%s) SELECT (SELECT count(*) FROM changed) = $3 AND NOT '
+             'EXISTS (SELECT * FROM changed WHERE image IS NOT NULL EXCEPT ALL '
+             'SELECT table_id, after FROM pg_temp.lost_row WHERE number = $1)',
+             string_agg(format('%s%s AS (%s)', kind, id,
+               CASE kind WHEN 'd' THEN delete_sql WHEN 'u' THEN update_sql ELSE insert_sql END), ', '),
+             string_agg(format('SELECT %2$s, * FROM %1$s%2$s', kind, id), ' UNION ALL ' ORDER BY strpos(step, kind), id)),
+           sum(count)
+      INTO statement, row_count
+      FROM (SELECT table_id AS id, kind, count(*) FROM lost_row, unnest(
+              CASE WHEN after IS NULL THEN '{d}' WHEN before IS NULL THEN '{i}'
+                   WHEN table_id = ANY (replaced) THEN '{d,i}' ELSE '{u}'::text[] END) kind
+             WHERE number = current AND strpos(step, kind) > 0 GROUP BY 1, 2) kinds JOIN lost_table USING (id);
+    CONTINUE WHEN row_count IS NULL;
+    expected_count := expected_count + row_count;
+    PERFORM set_config('search_path', user_path, true);  -- for the functions that constraints call
+    EXECUTE statement INTO is_exact USING current, replaced, row_count;
+    SET LOCAL search_path = pg_catalog, pg_temp;
+    IF NOT is_exact THEN
+      RAISE 'would not give its rows exactly the lost values';
+    END IF;
+  END LOOP;
+  PERFORM set_config('search_path', user_path, true);
+  SET CONSTRAINTS ALL IMMEDIATE;
+  SET LOCAL search_path = pg_catalog, pg_temp;
+  IF pg_temp.count_changes() <> expected_count THEN
+    RAISE triggered_data_change_violation USING MESSAGE = 'would change other rows through a foreign key or a trigger';
+  END IF;
+  FOR statement IN SELECT unnest(check_sql) FROM lost_table
+                    WHERE id IN (SELECT table_id FROM lost_row WHERE number = current) ORDER BY id LOOP
+    EXECUTE statement INTO problem USING current;
+    IF problem IS NOT NULL THEN
+      RAISE '%', problem;
+    END IF;
+  END LOOP;
+END $$;
+
+-- Constraint triggers check the rows. If they accept them but also write, repeat the changes without them.
+CREATE PROCEDURE pg_temp.change_rows_once(current int, steps text[], replaced int[]) LANGUAGE plpgsql AS $$
+BEGIN
+  CALL pg_temp.change_rows(current, steps, replaced);
+EXCEPTION WHEN triggered_data_change_violation THEN
+  IF SQLERRM NOT LIKE 'would change other rows%' OR NOT EXISTS (SELECT FROM lost_trigger WHERE is_constraint) THEN
+    RAISE;
+  END IF;
+  EXECUTE (SELECT string_agg(disable_sql, ';') FROM lost_trigger WHERE is_constraint);
+  CALL pg_temp.change_rows(current, steps, replaced);
+  EXECUTE (SELECT string_agg(enable_sql, ';') FROM lost_trigger WHERE is_constraint);
+END $$;
+
+-- Restore a whole transaction and return NULL, or change nothing and return the reason.
+CREATE FUNCTION pg_temp.restore_transaction(lost lost_transaction) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  t record;
+  plan record;
+  replaceable int[] := '{}';
+  failure text;
+  detail text;
+BEGIN
+  SELECT format('depends on transaction %s, which is not restored', xid) INTO failure FROM lost_transaction
+   WHERE number = ANY (lost.depends_on) AND state NOT IN ('restored', 'already restored') ORDER BY number;
+  IF FOUND THEN
+    RETURN failure;
+  END IF;
+  FOR t IN SELECT * FROM lost_table JOIN (SELECT table_id AS id, count(before) AS old_count FROM lost_row
+                                           WHERE number = lost.number GROUP BY 1) r USING (id) ORDER BY id LOOP
+    IF t.problem IS NOT NULL THEN
+      RETURN t.problem;
+    ELSIF t.new_trigger IS NOT NULL AND lost.state <> 'included' THEN
+      RETURN format('lacks the effects of the new trigger %I on %s; to restore it without them, use --include %s',
+                    t.new_trigger, t.relation, lost.xid);
+    END IF;
+    CONTINUE WHEN t.old_count = 0;
+    EXECUTE t.locate_sql USING lost.number;
+    SELECT min(left(before::text, 200)) INTO detail FROM lost_row
+     WHERE number = lost.number AND table_id = t.id AND found_at IS NULL;
+    IF detail IS NOT NULL THEN
+      RETURN format('a row of %s was changed or deleted after the failover: %s', t.relation, detail);
+    ELSIF t.is_replaceable THEN
+      replaceable := replaceable || t.id;
+    END IF;
+  END LOOP;
+  -- The later plans are for keys that were deleted and inserted again, and for unique values that were exchanged.
+  FOR plan IN SELECT * FROM (VALUES ('{dui}'::text[], '{}'::int[]), ('{du,i}', '{}'), ('{d,ui}', '{}'),
+                                    ('{dui}', replaceable), ('{du,i}', replaceable)) p (steps, replaced) LOOP
+    BEGIN
+      CALL pg_temp.change_rows_once(lost.number, plan.steps, plan.replaced);
+      RETURN NULL;
+    EXCEPTION WHEN OTHERS OR assert_failure THEN
+      GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;
+      failure := coalesce(failure, concat_ws(': ', SQLERRM, nullif(detail, '')));
+      EXIT WHEN SQLSTATE = '55P03' OR (SELECT count(before) FROM lost_row WHERE number = lost.number) = 0;
+    END;
+  END LOOP;
+  RETURN failure;
+EXCEPTION WHEN OTHERS THEN
+  RETURN SQLERRM;
+END $$;
+
+-- Each run that restores something lists it in a comment. The rows of a table could reach logical subscribers.
+CREATE PROCEDURE pg_temp.write_record() LANGUAGE plpgsql AS $$
+DECLARE
+  name text := (SELECT format('%I.holdfast_restored_%s', nspname, pg_current_xact_id()) FROM pg_namespace
+                 WHERE has_schema_privilege(oid, 'CREATE') AND has_schema_privilege(oid, 'USAGE')
+                   AND nspname !~ '^(pg_|information_schema$)'
+                 ORDER BY nspname IN (SELECT schema FROM lost_table) DESC, nspname LIMIT 1);
+BEGIN
+  IF name IS NULL THEN
+    RAISE 'cannot record the restored transactions, so none is restored in this database'
+      USING DETAIL = 'Without the record, a second run could repeat them.',
+            HINT = format('Grant CREATE and USAGE on any schema to %I.', current_user);
+  END IF;
+  EXECUTE format('CREATE DOMAIN %1$s AS text; COMMENT ON DOMAIN %1$s IS %2$L', name,
+    (SELECT string_agg(id || ' restored as ' || new_xmin, E'\n') FROM lost_transaction WHERE state = 'restored'));
+END $$;
+
+CREATE PROCEDURE pg_temp.find_restored() LANGUAGE sql AS $$
+  UPDATE lost_transaction SET state = 'already restored', reason = NULL, new_xmin = split_part(line, ' ', 4)
+    FROM pg_type t, string_to_table(obj_description(t.oid, 'pg_type'), E'\n') line
+   WHERE typname ~ '^holdfast_restored_' AND id = split_part(line, ' ', 1);
+  -- A transaction that was prepared before the divergence point has the same ID on this server.
+  UPDATE lost_transaction SET state = 'already restored', reason = 'by COMMIT PREPARED'
+   WHERE CASE WHEN gid IS NOT NULL AND age(xid) > 0 AND (SELECT first_new_xid FROM lost_history) IS NOT NULL
+         THEN pg_xact_status((pg_current_xact_id()::text::bigint - age(xid))::text::xid8) = 'committed' END;
+  UPDATE lost_transaction l SET state = 'needs a decision', reason = format('run COMMIT PREPARED %L', l.gid)
+    FROM pg_prepared_xacts p WHERE p.gid = l.gid AND p.transaction = l.xid AND state <> 'not selected';
+$$;
+
+DO $$
+DECLARE
+  lost lost_transaction;
+  failure text;
+BEGIN
+  UPDATE lost_history SET first_new_xid = NULL
+   WHERE age(first_new_xid) < 0 OR system_identifier <> (pg_control_system()).system_identifier;
+  UPDATE lost_table SET relation = c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+   WHERE (nspname, relname) = (schema, name) AND relkind IN ('r', 'p');
+  CALL pg_temp.find_restored();
+  IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'included')) THEN
+    RETURN;
+  END IF;
+  SET LOCAL lock_timeout = '500ms';
+  FOR attempt IN 1..20 LOOP
+    BEGIN
+      CALL pg_temp.prepare_tables();
+      EXIT;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+      IF attempt = 20 THEN
+        RAISE 'could not lock the tables and sequences, so nothing is restored in this database'
+          USING HINT = 'End the long or prepared transactions that use them, and run the script again.';
+      END IF;
+      PERFORM pg_sleep(0.5);
+    END;
+  END LOOP;
+  UPDATE lost_history SET all_tables = ARRAY(
+    SELECT oid FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't'
+       AND (relnamespace <> 'pg_catalog'::regnamespace OR relname ~ '^pg_largeobject'));
+  -- Users' code runs only in this loop, whose open cursor prevents DISCARD TEMP from removing the objects above.
+  FOR lost IN SELECT * FROM lost_transaction WHERE state IN ('selected', 'included') ORDER BY number LOOP
+    failure := pg_temp.restore_transaction(lost);
+    UPDATE lost_transaction SET state = 'needs a decision', reason = failure
+     WHERE number = lost.number AND failure IS NOT NULL;
+  END LOOP;
+  EXECUTE (SELECT coalesce(string_agg(enable_sql, ';'), '') FROM lost_trigger WHERE NOT is_constraint);
+  IF EXISTS (SELECT FROM lost_transaction WHERE state = 'restored') THEN
+    CALL pg_temp.write_record();
+  END IF;
+  SET LOCAL client_encoding = 'UTF8';
+END $$;
+
+-- Summary
+
+SELECT string_agg(regexp_replace(concat_ws(': ', subject, state, reason), '[[:cntrl:]]', ' ', 'g'), E'\n'
+                  ORDER BY state = 'needs a decision', number, reason) AS summary,
+       bool_or(state = 'restored') AND NOT :holdfast_dry_run AS commits,
+       :holdfast_restored + count(*) FILTER (WHERE state = 'restored') AS restored,
+       :holdfast_earlier + count(*) FILTER (WHERE state = 'already restored') AS earlier,
+       :holdfast_unselected + count(*) FILTER (WHERE state = 'not selected') AS unselected,
+       :holdfast_left + count(*) FILTER (WHERE state = 'needs a decision') AS left
+  FROM (SELECT number, concat('transaction ', xid), state, reason FROM lost_transaction UNION ALL
+        SELECT NULL, 'sequence', 'needs a decision', problem FROM lost_sequence WHERE problem IS NOT NULL
+       ) result (number, subject, state, reason) \gset holdfast_
+\if :holdfast_commits
+  DISCARD TEMP;
+  COMMIT;
+\else
+  ROLLBACK;
+\endif
+\echo :holdfast_summary

@@ -1,0 +1,71 @@
+"""Selection of the lost transactions that a recovery script restores."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from holdfast.core.model.client_response import ClientResponse
+from holdfast.core.model.lost_transactions import LostTransaction
+from holdfast.core.model.quoting import quote_literal
+from holdfast.incident.forensics.lost.types import SalvagedTransaction
+
+_SETTLED = (ClientResponse.ROLLED_BACK, ClientResponse.REPLAYED, ClientResponse.ROLLED_BACK_OR_REPLAYED)
+"""Responses that agree with the database as it is."""
+
+
+class State(StrEnum):
+    """State of a transaction before the script runs. ``restore.sql`` uses the same values."""
+
+    SELECTED = "selected"
+    INCLUDED = "included"
+    NOT_SELECTED = "not selected"
+    NEEDS_DECISION = "needs a decision"
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The operator's choices. ``included`` and ``excluded`` hold transaction IDs."""
+
+    included: frozenset[int] = frozenset()
+    excluded: frozenset[int] = frozenset()
+    responses: frozenset[ClientResponse] = frozenset()
+    """Responses whose transactions are restored in addition to the default."""
+    in_ledger: frozenset[tuple[int, int]] | None = None
+    """The timelines and IDs that a reconciliation selected. They replace the selection by response."""
+    database: str | None = None
+    accepts_changed_references: bool = False
+
+    def decide(self, timeline: int, lost: LostTransaction, salvaged: SalvagedTransaction) -> tuple[State, str]:
+        """Return the state of a transaction and the reason for it."""
+        response = lost.client_response
+        is_included = lost.xid in self.included
+        hint = f"to restore its rows, use --include {lost.xid}"
+        if lost.xid in self.excluded:
+            return State.NOT_SELECTED, "excluded by the operator"
+        if self.in_ledger is not None:
+            if (timeline, lost.xid) not in self.in_ledger:
+                return State.NOT_SELECTED, "the ledger does not require it"
+        elif not (is_included or response.is_restored_by_default or response in self.responses):
+            state = State.NOT_SELECTED if response in _SETTLED else State.NEEDS_DECISION
+            return state, f"{response.description} ({response}); {_find_doubt(lost, salvaged)}{hint}"
+        if lost.is_partial or not salvaged.is_complete:
+            return State.NEEDS_DECISION, "not all of its rows were salvaged; see holdfast incident lost rows"
+        if is_included:
+            return State.INCLUDED, response.description
+        if doubt := _find_doubt(lost, salvaged):
+            return State.NEEDS_DECISION, doubt + hint
+        return State.SELECTED, response.description
+
+
+def _find_doubt(lost: LostTransaction, salvaged: SalvagedTransaction) -> str:
+    doubts = []
+    if lost.prepared_gid is not None:
+        doubts.append(f"prepared as {quote_literal(lost.prepared_gid)}, but not committed")
+    if lost.in_doubt_gid is not None:
+        doubts.append(f"prepared as {quote_literal(lost.in_doubt_gid)} before the failover")
+    if salvaged.catalogs:
+        doubts.append(f"also changed {', '.join(salvaged.catalogs)}, which must be repeated manually")
+    if salvaged.follows_unread_insert:
+        doubts.append("updated a row of a transaction that was not salvaged, and would insert that row")
+    return "".join(f"{doubt}; " for doubt in doubts)

@@ -1,0 +1,200 @@
+"""Recovery scripts on schemas and conflicts that need particular care."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from tests.support.postgres.lab import Lab
+from tests.support.postgres.recovery import build_script, commit, connect_owner, cut_off, fail_over, run_as, start_pair
+
+pytestmark = pytest.mark.live
+
+
+@dataclass(frozen=True)
+class Case:
+    """Scenario in its own schema. ``lost`` maps transactions to the start of their outcome."""
+
+    shared: str
+    lost: dict[str, str]
+    later: str
+    condition: str
+
+
+def build_trigger(definition: str, action: str) -> str:
+    return f"""CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql SET search_path FROM CURRENT
+        AS $$BEGIN {action}; RETURN NEW; END$$; CREATE {definition} EXECUTE FUNCTION f();"""
+
+
+T = "CREATE TABLE t (id serial PRIMARY KEY, n int); INSERT INTO t VALUES (-1, 100);"
+FAMILY = f"{T} CREATE TABLE c (id int REFERENCES t ON DELETE CASCADE);"
+ORDER = "INSERT INTO t (n) VALUES (1); INSERT INTO c VALUES (lastval())"
+REPLACE = "DELETE FROM t; INSERT INTO t VALUES (-1, 100)"
+ADD = "UPDATE t SET n = n + 10"
+CASES = {
+    "reused_key": Case(
+        FAMILY, {ORDER: "duplicate key", "INSERT INTO c VALUES (1)": "depends on"}, ORDER, "count(*) = 1 FROM c"
+    ),
+    "undeclared_reference": Case(
+        f"{T} CREATE TABLE c (t_id int)",
+        {ORDER: "duplicate key", "INSERT INTO c VALUES (1)": "depends on", "INSERT INTO c VALUES (-1)": "restored"},
+        ORDER,
+        "count(*) = 2 FROM c",
+    ),
+    "updated_at": Case(
+        f"{T} ALTER TABLE t ADD at timestamptz;"
+        + build_trigger("TRIGGER f BEFORE UPDATE ON t FOR EACH ROW", "NEW.at = now()"),
+        {ADD: "restored", "UPDATE t SET n = n + 500": "restored"},
+        "",
+        "n = 610 FROM t",
+    ),
+    "same_change": Case(T, {ADD: "a row of", "UPDATE t SET n = 0": "depends on"}, ADD, "n = 110 FROM t"),
+    "changed_back": Case(T, {ADD: "a row of"}, f"{ADD}; UPDATE t SET n = 100", "n = 100 FROM t"),
+    "cascades": Case(FAMILY, {"DELETE FROM t": "would change other"}, "INSERT INTO c VALUES (-1)", "id = -1 FROM c"),
+    "replaced_parent": Case(FAMILY, {"INSERT INTO c VALUES (-1)": "refers to"}, REPLACE, "count(*) = 0 FROM c"),
+    "adopted_child": Case(
+        f"{T} CREATE TABLE c (id int REFERENCES t)",
+        {REPLACE: "gives key"},
+        "INSERT INTO c VALUES (-1)",
+        "n = 100 FROM t",
+    ),
+    "replaced_family": Case(FAMILY, {f"{REPLACE}; INSERT INTO c VALUES (-1)": "restored"}, "", "id = -1 FROM c"),
+    "swap": Case(
+        f"{T} ALTER TABLE t ADD UNIQUE (n); INSERT INTO t VALUES (1, 200)",
+        {"UPDATE t SET n = -n; UPDATE t SET n = 300 + n": "restored"},
+        "",
+        "n = 100 FROM t WHERE id = 1",
+    ),
+    "constraint_trigger": Case(
+        T
+        + build_trigger(
+            "CONSTRAINT TRIGGER f AFTER INSERT ON t INITIALLY DEFERRED FOR EACH ROW",
+            "ASSERT (SELECT count(*) FROM t) < 3, 'overbooked'",
+        ),
+        {"INSERT INTO t VALUES (1)": "overbooked"},
+        "INSERT INTO t VALUES (2)",
+        "count(*) = 2 FROM t",
+    ),
+    "new_trigger": Case(
+        T, {ADD: "lacks the effects"}, build_trigger("TRIGGER f AFTER UPDATE ON t", "NULL"), "n = 100 FROM t"
+    ),
+    "child_statement_trigger": Case(
+        FAMILY + "CREATE TABLE log ();" + build_trigger("TRIGGER f AFTER DELETE ON c", "INSERT INTO log SELECT"),
+        {"DELETE FROM t": "restored"},
+        "",
+        "count(*) = 1 FROM log",
+    ),
+    "inheritance": Case(
+        f"{T} CREATE TABLE heir () INHERITS (t); INSERT INTO heir TABLE t",
+        {"DELETE FROM ONLY t": "restored"},
+        "",
+        "count(*) = 1 FROM t",
+    ),
+    "truncated": Case(
+        T, {"TRUNCATE t": "also changed", "INSERT INTO t VALUES (5)": "depends on"}, "", "id = -1 FROM t"
+    ),
+    "large_object": Case(T, {f"{ADD}; SELECT lo_create(0)": "also changed"}, "", "n = 100 FROM t"),
+    "added_column": Case(T, {ADD: "restored"}, "ALTER TABLE t ADD more int DEFAULT 1", "n + more = 111 FROM t"),
+    "dropped_column": Case(T, {ADD: "cannot change"}, "ALTER TABLE t DROP n", "id = -1 FROM t"),
+    "dropped_table": Case(FAMILY, {ORDER: "cannot change"}, "DROP TABLE c", "id = -1 FROM t"),
+    "row_security": Case(
+        f"{T} ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; CREATE POLICY p ON t USING (true)",
+        {ADD: "query would be affected"},
+        "",
+        "n = 100 FROM t",
+    ),
+    "descending": Case(
+        "CREATE SEQUENCE s INCREMENT -2; CREATE TABLE t (id int DEFAULT nextval('s'))",
+        {"INSERT INTO t VALUES (-100)": "restored"},
+        "",
+        "nextval('s') = -101",
+    ),
+    "unattached_sequence": Case(
+        "CREATE SEQUENCE s; CREATE TABLE t (id text)",
+        {"INSERT INTO t SELECT 'no. ' || nextval('s') FROM generate_series(1, 50)": "restored"},
+        "",
+        "nextval('s') > 50",
+    ),
+    "sequence_ahead": Case(FAMILY, {ORDER: "restored"}, "SELECT setval('t_id_seq', 900)", "nextval('t_id_seq') = 901"),
+    "cached_sequence": Case(
+        f"{FAMILY} ALTER SEQUENCE t_id_seq CACHE 20",
+        {f"{ORDER}; {ORDER}": "restored"},
+        "SELECT nextval('t_id_seq')",
+        "nextval('t_id_seq') > 2",
+    ),
+    "awkward_names": Case(
+        """CREATE TABLE r (t int PRIMARY KEY, before int, number int, id int, v int, "%s'" int REFERENCES r,
+            accepts_changed_references int, "r" int); INSERT INTO r VALUES (1), (2)""",
+        {"""UPDATE r SET "%s'" = 2 WHERE t = 1""": "restored"},
+        "",
+        """sum("%s'") = 2 FROM r""",
+    ),
+}
+SEQUENCES = "SELECT * FROM pg_sequences ORDER BY 1, 2"
+
+
+async def test_transactions_are_restored_unless_they_conflict(lab: Lab) -> None:
+    old = await start_pair(lab)
+    for name, case in CASES.items():
+        await commit(old, f"CREATE SCHEMA {name}; SET search_path = {name}; {case.shared}")
+    await cut_off(lab)
+    expected = {
+        await commit(old, f"SET search_path = {name}; {statements}"): (name, outcome)
+        for name, case in CASES.items()
+        for statements, outcome in case.lost.items()
+    }
+    report = await fail_over(lab)
+    new = await connect_owner(lab, "b")
+    for name, case in CASES.items():
+        await commit(new, f"SET search_path = {name}; {case.later}")
+    sequences = await lab.execute("b", SEQUENCES)
+    rehearsal = await run_as(lab, "app", build_script(report, is_dry_run=True))
+    assert await lab.execute("b", SEQUENCES) == sequences
+    run = await run_as(lab, "app", build_script(report))
+    assert "the recovery is not complete" in run.errors, run.errors
+    assert (run.status, run.summary) == (3, rehearsal.summary)
+    for xid, (name, outcome) in expected.items():
+        assert run.outcomes[xid].removeprefix("needs a decision: ").startswith(outcome), (name, run.summary)
+    for name, case in CASES.items():
+        await new.execute(f"SET search_path = {name}")
+        assert await (await new.execute(f"SELECT {case.condition}")).fetchall() == [(True,)], name
+    accepted = await run_as(lab, "app", build_script(report, accepts_changed_references=True))
+    assert [expected[xid][0] for xid, text in accepted.outcomes.items() if text == "restored"] == ["replaced_parent"]
+
+
+async def test_interrupted_concurrent_and_repeated_runs_restore_once(lab: Lab) -> None:
+    old = await start_pair(lab)
+    await commit(old, "CREATE TABLE t (n int)")
+    await lab.execute("a", 'CREATE DATABASE "an=other" OWNER app')
+    elsewhere = "\\connect -reuse-previous=on postgresql:///an%3Dother\n"
+    await run_as(lab, "app", f"{elsewhere}CREATE TABLE u (n int)", node="a")
+    await cut_off(lab)
+    first = await commit(old, "INSERT INTO t VALUES (1), (1)")
+    await run_as(lab, "app", f"{elsewhere}INSERT INTO u VALUES (77)", node="a")
+    second = await commit(old, ADD)
+    third = await commit(old, ADD)
+    report = await fail_over(lab)
+    script = build_script(report)
+    await run_as(lab, "app", script[: script.index("-- Summary")])
+    assert await lab.execute("b", "TABLE t") == []
+
+    run = await run_as(lab, "app", build_script(report, excluded=frozenset({second}), database="postgres"))
+    assert run.outcomes == {
+        first: "restored",
+        second: "not selected: excluded by the operator",
+        third: f"needs a decision: depends on transaction {second}, which is not restored",
+    }
+    writer = await connect_owner(lab, "b")
+    async with writer.transaction():
+        await writer.execute("INSERT INTO t VALUES (1)")
+        both = asyncio.gather(run_as(lab, "app", script), run_as(lab, "app", script))
+        await lab.until_rows("b", "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
+        await lab.until_rows("b", "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
+    assert {(run.status, run.outcomes[third]) for run in await both} == {(0, "restored"), (0, "already restored")}
+    assert await lab.execute("b", "TABLE t ORDER BY 1") == [(1,), (21,), (21,)]
+    await writer.execute("DELETE FROM t")
+    assert "\n0 restored, 4 already restored" in (await run_as(lab, "app", script)).summary
+    assert await lab.execute("b", "TABLE t") == []
+    assert (await run_as(lab, "app", f"{elsewhere}TABLE u")).summary.count(" 77\n") == 1
