@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -12,14 +13,16 @@ from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientRespons
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.outcome import TransactionOutcome
-from holdfast.incident.forensics.lost.operations import read_lost_reports
+from holdfast.incident.forensics.lost.operations import read_lost_reports, read_script
 from holdfast.incident.forensics.lost.responses import classify_responses
+from holdfast.incident.forensics.lost.salvage.selection import Selection
 from holdfast_lab.sandbox.cluster import LocalCluster
 from holdfast_lab.sandbox.processes import kill_postgres
 from tests.e2e.shared.test_application_token import emit_token, look_up
 from tests.support.e2e.fixtures import TIMEOUT_S, children_named, connect, read_cluster_state, wait_until_healthy
 from tests.support.e2e.scenarios import NEWEST, frozen, postmaster, process_of, wait_for_state
 from tests.support.installations import version_id
+from tests.support.postgres.recovery import run_psql
 
 pytestmark = [
     pytest.mark.live,
@@ -85,6 +88,15 @@ async def test_only_the_acknowledged_payment_is_restored_by_default(cluster: Loc
     assert (await look_up(cluster, "acknowledged")).outcome is TransactionOutcome.LOST
     reports, _ = await read_lost_reports(cluster)
     assert get_responses(reports) == EXPECTED
+
+    script = await read_script(cluster, [report for report in reports if get_responses([report])], Selection())
+    async with await connect(cluster.write_dsn) as client:
+        await client.execute("INSERT INTO paid_retried VALUES (500)")
+        run = await run_psql(Path(cluster.file.postgresql.path, "psql"), cluster.write_dsn, script)
+        assert "1 restored, 0 already restored, 1 not selected, 3 left" in run.summary, run
+        for name in EXPECTED:
+            payments = await (await client.execute(f"TABLE paid_{name}".encode())).fetchall()
+            assert payments == ([(500,)] if name in ("retried", "acknowledged") else [])
 
     # A proxy that dies after its response loses its buffered events. The agent's record precedes the response.
     events = [event for event in await cluster.events() if event.kind != INTERRUPTED_EVENT]
