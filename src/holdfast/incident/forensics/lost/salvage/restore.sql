@@ -64,6 +64,7 @@ BEGIN
    WHERE indrelid = lost.relation AND indisunique AND indpred IS NULL AND (attrelid, attnum) = (indrelid, k.number)
      AND attnotnull AND lost.columns ? attname::text AND c.oid = k.class AND m.oid = opcmethod AND amname = 'btree'
      AND (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
+     AND opcintype <> 'anyenum'::regtype  -- a domain or an implicit cast can make this operator unusable
    GROUP BY indexrelid, indisprimary ORDER BY indisprimary DESC LIMIT 1;
 
   UPDATE lost_table SET
