@@ -10,6 +10,7 @@ import json
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import lru_cache
 from random import Random
 from typing import Any, NamedTuple
 
@@ -98,7 +99,8 @@ STATEMENTS = (
     "SAVEPOINT s; UPDATE orders SET n = 7 WHERE id = {orders}; RELEASE s",
     "SAVEPOINT s; DELETE FROM lines WHERE h = {h}; ROLLBACK TO s",
 )
-CATALOG = "SELECT oid, tgenabled FROM pg_trigger UNION ALL SELECT oid, ev_enabled FROM pg_rewrite ORDER BY 1"
+CATALOG = """SELECT oid, tgenabled FROM pg_trigger UNION ALL SELECT oid, ev_enabled FROM pg_rewrite
+    UNION ALL SELECT attrelid, attidentity FROM pg_attribute WHERE attidentity <> '' ORDER BY 1"""
 
 
 class Version(NamedTuple):
@@ -106,6 +108,7 @@ class Version(NamedTuple):
     text: str
     xmin: str
 
+    @lru_cache(maxsize=4096)  # noqa: B019 - the instances are small values
     def get(self, columns: str) -> tuple[Any, ...]:
         values = json.loads(self.text)
         return tuple(values[column] for column in columns.split())
@@ -226,6 +229,7 @@ async def test_each_transaction_is_restored_exactly_or_reported(lab: Lab, seed: 
     assert (run.status, run.summary) == (3, rehearsal.summary)
 
     outcomes = run.outcomes
+    mismatches = []
     expected = Rows()
     untouched = Rows()
     seen = Counter[str | None]()
@@ -234,6 +238,7 @@ async def test_each_transaction_is_restored_exactly_or_reported(lab: Lab, seed: 
         written = Counter(row._replace(xmin="new") for row in (rows - history.shared).elements())
         current = (rows & history.shared) + written
         before = history.shared
+        unrestored: dict[Version, int] = {}
         for xid, after in history.lost.items():
             if after == before:
                 continue
@@ -241,15 +246,28 @@ async def test_each_transaction_is_restored_exactly_or_reported(lab: Lab, seed: 
             is_restored = outcomes[xid].startswith("restored")
             # SQL cannot tell an updated parent from a replaced one, so the script may ask the operator.
             may_ask = conflict == "updated parent" and "--accept-changed-references" in outcomes[xid]
+            parents = {parent for (row, _), parent in find_parents(after).items() if row not in before}
+            if conflict in (None, "updated parent") and any(
+                f"depends on transaction {unrestored[row]}," in outcomes[xid]
+                for row in unrestored
+                if any(
+                    parent and parent.table == row.table and parent.get("uid") == row.get("uid") for parent in parents
+                )
+            ):
+                conflict = "parent written by an unrestored transaction"
             is_expected = conflict in (None, "updated parent") and not may_ask
-            assert is_restored == is_expected, (outcomes[xid], conflict, before - after, after - before)
+            if is_restored != is_expected:
+                mismatches.append(f"{outcomes[xid]}, expected {conflict}: {before - after} -> {after - before}")
             seen[None if is_restored else conflict] += 1
             if is_restored:
                 current = current - (before - after) + (after - before)
+            else:
+                unrestored |= dict.fromkeys(after - before, xid)
             before = after
         expected.update(current)
         untouched.update((rows - history.shared) + (current & history.shared))
     print(seen)
+    assert not mismatches, "\n".join(mismatches)
     assert seen[None] > count
     assert seen.keys() >= {"changed row", "duplicate key", "missing parent"}
     final = await read_rows(new)

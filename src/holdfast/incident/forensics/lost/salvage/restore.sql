@@ -214,6 +214,22 @@ EXCEPTION WHEN insufficient_privilege THEN
   RAISE 'only its owner can prevent its triggers and rules from firing a second time';
 END $$;
 
+-- UPDATE has no OVERRIDING clause. Such columns are changed back together with the triggers.
+CREATE PROCEDURE pg_temp.allow_identity_updates(lost lost_table) LANGUAGE plpgsql AS $$
+DECLARE
+  command text;
+BEGIN
+  FOR command IN
+    SELECT format('ALTER TABLE %s ALTER %I SET GENERATED ', lost.relation, attname)
+      FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+     WHERE attrelid = lost.relation AND attidentity = 'a' AND pg_has_role(relowner, 'USAGE')
+       AND EXISTS (SELECT FROM lost_row WHERE table_id = lost.id AND before -> attname::text <> after -> attname::text)
+  LOOP
+    EXECUTE command || 'BY DEFAULT';
+    INSERT INTO lost_trigger VALUES (false, NULL, command || 'ALWAYS');
+  END LOOP;
+END $$;
+
 CREATE PROCEDURE pg_temp.advance_sequence(relation regclass, used numeric) LANGUAGE plpgsql AS $$
 DECLARE
   s pg_sequence := (SELECT q FROM pg_sequence q WHERE seqrelid = relation);
@@ -278,6 +294,7 @@ BEGIN
       IF lost.relation IS NULL THEN
         RAISE 'it does not exist';
       END IF;
+      CALL pg_temp.allow_identity_updates(lost);
       CALL pg_temp.build_statements(lost);
       CALL pg_temp.disable_triggers(lost.relation);
       CALL pg_temp.advance_column_sequences(lost);
