@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.project_files import ROOT, project_files, relative
 
-LOCKS = ("requirements/run.lock", *(f"requirements/{kind}.lock" for kind in ("dev", "build", "extras", "shop")))
+LOCKS = tuple(f"requirements/{kind}.lock" for kind in ("run", "dev", "build", "extras", "lab", "shop"))
 PUBLIC = {"https://pypi.org/simple", "https://files.pythonhosted.org"}
 # The groups keep this pattern from matching its own source.
 MACHINE_PATH = re.compile(r"(?<![\w.~*/}-])/(?:(?:work)|(?:root)|(?:home)|(?:opt)|(?:Users))/\w")
@@ -80,12 +80,14 @@ def test_locks_agree_with_each_other() -> None:
 
 def test_every_dependency_is_locked() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    lab = tomllib.loads((ROOT / "lab/pyproject.toml").read_text())["project"]
     groups = project["dependency-groups"]
     included = [groups[entry["include-group"]] if isinstance(entry, dict) else [entry] for entry in groups["dev"]]
     wanted = {
         "requirements/run.lock": project["project"]["dependencies"],
         "requirements/dev.lock": [requirement for requirements in included for requirement in requirements],
-        "requirements/shop.lock": groups["shop"],
+        "requirements/shop.lock": groups["shop"] + groups["lab"],
+        "requirements/lab.lock": [name for name in lab["dependencies"] if not name.startswith("pg-holdfast")],
     }
     for lock, requirements in wanted.items():
         names = {re.split(r"[\[<>=!~; ]", requirement)[0] for requirement in requirements}

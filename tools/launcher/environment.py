@@ -14,6 +14,7 @@ BUILD = "build"
 SHOP = "shop"
 LOCKS = {RUN: "requirements/run.lock", **{kind: f"requirements/{kind}.lock" for kind in (DEV, BUILD, SHOP)}}
 EXTRAS_LOCK = "requirements/extras.lock"
+LAB_LOCK = "requirements/lab.lock"  # separate, because the artifacts are built from the locks of RUN and the extras
 LAB_PROJECT = "lab/pyproject.toml"
 
 SERVERS = {"postgresql": "HOLDFAST_PG_BINDIR", "etcd": "HOLDFAST_ETCD"}
@@ -103,7 +104,7 @@ def list_locks(kind: str) -> "list[str]":
         has_extras = kind == RUN and bool(os.confstr("CS_GNU_LIBC_VERSION"))
     except (OSError, ValueError):
         has_extras = False
-    return [LOCKS[kind]] + [EXTRAS_LOCK] * has_extras
+    return [LOCKS[kind]] + [LAB_LOCK] * (kind == RUN) + [EXTRAS_LOCK] * has_extras
 
 
 def environment_name(kind: str) -> str:

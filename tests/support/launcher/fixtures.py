@@ -31,6 +31,7 @@ sys.exit(3 if "fail" in sys.argv else 0)
 """
 LOCKED: dict[str, dict[str, tuple[str, ...]]] = {  # lock file -> package -> modules
     "requirements/run.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic")},
+    "requirements/lab.lock": {"stublab": ("networkx",)},
     "requirements/extras.lock": {"stubextras": ("obstore", "pyrage")},
     "requirements/shop.lock": {"stubruntime": ("aiohttp", "click", "psycopg", "pydantic"), "stubshop": ("uvicorn",)},
     "requirements/dev.lock": {
