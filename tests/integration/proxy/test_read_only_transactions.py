@@ -261,3 +261,35 @@ async def test_transaction_outlives_the_primary_until_its_standby_is_promoted(pa
         assert await get_sqlstate(connection, "select 1") == "57P01"
         await connection.execute("rollback")
         await connection.execute("update ledger set balance = 1")
+
+
+@both_pool_modes
+async def test_routed_reads_keep_the_default_isolation_level_of_the_login(pair: Pair, pooling: str) -> None:
+    async def check(level: str, options: str = "") -> None:
+        query = "select level from isolation_level"
+        async with await pair.cluster.connect(options=f"{AUTO} {options}") as connection:
+            await connection.execute("set default_transaction_isolation = 'read committed'")
+            await begin_on_standby(pair, connection)
+            await connection.execute("commit")
+            await connection.execute("reset default_transaction_isolation")
+            for _ in range(3):
+                await connection.execute("begin read only")
+                assert await fetch(connection, query) == level
+                await connection.execute("commit")
+                assert await fetch(connection, query) == level
+        assert not pair.proxy.replicas.eligibility_cache.has_failed(query.encode())
+
+    async def replicate(sql: str) -> None:
+        async with await pair.cluster.connect() as connection:
+            await connection.execute(sql.encode())
+            position = await fetch(connection, "select pg_current_wal_lsn()")
+        await asyncio.to_thread(pair.n2.wait_for, f"select pg_last_wal_replay_lsn() >= '{position}'")
+
+    await replicate("create view isolation_level as select current_setting('transaction_isolation') as level")
+    await check("read committed")
+    await check("serializable", "-c default_transaction_isolation=serializable")
+    for number, level in enumerate(("repeatable read", "serializable"), 5):
+        await replicate(f"alter role current_user set default_transaction_isolation = '{level}'")
+        await check(level, f"-c work_mem={number}MB")  # new pools
+        if pooling == "session":
+            await check(level)  # the standby's connections are older than the default

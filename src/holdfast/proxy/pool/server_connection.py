@@ -46,7 +46,8 @@ from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.progress import WaitCondition, timeout_unless
 
 _COMMIT_SETTINGS: Final = ("client_min_messages", "log_min_messages", "lc_messages", "synchronous_commit")
-_SHOW_SETTINGS_SQL: Final = "".join(f"show {name}; " for name in _COMMIT_SETTINGS)
+_SHOWN_SETTINGS: Final = (*_COMMIT_SETTINGS, "default_transaction_isolation")
+_SHOW_SETTINGS_SQL: Final = "".join(f"show {name}; " for name in _SHOWN_SETTINGS)
 ROLE_CHECK_SQL: Final = (
     "begin isolation level read committed; set local statement_timeout = 0; set local jit = off; "
     f"{_SHOW_SETTINGS_SQL}show server_version_num; "
@@ -161,6 +162,8 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         """The `CatalogCache` used to classify its statements."""
         self.has_unverified_state = False
         """True if it may have run code that changes session state before the catalog cache listed that code."""
+        self.default_isolation = b""
+        """The backend's ``default_transaction_isolation`` at login."""
         self.login_notices = b""
         """The NoticeResponse messages that the server sent during the login."""
         self.parked_statements: dict[bytes, bytes] | None = None
@@ -450,11 +453,11 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if report is not None and report.sqlstate == _INSUFFICIENT_PRIVILEGE and ask_agent is not None:
             await self._check_without_functions(ask_agent)
             return
-        if report is not None or len(rows) != len(_COMMIT_SETTINGS) + 2:
+        if report is not None or len(rows) != len(_SHOWN_SETTINGS) + 2:
             raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
         *values, version = (row[0] or b"" for row in rows[:-1])
         in_recovery, wal_file, position, token_support = rows[-1]
-        self._record_commit_settings(values)
+        self._record_shown_settings(values)
         if in_recovery == b"t":
             if self.target.is_primary:
                 raise ServerNotReadyError(f"{self.target.node} is still a standby")
@@ -478,10 +481,11 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         *rows, (is_standby,) = await self.query(f"rollback; {_SHOW_SETTINGS_SQL}show in_hot_standby")
         if (is_standby == b"on") == self.target.is_primary:
             raise ServerNotReadyError(f"{self.target.node} does not have the role that the cluster state gives it")
-        self._record_commit_settings([row[0] or b"" for row in rows])
+        self._record_shown_settings([row[0] or b"" for row in rows])
 
-    def _record_commit_settings(self, values: Sequence[bytes]) -> None:
-        settings = zip(map(str.encode, _COMMIT_SETTINGS), values, strict=True)
+    def _record_shown_settings(self, values: Sequence[bytes]) -> None:
+        *commit_values, self.default_isolation = values
+        settings = zip(map(str.encode, _COMMIT_SETTINGS), commit_values, strict=True)
         self.commit_flags = scan_settings(b";".join(map(b"=".join, settings)))
 
     async def _check_walsender(self) -> None:

@@ -110,9 +110,7 @@ class ReadOnlyTransaction:
 
     def _is_session_eligible(self) -> bool:
         state = self._session.state
-        isolation = state.settings.get("default_transaction_isolation", "").lower()
-        is_serializable = "serializable" in isolation or b"serializable".hex() in isolation
-        return not (state.prepared_by_sql or state.stale - state.outdated or is_serializable)
+        return not (state.prepared_by_sql or state.stale - state.outdated)
 
     def _rate(self, request: Request) -> PrimaryNeed:
         session = self._session

@@ -24,7 +24,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.pool.registry import make_pool_key
-from holdfast.proxy.pool.server_connection import ServerRefusedError, ServerUnavailableError
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.activity import UnverifiedStatements
 from holdfast.proxy.protocol.fast_batch import FastBatch
 from holdfast.proxy.protocol.inspection import InspectionSteps
@@ -180,6 +180,7 @@ class ReadRouter:
             not session.state.pins
             and not (session.pool_handle is not None and session.state.prepared_by_sql)
             and (session.server is None or session.server.is_settled)
+            and self._keeps_isolation()
             and not session.catalog.hazards.is_named_in(text)
             and session.replies.reported_parameters.get("standard_conforming_strings") == "on"
             and not session.endpoint.databases.is_database_paused(session.login.database)
@@ -188,6 +189,14 @@ class ReadRouter:
             and not self._eligibility_cache.have_settings_failed(self._key, session.state.settings_key)
             and not (quarantine.is_enabled and quarantine.is_quarantined(text))
         )
+
+    def _keeps_isolation(self, standby: ServerConnection | None = None) -> bool:
+        """Return whether a standby would use the session's default isolation level. None offers SERIALIZABLE."""
+        if setting := self._session.state.settings.get("default_transaction_isolation", "").lower():
+            return "serializable" not in setting and b"serializable".hex() not in setting
+        # A shared connection may be older than the default of the role or database.
+        levels = {server.default_isolation for server in (self._session.server, standby) if server is not None}
+        return len(levels) <= 1 and b"serializable" not in levels
 
     def _get_required_positions(self) -> list[EpochLsn] | None:
         """Return the WAL positions that a standby must have replayed, or None if they are not known yet."""
@@ -347,7 +356,7 @@ class ReadRouter:
         server = work.server
         is_usable = server.is_open and endpoint.get_drop_reason(server) is None and not endpoint.must_hold(server)
         may_leave_state = bool(work.text) and work.catalog.hazards.is_named_in(work.text)
-        if is_usable and not may_leave_state and self._align_parameters(work):
+        if is_usable and not may_leave_state and self._keeps_isolation(server) and self._align_parameters(work):
             work.catalog.record_standby_use(server)
             return work
         work.give_back()

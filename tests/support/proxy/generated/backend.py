@@ -28,6 +28,7 @@ _DEFAULTS = {
     **_REPORTED,
     s.SETTING: s.SETTING_DEFAULT,
     "client_min_messages": "notice",
+    "default_transaction_isolation": "read committed",
     "jit": "on",
     "lc_messages": "C",
     "log_min_messages": "warning",
