@@ -152,6 +152,7 @@ nav:
       - internals/health-checks.md
       - internals/incident-analysis.md
       - internals/simulator.md
+      - internals/isolation-checker.md
       - internals/generated-sessions.md
       - internals/drills.md
       - internals/benchmarks.md

@@ -37,6 +37,7 @@ ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
 """The only drill of the catalogue that runs without network namespaces."""
 REPLAY_DRILL = "transaction-replay"
+ISOLATION_DRILL = "isolation"
 MIGRATION_DRILL = "online-migration"
 HISTORY_FILE = "history.jsonl"
 
@@ -59,6 +60,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.canary import CANARY
     from holdfast_lab.drill.cdc.scenario import CDC_FAILOVER
     from holdfast_lab.drill.game_day import GAME_DAY
+    from holdfast_lab.drill.isolation.scenario import ISOLATION
     from holdfast_lab.drill.latent.scenario import LATENT_FAULTS
     from holdfast_lab.drill.major_upgrade import MAJOR_UPGRADE
     from holdfast_lab.drill.majority_loss import MAJORITY_LOSS
@@ -75,6 +77,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         MAJOR_UPGRADE,
         ONLINE_MIGRATION,
         TRANSACTION_REPLAY,
+        ISOLATION,
         DISK_FILLING,
         LAG_RISING,
         CPU_STARVATION,
@@ -172,7 +175,7 @@ def list_drills(as_json: bool) -> None:
     "--crashes",
     type=click.IntRange(1, 1000),
     default=None,
-    help="Number of crashes in transaction-replay.  [default: 30]",
+    help="Number of crashes in transaction-replay, or of faults in isolation.  [default: 30]",
 )
 @click.option(
     "--rows",
@@ -222,8 +225,8 @@ def run_drill(
 
     if repository is not None and name not in BACKUP_DRILLS:
         raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
-    if crashes is not None and name != REPLAY_DRILL:
-        raise click.UsageError(f"--crashes is for {REPLAY_DRILL}.")
+    if crashes is not None and name not in (REPLAY_DRILL, ISOLATION_DRILL):
+        raise click.UsageError(f"--crashes is for {REPLAY_DRILL} and {ISOLATION_DRILL}.")
     if rows is not None and name != MIGRATION_DRILL:
         raise click.UsageError(f"--rows is for {MIGRATION_DRILL}.")
     if minutes is not None and not name.startswith("soak"):

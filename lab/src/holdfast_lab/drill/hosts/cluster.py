@@ -46,6 +46,8 @@ PROXY_API_PORT = 8009
 DCS_PORT = 2379
 DATA_DIR = f"{VOLUME_DIR}/data"
 DCS_DIR = "/var/lib/holdfast-etcd"
+Pooling = PoolMode | Mapping[str, PoolMode]
+"""The pool mode of all proxies, or that of each by its host."""
 _COMMAND = (sys.executable, "-m", "holdfast.cli")
 _TIMEOUT_S = DrillTimeouts().host_command_timeout_s
 
@@ -57,7 +59,7 @@ class HostCluster(ClusterClient):
     """
 
     def __init__(
-        self, bed: Bed, directory: Path, parameters: Mapping[str, str], pooling: PoolMode, home: HostCluster | None
+        self, bed: Bed, directory: Path, parameters: Mapping[str, str], pooling: Pooling, home: HostCluster | None
     ) -> None:
         self.config_file = directory / "operator/holdfast.toml"
         super().__init__(parse_client_settings(self.config_file.read_text(), self.config_file))
@@ -83,8 +85,9 @@ class HostCluster(ClusterClient):
         if (agent := source / "config/agent.toml").exists():
             for name, value in self._parameters.items():
                 _add_setting(agent, "postgres", f'parameters."{name}"', value)
-        if self._pooling != "session" and (proxy := source / "config/proxy.toml").exists():
-            _add_setting(proxy, "proxy", "pool_mode", self._pooling)
+        pool_mode = self._pooling if isinstance(self._pooling, str) else self._pooling.get(host.name, "session")
+        if pool_mode != "session" and (proxy := source / "config/proxy.toml").exists():
+            _add_setting(proxy, "proxy", "pool_mode", pool_mode)
         if self.proxy_workers is not None and (proxy := source / "config/proxy.toml").exists():
             _add_setting(proxy, "proxy", "workers", self.proxy_workers)
         shutil.copytree(source, host.path(f"/root/{host.name}"))
@@ -327,7 +330,7 @@ async def host_cluster(
     init_options: Sequence[str] = (),
     install: bool = True,
     parameters: Mapping[str, str] | None = None,
-    pooling: PoolMode = "session",
+    pooling: Pooling = "session",
     volumes: Mapping[str, Volume] | None = None,
     separate_proxies: bool = False,
     proxy_workers: int | None = None,

@@ -42,7 +42,7 @@ class SoakResult:
     lost: int = 0
     longest_stall_ms: int = 0
     counts: dict[str, int] = field(default_factory=dict)
-    """Successful requests of each kind of client."""
+    """Successful requests of each kind of client, and isolation anomalies, including the permitted ones."""
     resources: dict[str, list[int]] = field(default_factory=dict)
     """For a run without restarts, the level of each resource in each third of the run."""
     problems: list[str] = field(default_factory=list)

@@ -6,10 +6,14 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from holdfast_lab.drill.checks.history_checker import check_history
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
+from holdfast_lab.drill.isolation.evaluation import check_lists
+from holdfast_lab.drill.isolation.guarantees import Level
+from holdfast_lab.drill.isolation.workload import Access, ListClient, ListStore
 from holdfast_lab.drill.load.read_your_writes import ReadYourWritesChecker
 from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.drill.soak import synapse
@@ -18,6 +22,7 @@ from holdfast_lab.drill.soak.transfers import Transfers
 from holdfast_lab.sandbox.layout import APP_DATABASE
 
 _RATE_PER_S: Final = 60
+_LIST_PAUSE_S: Final = 0.15
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +34,8 @@ class SoakLoad:
     transfers: Transfers
     pairs: ReadYourWritesChecker
     messages: synapse.SynapseClient
+    list_stores: list[ListStore]
+    list_clients: list[ListClient]
     started_ms: float
 
     def count(self) -> dict[str, int]:
@@ -39,6 +46,7 @@ class SoakLoad:
             "transfers": len(self.transfers.acknowledged),
             "read-your-writes pairs": self.pairs.completed,
             "Synapse messages": len(self.messages.acknowledged),
+            **{f"transactions on {client}": client.counts["committed"] for client in self.list_clients},
         }
 
     async def check_progress(self) -> None:
@@ -51,7 +59,7 @@ class SoakLoad:
         if not await wait_until(have_advanced, TIMEOUTS.recovery_timeout_s):
             self.context.result.problems += [f"{name} have not resumed" for name, _ in before & self.count().items()]
 
-    async def check(self, primary: str) -> None:
+    async def check(self, primary: str, history_dir: Path) -> None:
         """Record each difference between the stopped clients' history and the primary's rows."""
         cluster = self.context.cluster
         result = self.context.result
@@ -85,6 +93,8 @@ class SoakLoad:
         result.acknowledged = history.acknowledged + len(self.transfers.acknowledged) + len(self.messages.acknowledged)
         result.lost = len(history.lost) + len(lost_messages) + len(self.transfers.acknowledged.difference(committed))
         result.longest_stall_ms = round(history.rto_ms)
+        for store in self.list_stores:
+            await check_lists(store, await cluster.reader_dsn(primary), result, history_dir, faults_overlap=True)
 
 
 @contextlib.asynccontextmanager
@@ -107,6 +117,15 @@ async def run_load(context: SoakContext) -> AsyncIterator[SoakLoad]:
     )
     pairs = ReadYourWritesChecker(dsns, clients=len(dsns), schema=workload.schema, think_ms=400, seed=seed)
     transfers = Transfers()
+    stores = [ListStore(level, seed) for level in Level]
+    list_clients = []
+    for number, store in enumerate(stores):
+        await store.create(cluster.write_dsn)
+        list_clients += [
+            ListClient(store, dsns[number], Access.PRIMARY, _LIST_PAUSE_S),
+            ListClient(store, dsns[number - 1], Access.ROUTED, _LIST_PAUSE_S),
+            ListClient(store, cluster.read_dsn, Access.READ_PORT, _LIST_PAUSE_S),
+        ]
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(workload.close)
         stack.push_async_callback(pairs.close)
@@ -119,7 +138,8 @@ async def run_load(context: SoakContext) -> AsyncIterator[SoakLoad]:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(transfers.run(writer, dsn)) for writer, dsn in enumerate(dsns, 1)]
             tasks.append(group.create_task(messages.run()))
-            yield SoakLoad(context, workload, transfers, pairs, messages, workload.now_ms())
+            tasks += [group.create_task(client.run()) for client in list_clients]
+            yield SoakLoad(context, workload, transfers, pairs, messages, stores, list_clients, workload.now_ms())
             for task in tasks:
                 task.cancel()
         await workload.stop()

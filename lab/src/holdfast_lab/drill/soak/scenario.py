@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import shutil
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import psycopg
@@ -14,7 +15,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.system.account import resolve_os_user
 from holdfast_lab.drill.campaign import archive_logs
 from holdfast_lab.drill.cdc.consumers import open_consumers
-from holdfast_lab.drill.errors import FaultInjectionError
+from holdfast_lab.drill.errors import FaultInjectionError, list_messages
 from holdfast_lab.drill.fixture_database import create_fixture_database, read_fingerprint
 from holdfast_lab.drill.hosts.cluster import host_cluster
 from holdfast_lab.drill.hosts.disk import SHARED_DIR
@@ -54,7 +55,7 @@ class _Soak:
         self._is_steady = is_steady
         self._operator = Operator(context)
 
-    async def run(self) -> None:
+    async def run(self, history_dir: Path) -> None:
         context = self._context
         fingerprint = await self._install()
         user = resolve_os_user(prerequisites.find_server_user())
@@ -70,7 +71,7 @@ class _Soak:
                 await load.check_progress()
             context.report("comparing the clients' history, the CDC streams and the nodes")
             primary = await self._wait_until_idle()
-            await load.check(primary)
+            await load.check(primary, history_dir)
             await self._check_operations(primary)
             await check_streams(context, consumers, primary)
             async with asyncio.timeout(TIMEOUTS.soak_settle_timeout_s):
@@ -153,12 +154,6 @@ class _Soak:
             self._result.problems.append("holdfast status does not report a healthy cluster")
 
 
-def _list_messages(error: BaseException) -> list[str]:
-    if isinstance(error, BaseExceptionGroup):
-        return [message for inner in error.exceptions for message in _list_messages(inner)]
-    return [str(error) or "the last step timed out"]
-
-
 async def _run(options: StandaloneOptions, *, is_steady: bool) -> SoakResult:
     synapse.find_synapse()
     minutes = options.minutes or (45 if is_steady else 15)
@@ -179,9 +174,11 @@ async def _run(options: StandaloneOptions, *, is_steady: bool) -> SoakResult:
         context = SoakContext(cluster, options.report, result, scratch_dir)
         context.log_dir.mkdir(parents=True)
         try:
-            await _Soak(context, schedule, minutes, is_steady=is_steady).run()
+            await _Soak(context, schedule, minutes, is_steady=is_steady).run(
+                options.report_dir / f"soak-{options.seed}"
+            )
         except* (HoldfastError, psycopg.Error, TimeoutError) as errors:
-            result.problems += _list_messages(errors)
+            result.problems += list_messages(errors)
         options.report(f"{result.completed_events} events; longest stall {result.longest_stall_ms} ms; {result.counts}")
         if result.problems:
             options.report("\n  ".join([f"the schedule of seed {options.seed} was:", *result.schedule]))
