@@ -150,7 +150,7 @@ async def test_abort_removes_the_shadow_table_which_no_other_role_can_use(db: Da
     with pytest.raises(KilledError):
         await db.run(WIDEN)
     db.query("CREATE ROLE loader LOGIN IN ROLE pg_read_all_data, pg_write_all_data", "postgres")
-    ((schema,),) = db.query("SELECT nspname FROM pg_namespace WHERE nspname ~ 'holdfast'")
+    ((schema,),) = db.query("SELECT nspname FROM pg_namespace WHERE nspname ~ 'holdfast(?!_subscriptions)'")
     assert db.query(f"DELETE FROM {schema}.t RETURNING id", "loader") == []
     for command in ("TABLE", "EXPLAIN TABLE"):  # planning alone could reveal statistics
         with pytest.raises(psycopg.errors.InsufficientPrivilege, match="view holdfast_rows"):
