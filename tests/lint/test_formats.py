@@ -14,6 +14,7 @@ from tools.formats import SNAPSHOT, Formats, describe_formats, describe_type, fi
 REVIEWED: dict[str, str] = {
     "AdoptionRecord.primary.known_addresses": "It is empty in this record, and therefore never written.",
     "Event.link": "It is optional in 0.2.0, and this version ignores it.",
+    "LostTransactionReport.salvage.script": "Version 0.2.0 then fails to download its unsafe script, as intended.",
     "CHAIN_FORMAT": "It was stored only in Event.link.",
     "ChainHead": "Only 0.2.0 reads and writes this record, and it accepts a missing or old one.",
     "key event_bases": "It contains only ChainHead records.",

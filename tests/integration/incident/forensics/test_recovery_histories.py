@@ -172,6 +172,8 @@ def find_conflict(current: Rows, before: Rows, after: Rows, written: Rows) -> st
         if len(keys) != len(set(keys)):
             return "duplicate key"
     intended = find_parents(after) | find_parents(current)
+    # The transaction itself may have replaced the parent of a row that it saw.
+    intended |= {reference: parent for reference, parent in find_parents(after).items() if parent in added}
     doubt = None
     for (row, columns), parent in find_parents(result).items():
         original = intended[row, columns]

@@ -60,6 +60,12 @@ CASES = {
         "INSERT INTO c VALUES (-1)",
         "n = 100 FROM t",
     ),
+    "remaining_child": Case(
+        f"{T} CREATE TABLE c (id int REFERENCES t); INSERT INTO c VALUES (-1)",
+        {"DELETE FROM c; SELECT lo_create(0)": "also changed", REPLACE: "gives key"},
+        "",
+        "id = -1 FROM c",
+    ),
     "replaced_family": Case(FAMILY, {f"{REPLACE}; INSERT INTO c VALUES (-1)": "restored"}, "", "id = -1 FROM c"),
     "swap": Case(
         f"{T} ALTER TABLE t ADD UNIQUE (n); INSERT INTO t VALUES (1, 200)",

@@ -113,6 +113,8 @@ BEGIN
            string_agg(format('%s %s t.%I', pg_temp.format_value('after', p), pg_temp.format_operator(op), c.attname),
                       ' AND ') AS to_child,
            string_agg(format('r.before -> %1$L IS DISTINCT FROM r.after -> %1$L', c.attname), ' OR ') AS is_changed,
+           string_agg(format('r.before ->> %L = %s', c.attname, pg_temp.format_text(c.attname)), ' AND ')
+             AS had_reference,
            string_agg(format('r.before ->> %L', p.attname), ', ' ORDER BY p.attnum) AS old_key,
            string_agg(format('r.after ->> %L', p.attname), ', ' ORDER BY p.attnum) AS new_key,
            string_agg(pg_temp.format_text(p.attname), ', ' ORDER BY p.attnum) AS current_key
@@ -142,12 +144,19 @@ BEGIN
         USING lost.id;
       CONTINUE WHEN NOT EXISTS (SELECT FROM lost_row WHERE table_id = lost.id AND before IS NOT NULL);
       UPDATE lost_table SET check_sql = check_sql || format($sql$
-        SELECT min(format('gives key %%s to another row, but a row of %%s that was written after the failover '
-                          'refers to it', ARRAY[%1$s], t.tableoid::regclass)) FILTER (WHERE pg_temp.is_new(t.xmin, $1))
+        SELECT min(format('gives key %%s to another row, but a row of %%s refers to the present one',
+                          ARRAY[%1$s], t.tableoid::regclass))
+               -- The reference is new, or a transaction that is not restored had removed it.
+               FILTER (WHERE pg_temp.is_new(t.xmin, $1) OR EXISTS (
+                 SELECT FROM lost_row r JOIN lost_transaction x USING (number) JOIN lost_table l ON l.id = r.table_id
+                  WHERE x.number < $1 AND x.state NOT IN ('restored', 'already restored')
+                    AND l.relation = coalesce(pg_partition_root(t.tableoid), t.tableoid) AND (%6$s) AND (%7$s)
+                    AND t.xmin::text <> (SELECT new_xmin FROM lost_transaction WHERE number = $1)))
           FROM lost_row r JOIN %3$s t ON %4$s
          WHERE r.number = $1 AND r.table_id = %5$s AND r.after IS NOT NULL AND ARRAY[%1$s] <> ARRAY[%2$s]
            AND (SELECT count(before) FROM lost_row WHERE number = $1 AND table_id = %5$s) > 0
-        $sql$, fk.new_key, fk.old_key, pg_temp.format_target(fk.conrelid), fk.to_child, lost.id)
+        $sql$, fk.new_key, fk.old_key, pg_temp.format_target(fk.conrelid), fk.to_child, lost.id,
+        fk.had_reference, fk.is_changed)
        WHERE id = lost.id;
     END IF;
   END LOOP;
