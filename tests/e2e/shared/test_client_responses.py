@@ -90,7 +90,8 @@ async def test_only_the_acknowledged_payment_is_restored_by_default(cluster: Loc
     assert get_responses(reports) == EXPECTED
 
     script = await read_script(cluster, [report for report in reports if get_responses([report])], Selection())
-    async with await connect(cluster.write_dsn) as client:
+    leader = (await read_cluster_state(cluster)).committed.leader.node
+    async with await connect(cluster.superuser_dsn(leader, "app")) as client:
         await client.execute("INSERT INTO paid_retried VALUES (500)")
         run = await run_psql(Path(cluster.file.postgresql.path, "psql"), cluster.write_dsn, script)
         assert "1 restored, 0 already restored, 1 not selected, 3 left" in run.summary, run
