@@ -60,7 +60,6 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.canary import CANARY
     from holdfast_lab.drill.cdc.scenario import CDC_FAILOVER
     from holdfast_lab.drill.game_day import GAME_DAY
-    from holdfast_lab.drill.isolation.scenario import ISOLATION
     from holdfast_lab.drill.latent.scenario import LATENT_FAULTS
     from holdfast_lab.drill.major_upgrade import MAJOR_UPGRADE
     from holdfast_lab.drill.majority_loss import MAJORITY_LOSS
@@ -69,6 +68,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.replay.scenario import TRANSACTION_REPLAY
     from holdfast_lab.drill.response.disk_filling import DISK_FILLING
     from holdfast_lab.drill.response.lag_rising import LAG_RISING
+    from holdfast_lab.drill.soak.isolation import ISOLATION
     from holdfast_lab.drill.soak.scenario import SOAK_DRILLS
     from holdfast_lab.drill.starvation.scenario import CPU_STARVATION
 

@@ -9,10 +9,10 @@ import pytest
 
 from holdfast_lab.drill.isolation.anomalies import AnomalyKind
 from holdfast_lab.drill.isolation.checker import Order, find_anomalies
-from holdfast_lab.drill.isolation.evaluation import check_lists
 from holdfast_lab.drill.isolation.guarantees import Level
 from holdfast_lab.drill.isolation.workload import Access, ListClient, ListStore, find_stalled
 from holdfast_lab.drill.soak.context import SoakResult
+from holdfast_lab.drill.soak.lists import check_lists
 from tests.support.drill.servers import Server
 
 pytestmark = pytest.mark.live

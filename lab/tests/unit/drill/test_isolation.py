@@ -16,7 +16,7 @@ from holdfast_lab.drill.isolation.anomalies import PERMITTED_WITH_SNAPSHOTS
 from holdfast_lab.drill.isolation.checker import Order, find_anomalies
 from holdfast_lab.drill.isolation.guarantees import Level, check_guarantees, omit_discarded_reads
 from holdfast_lab.drill.isolation.history import Append, Completion, Read, Step, Transaction, write_elle_history
-from holdfast_lab.drill.isolation.scenario import find_untested
+from holdfast_lab.drill.soak.isolation import find_untested
 
 Lists = dict[int, tuple[int, ...]]
 WRITE_SKEW = "x= y+1 | y= x+1"

@@ -1,1 +1,1 @@
-"""The list-append workload, its checker, and the drill ``isolation`` (docs/internals/isolation-checker.md)."""
+"""The list-append workload and its checker (docs/internals/isolation-checker.md)."""

@@ -11,13 +11,13 @@ from typing import Final
 
 from holdfast_lab.drill.checks.history_checker import check_history
 from holdfast_lab.drill.hosts.probes import fetch, wait_until
-from holdfast_lab.drill.isolation.evaluation import check_lists
 from holdfast_lab.drill.isolation.guarantees import Level
 from holdfast_lab.drill.isolation.workload import Access, ListClient, ListStore
 from holdfast_lab.drill.load.read_your_writes import ReadYourWritesChecker
 from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.drill.soak import synapse
 from holdfast_lab.drill.soak.context import TIMEOUTS, SoakContext
+from holdfast_lab.drill.soak.lists import check_lists
 from holdfast_lab.drill.soak.transfers import Transfers
 from holdfast_lab.sandbox.layout import APP_DATABASE
 

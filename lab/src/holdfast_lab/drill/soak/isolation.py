@@ -19,11 +19,11 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.campaign import archive_logs
 from holdfast_lab.drill.errors import FaultInjectionError, list_messages
 from holdfast_lab.drill.hosts.cluster import PROXY_HOSTS, READ_PORT, WRITE_PORT, host_cluster
-from holdfast_lab.drill.isolation.evaluation import check_lists
 from holdfast_lab.drill.isolation.guarantees import Level
 from holdfast_lab.drill.isolation.workload import Access, ListClient, ListStore, find_stalled
 from holdfast_lab.drill.soak.context import TIMEOUTS, SoakContext, SoakResult
 from holdfast_lab.drill.soak.faults import delay_replay, inject_fault
+from holdfast_lab.drill.soak.lists import check_lists
 from holdfast_lab.drill.soak.operations import Operator
 from holdfast_lab.drill.soak.schedule import Fault, Kind, Operation, ScheduledEvent
 from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
