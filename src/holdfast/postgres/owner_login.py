@@ -16,8 +16,9 @@ from typing import Any, Final
 
 import psycopg
 import structlog
+from psycopg import generators
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg.pq import TransactionStatus
+from psycopg.pq import ExecStatus, TransactionStatus
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import format_name, quote_identifier, quote_literal, quote_regclass
@@ -66,6 +67,10 @@ SELECT format('REVOKE %%s FROM %%s', roleid::regrole, member::regrole) FROM pg_a
 _DEPENDENT_DATABASES_QUERY: Final = """
 SELECT DISTINCT coalesce(datname, current_database()) FROM pg_shdepend LEFT JOIN pg_database d ON d.oid = dbid
  WHERE refclassid = 'pg_authid'::regclass AND refobjid = to_regrole(%s::text)
+"""
+_ARRAY_TYPE_QUERY: Final = """
+SELECT typarray FROM pg_class c LEFT JOIN pg_type t ON t.oid = reltype
+ WHERE c.oid = {oid:d}::oid AND c.oid = to_regclass({name})
 """
 ABANDONED_LOGINS_QUERY: Final = f"""
 SELECT rolname FROM pg_roles WHERE rolname ~ '{LOGIN_PATTERN}' AND rolname <> '{LOGIN_GROUP}'
@@ -195,35 +200,57 @@ async def _fetch(connection: Connection, query: str, parameters: Any = None) -> 
     return await cursor.fetchall() if cursor.description else []
 
 
-async def read_table(session: Connection, oid: int, name_parts: tuple[str, str], query: str) -> list[tuple[Any, ...]]:
-    """Run ``query`` in a reader's session, and roll back whatever users' code changed. An open transaction continues.
+async def read_table(
+    session: Connection,
+    oid: int,
+    name_parts: tuple[str, str],
+    select_list: str,
+    condition: str = "true",
+    *,
+    includes_children: bool = False,
+) -> list[tuple[Any, ...]]:
+    """Query a table in a reader's session, and roll back whatever users' code changed. An open transaction continues.
 
-    ``name_parts`` are the schema and name by which the query refers to table ``oid``. Raises `PostgresError` if the
-    table no longer has that name, and psycopg.Error, also if a policy would hide rows.
+    ``name_parts`` are the schema and name of table ``oid``, which the expressions call ``t``. Raises `PostgresError` if
+    the table no longer has that name, and psycopg.Error, also if a policy would hide rows.
     """
-    begin = "SAVEPOINT holdfast_read"
-    rollback = "ROLLBACK TO holdfast_read; RELEASE holdfast_read"
+    renamed = PostgresError(f"table {format_name(*name_parts)} was renamed or dropped")
+    rows = await _fetch(session, _ARRAY_TYPE_QUERY.format(oid=oid, name=quote_regclass(*name_parts)))
+    if not rows:
+        raise renamed
+    ((array_type,),) = rows
+    # No lock prevents the exchange of two schemas. With any other relation, this fails before planning can run code.
+    if array_type is not None:  # a sequence has no row type
+        condition = f"({condition}) AND (true OR array_eq(ARRAY[t.*], $1))"
+    table = f"{'' if includes_children else 'ONLY'} {quote_identifier(*name_parts)}"
+    query = f"SELECT {select_list} FROM {table} AS t WHERE {condition}"
+
+    preparations = ["SET LOCAL transaction_read_only = on", "SET LOCAL constraint_exclusion = off"]
     if session.info.transaction_status is TransactionStatus.IDLE:
-        begin = "BEGIN"
-        rollback = "ROLLBACK"
-    preparations = (
-        begin,
-        "SET LOCAL transaction_read_only = on",
-        "SET LOCAL constraint_exclusion = off",
-        "DEALLOCATE ALL",
-        # Parsing locks the relation without planning. LOCK TABLE rejects materialized views.
-        f"PREPARE holdfast_lock AS SELECT FROM ONLY {quote_identifier(*name_parts)}",
-        f"SELECT 1 / count(*) WHERE to_regclass({quote_regclass(*name_parts)})::oid = {oid:d}::oid",
-    )
+        preparations.insert(0, "BEGIN")
+        cleanup = "ROLLBACK; DEALLOCATE ALL"
+    else:
+        await session.execute("SAVEPOINT holdfast_read")
+        cleanup = "ROLLBACK TO holdfast_read; RELEASE holdfast_read; DEALLOCATE ALL"
     try:
+        await _prepare(session, "holdfast_read", query, array_type or session.adapters.types["text"].array_oid)
         # One message, because a recovery conflict would terminate a session that is idle in its transaction.
-        cursor = await session.execute("; ".join((*preparations, query, rollback)).encode())
+        cursor = await session.execute("; ".join((*preparations, "EXECUTE holdfast_read(NULL)", cleanup)).encode())
     except psycopg.Error as error:
-        if not session.closed:
-            await session.execute(rollback.encode())
-        if isinstance(error, psycopg.errors.DivisionByZero) and error.diag.context is None:
-            raise PostgresError(f"table {format_name(*name_parts)} was renamed or dropped") from error
+        if session.info.transaction_status is TransactionStatus.INERROR:
+            await session.execute(cleanup.encode())
+        if isinstance(error, psycopg.errors.UndefinedFunction) and "array_eq" in format_error(error):
+            raise renamed from error
         raise
     for _ in preparations:
         cursor.nextset()
     return await cursor.fetchall()
+
+
+async def _prepare(session: Connection, name: str, query: str, parameter_type: int) -> None:
+    """Prepare a statement whose parameter's type is given by its OID, which SQL cannot do."""
+    async with session.lock:
+        session.pgconn.send_prepare(name.encode(), query.encode(), [parameter_type])
+        result, *_ = await session.wait(generators.execute(session.pgconn))
+    if result.status != ExecStatus.COMMAND_OK:
+        raise psycopg.errors.error_from_result(result)

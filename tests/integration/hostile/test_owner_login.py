@@ -10,6 +10,7 @@ import pytest
 from psycopg.errors import InsufficientPrivilege
 
 from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import quote_literal
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.owner_login import PrivilegedOwnerError, create_login, read_table
 from tests.support.postgres.lab import Lab
@@ -24,6 +25,7 @@ CREATE TABLE own AS SELECT 1 AS id;
 CREATE TABLE other AS SELECT 2 AS id;
 ALTER TABLE own OWNER TO tenant, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 ALTER TABLE other ENABLE ROW LEVEL SECURITY;
+CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END';
 REVOKE ALL ON own FROM tenant;
 REVOKE CONNECT ON DATABASE postgres FROM PUBLIC
 """
@@ -36,7 +38,8 @@ async def test_reader_sees_all_rows_or_fails_and_gains_no_privilege(lab: Lab) ->
 
     async def read(query: str) -> list[tuple[Any, ...]]:
         async with create_login(dsn, "tenant", is_reader=True) as login, await login.connect(dsn) as session:
-            return await read_table(session, oid, ("public", "own"), query)
+            condition = f"public.run({quote_literal(query)}) IS NOT NULL"
+            return await read_table(session, oid, ("public", "own"), "id", condition)
 
     acls = await lab.execute("a", ACLS)
     assert await asyncio.gather(*(read("TABLE public.own") for _ in range(4))) == [[(1,)]] * 4
@@ -93,3 +96,30 @@ async def test_login_is_removed_despite_its_own_changes_and_the_loss_of_its_crea
     assert await lab.execute("a", "SELECT tablename FROM pg_tables WHERE schemaname = 'tenant'") == [("kept",)]
     await lab.until_log("a", f"DROP ROLE IF EXISTS {login.name}")
     assert login.password not in lab.server_log("a")
+
+
+async def test_reader_never_plans_a_relation_that_has_taken_the_name(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    dsn = (await lab.primary("a")).instance.build_superuser_conninfo()
+    await lab.execute("a", "CREATE SCHEMA s; CREATE TABLE s.t AS SELECT 1 AS t")
+    await lab.execute("a", "CREATE SCHEMA other; CREATE VIEW other.t AS SELECT 1 / 0 AS t")
+    ((oid,),) = await lab.execute("a", "SELECT 's.t'::regclass::oid")
+    exchange = "ALTER SCHEMA s RENAME TO x; ALTER SCHEMA other RENAME TO s; ALTER SCHEMA x RENAME TO other"
+    async with create_login(dsn, "postgres", is_reader=True) as login, await login.connect(dsn) as session:
+        wait = session.wait
+        remaining_messages = 0
+
+        async def exchange_after_message(*arguments: Any) -> Any:
+            nonlocal remaining_messages
+            result = await wait(*arguments)
+            remaining_messages -= 1
+            if remaining_messages == 0:
+                await lab.execute("a", exchange)
+            return result
+
+        monkeypatch.setattr(session, "wait", exchange_after_message)
+        for count in (1, 2):
+            remaining_messages = count
+            with pytest.raises(PostgresError, match="renamed or dropped"):
+                await read_table(session, oid, ("s", "t"), "t.t")
+            await lab.execute("a", exchange)
+            assert await read_table(session, oid, ("s", "t"), "t.t") == [(1,)]

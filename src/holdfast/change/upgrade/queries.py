@@ -199,9 +199,8 @@ async def _read_as_owners(
                 begin = f"{_BEGIN_SNAPSHOT}; SET TRANSACTION SNAPSHOT '{exported}'; {set_timeout}"
                 await reader.execute(begin.encode())
                 for _, relation, oid, schema, name, kind in owned:
-                    query = f"SELECT {select_lists[kind]} FROM ONLY {relation} t"
                     try:
-                        ((number, digest),) = await read_table(reader, oid, (schema, name), query)
+                        ((number, digest),) = await read_table(reader, oid, (schema, name), select_lists[kind])
                     except psycopg.errors.InsufficientPrivilege:
                         if kind != "r":
                             raise

@@ -263,15 +263,15 @@ class ConsistencyReader:
 
     async def _read(self, values: str, table: ComparedTable, chunk: BlockRange) -> list[tuple[Any, ...]]:
         """Select ``values``, expressions of type text, from a chunk with the privileges of the table's owner."""
-        name = quote_identifier(table.schema, table.name)
-        query = f"SELECT {values} FROM ONLY {name} AS t WHERE t.ctid >= '({chunk.first},0)'::tid"
+        name = table.schema, table.name
+        condition = f"t.ctid >= '({chunk.first},0)'::tid"
         if chunk.end is not None:
-            query += f" AND t.ctid < '({chunk.end},0)'::tid"
+            condition += f" AND t.ctid < '({chunk.end},0)'::tid"
         if (session := self._session) is None:
             raise ConfigurationError(
                 "no login was given. Use the same version of Holdfast for the command and the agents"
             )
-        return await self._retry(session, lambda: read_table(session, table.oid, (table.schema, table.name), query))
+        return await self._retry(session, lambda: read_table(session, table.oid, name, values, condition))
 
     async def _fetch(self, query: str, values: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
         async def fetch() -> list[tuple[Any, ...]]:

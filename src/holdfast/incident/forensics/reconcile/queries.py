@@ -109,15 +109,15 @@ class KeyedTable:
             column_expressions.append(value if is_supported_type(type_name) else build_text_expression(value))
             key_expressions.append(f"u.k{number}::{type_name}" if is_supported_type(type_name) else f"u.k{number}")
             arrays.append(f"ARRAY[{', '.join(quote_literal(key[number]) for key in keys)}]::text[]")
-        name = quote_identifier(self.schema, self.name)
+        name = self.schema, self.name
         values = ", ".join(build_text_expression(f"t.{quote_identifier(column)}") for column in self.types)
         aliases = ", ".join(f"k{number}" for number in range(len(columns)))
-        query = (
-            f"SELECT {values} FROM {name} AS t WHERE ({', '.join(column_expressions)}) "
+        condition = (
+            f"({', '.join(column_expressions)}) "
             f"IN (SELECT {', '.join(key_expressions)} FROM unnest({', '.join(arrays)}) AS u ({aliases}))"
         )
         with _translate_errors(format_name(self.schema, self.name)):
-            rows = await read_table(self._session, self._oid, (self.schema, self.name), query)
+            rows = await read_table(self._session, self._oid, name, values, condition, includes_children=True)
         return [dict(zip(self.types, row, strict=True)) for row in rows]
 
 
