@@ -25,6 +25,7 @@ from holdfast.core.model.quoting import format_name, quote_identifier, quote_lit
 from holdfast.core.model.session_options import LOGIN_GROUP, LOGIN_PATTERN
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.event_triggers import run_without_event_triggers
+from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, UNTRACKED, Connection, connect, format_error
 
 _log = structlog.get_logger(__name__)
@@ -52,14 +53,12 @@ SELECT bool_or(is_own AND relforcerowsecurity)
 """
 """True if an owner's tables need BYPASSRLS, and it would reveal no rows of another role's table."""
 _GRANTS_QUERY: Final = """
-SELECT format('GRANT CONNECT ON DATABASE %%I', current_database())
- WHERE NOT has_database_privilege(%(login)s::name, current_database(), 'CONNECT')
- UNION ALL
 SELECT format('GRANT SELECT ON %%s', oid::regclass) FROM pg_class
- WHERE %(is_reader)s AND relkind IN ('r', 'm', 'p') AND relpersistence <> 't'
+ WHERE relkind IN ('r', 'm', 'p') AND relpersistence <> 't'
    AND pg_has_role(%(login)s::name, relowner, 'USAGE') AND NOT has_table_privilege(%(login)s::name, oid, 'SELECT')
 """
-"""Usually no rows. An owner can lack CONNECT, and can have revoked its own privileges."""
+"""Usually no rows. An owner can have revoked its own privileges."""
+_LACKS_CONNECT_QUERY: Final = "SELECT 1 WHERE NOT has_database_privilege(%s::name, %s::text, 'CONNECT')"
 _REVOCATIONS_QUERY: Final = """
 SELECT format('REVOKE %%s FROM %%s', roleid::regrole, member::regrole) FROM pg_auth_members
  WHERE member = to_regrole(%s::text)
@@ -126,8 +125,9 @@ async def create_login(
     """
     name = f"{LOGIN_GROUP}_{secrets.token_hex(8)}"
     password = secrets.token_hex(32)
-    async with await connect_admin(dsn, _ADMIN_SETTINGS, close_on_cancel=True, application_name=name) as admin:
-        role, bypasses_policies = await _choose_privileges(admin, owner, is_reader)
+    database = str(conninfo_to_dict(dsn).get("dbname", DATABASE))
+    async with await _connect(dsn, application_name=name) as admin, await _connect(dsn, database) as local:
+        role, bypasses_policies = await _choose_privileges(local, owner, is_reader)
         settings = {**UNTRACKED, **(NO_LOGIN_TRIGGERS if is_reader else {}), **(superuser_settings or {})}
         if admin.info.server_version < _LOGIN_TRIGGERS_VERSION:
             settings.pop("event_triggers", None)
@@ -140,10 +140,14 @@ async def create_login(
         try:
             with suppress(psycopg.errors.DuplicateObject, psycopg.errors.UniqueViolation):
                 if await _fetch(admin, f"SELECT 1 WHERE to_regrole('{LOGIN_GROUP}') IS NULL"):
-                    await admin.execute(f"CREATE ROLE {LOGIN_GROUP}")
-            await admin.execute("; ".join(statements).encode())
-            for (grant,) in await _fetch(admin, _GRANTS_QUERY, {"login": name, "is_reader": is_reader}):
-                await _change_privileges(admin, f"{grant} TO {name}")
+                    await _change_roles(admin, f"CREATE ROLE {LOGIN_GROUP}")
+            await _change_roles(admin, *statements)
+            if await _fetch(admin, _LACKS_CONNECT_QUERY, (name, database)):
+                await _change_privileges(admin, f"GRANT CONNECT ON DATABASE {quote_identifier(database)} TO {name}")
+            if is_reader:
+                for (grant,) in await _fetch(local, _GRANTS_QUERY, {"login": name}):
+                    await _change_privileges(local, f"{grant} TO {name}")
+            await local.close()
             yield OwnerLogin(name, password, "none" if is_reader else role)
         finally:
             if failure := await drop_login(dsn, name, admin):  # the primary's agent tries again
@@ -171,23 +175,34 @@ async def drop_login(dsn: str, name: str, admin: Connection | None = None) -> st
     try:
         async with asyncio.timeout(_REMOVAL_TIMEOUT_S), AsyncExitStack() as stack:
             if admin is None or admin.closed:
-                admin = await stack.enter_async_context(await connect_admin(dsn, _ADMIN_SETTINGS, close_on_cancel=True))
+                admin = await stack.enter_async_context(await _connect(dsn))
             terminate = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{name}'".encode()
             await admin.execute(terminate)  # a session could hold a lock on its role
             if revocations := [text for (text,) in await _fetch(admin, _REVOCATIONS_QUERY, (name,))]:
-                await admin.execute("; ".join([f"ALTER ROLE {name} NOLOGIN NOBYPASSRLS", *revocations]).encode())
+                await _change_roles(admin, f"ALTER ROLE {name} NOLOGIN NOBYPASSRLS", *revocations)
                 await admin.execute(terminate)
             for (database,) in await _fetch(admin, _DEPENDENT_DATABASES_QUERY, (name,)):
-                async with await connect_admin(dsn, _ADMIN_SETTINGS, close_on_cancel=True, dbname=database) as session:
+                async with await _connect(dsn, database) as session:
                     await _change_privileges(session, f"DROP OWNED BY {name}")
-            await admin.execute(f"DROP ROLE IF EXISTS {name}".encode())
+            await _change_roles(admin, f"DROP ROLE IF EXISTS {name}")
     except (psycopg.Error, TimeoutError) as error:
         return f"role {name}: {format_error(error) if isinstance(error, psycopg.Error) else 'timeout'}"
     return None
 
 
+async def _connect(dsn: str, database: str = DATABASE, **keywords: str) -> Connection:
+    return await connect_admin(dsn, _ADMIN_SETTINGS, close_on_cancel=True, dbname=database, **keywords)
+
+
+async def _change_roles(admin: Connection, *statements: str) -> None:
+    """Run a transaction with the message by which loss reports recognize it as Holdfast's own."""
+    await admin.execute("; ".join((*statements, EMPTY_COMMIT)).encode())
+
+
 async def _change_privileges(admin: Connection, statement: str) -> None:
     """Run a statement again after "tuple concurrently updated": changes of an ACL take no lock."""
+    if admin.info.dbname == DATABASE:  # elsewhere, the message would reach users' logical slots
+        statement += f"; {EMPTY_COMMIT}"
     for _ in range(_MAX_ATTEMPTS - 1):
         with suppress(psycopg.errors.InternalError_):
             await run_without_event_triggers(partial(_fetch, admin), statement)

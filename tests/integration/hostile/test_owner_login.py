@@ -13,7 +13,9 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.quoting import quote_literal
 from holdfast.postgres.maintenance import ServerRepairs
 from holdfast.postgres.owner_login import PrivilegedOwnerError, create_login, read_table
+from holdfast.postgres.schema import EMPTY_COMMIT
 from tests.support.postgres.lab import Lab
+from tests.support.postgres.recovery import commit, cut_off, fail_over, start_pair
 
 pytestmark = pytest.mark.live
 
@@ -123,3 +125,16 @@ async def test_reader_never_plans_a_relation_that_has_taken_the_name(lab: Lab, m
                 await read_table(session, oid, ("s", "t"), "t.t")
             await lab.execute("a", exchange)
             assert await read_table(session, oid, ("s", "t"), "t.t") == [(1,)]
+
+
+async def test_logins_are_not_reported_as_lost_transactions_of_clients(lab: Lab) -> None:
+    owner = await start_pair(lab)
+    await owner.execute("CREATE TABLE t (id int PRIMARY KEY)")
+    await lab.execute("a", "REVOKE CONNECT ON DATABASE template1 FROM PUBLIC")
+    await cut_off(lab)
+    dsn = f"{lab.servers[0].instance.build_superuser_conninfo()} dbname=template1"
+    async with create_login(dsn, "app") as login, await login.connect(dsn):
+        imitation = await commit(owner, f"INSERT INTO t VALUES (1); {EMPTY_COMMIT}")
+    role_change = await commit(owner, "ALTER ROLE app SET work_mem = '5MB'")
+    report = await fail_over(lab)
+    assert [lost.xid for lost in report.client_transactions] == [imitation, role_change]

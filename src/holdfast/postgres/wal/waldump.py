@@ -34,6 +34,9 @@ _MESSAGE = re.compile(
     rf'{RECORD_HEADER_PATTERN}MESSAGE (?P<non>non-)?transactional, prefix "{MESSAGE_PREFIX}"; '
     r"payload \(\d+ bytes\): ?(?P<bytes>[0-9A-F ]*)\Z"
 )
+_OWN_MESSAGE = re.compile(rf'{RECORD_HEADER_PATTERN}MESSAGE transactional, prefix "heartbeat\.holdfast"; ')
+"""Follows Holdfast's changes of its temporary logins. Any role can write it, so it applies only to shared catalogs."""
+_SHARED_PREFIX = "1664/0/"
 _XID_WIDTH = 10
 """Width of the field that precedes the LSN in a record's header."""
 _ZERO_LSN = Lsn(0)
@@ -159,6 +162,10 @@ class DivergentWalParser:
             self._markers[marker[0]] = marker[2]
         elif (token := parse_application_token(line)) is not None and token[0] is not None:
             self._tokens.setdefault(token[0], []).append(token[1])
+        elif own := _OWN_MESSAGE.match(line):
+            counts = self._tuple_counts.get(int(own["xid"]), {})
+            for relation in [name for name in counts if name.startswith(_SHARED_PREFIX)]:
+                del counts[relation]
 
     def _select_records(self, records: list[str], xids: set[int]) -> Iterator[str]:
         """Yield the records of the given transactions and those on the server's state, without parsing the others."""
