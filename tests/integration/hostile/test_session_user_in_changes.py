@@ -51,6 +51,13 @@ async def test_apply_and_the_reads_of_an_upgrade(lab: Lab) -> None:
     manager = ObjectManager(dsn)
     await manager.change_database(DatabaseChange("shop", extensions=(("pg_buffercache", "app"),)))
     await manager.install_subscription_trigger("shop")
+    async with await connect_admin(dsn) as admin:
+        await admin.execute("CREATE TABLE public.parent (id int); ALTER TABLE app.items INHERIT public.parent")
+        await admin.execute("ALTER DATABASE shop CONNECTION LIMIT 0")
+        (failure,) = await analyze_as_owners(dsn)
+        assert failure.startswith(f"tables of role {OWNER}")
+        await admin.execute("ALTER TABLE app.items NO INHERIT public.parent; DROP TABLE public.parent")
+        await admin.execute("ALTER DATABASE shop CONNECTION LIMIT -1")
     assert await analyze_as_owners(dsn) == []
     async with CopySource.open(dsn) as inspected:
         await inspected.read_database()
