@@ -49,6 +49,10 @@ SELECT c.oid::bigint, n.nspname, c.relname, pg_relation_filenode(c.oid)::bigint,
 """
 _OLDEST_XID_QUERY = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint & 4294967295"
 _OWNER_QUERY = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = %s::oid"
+_IS_FULL_QUERY = """
+SELECT 1 FROM pg_database
+ WHERE datname = current_database() AND datconnlimit BETWEEN 0 AND pg_stat_get_db_numbackends(oid)
+"""
 _FILENODE_QUERY = "SELECT pg_relation_filenode(%s::oid)::bigint"
 _DIGEST = 'hashtextextended(concat(t.*) COLLATE "C", 0)'
 _CHECKSUM_COLUMNS = (
@@ -186,12 +190,16 @@ class ConsistencyReader:
         return self._login[1]
 
     async def log_in(self, login: OwnerLogin) -> None:
-        """Read tables as ``login``, whose creation the server must have replayed. Raises `ComparisonAbortedError`."""
+        """Read tables as ``login``, whose creation the server must have replayed.
+
+        Raises `PostgresError` if the database has reached its own connection limit, or else `ComparisonAbortedError`.
+        """
         await self._log_out()
         try:
             self._session = await login.connect(self._dsn, _SETTINGS)
         except psycopg.Error as error:
-            raise ComparisonAbortedError(f"could not log in on {self._node}: {format_error(error)}") from error
+            error_type = PostgresError if await self._fetch(_IS_FULL_QUERY) else ComparisonAbortedError
+            raise error_type(f"could not log in on {self._node}: {format_error(error)}") from error
 
     async def _log_out(self) -> None:
         if self._session is not None:
