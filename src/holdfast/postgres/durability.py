@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +22,7 @@ from holdfast.postgres.inventory import (
     UNLOGGED_QUERY,
     list_unlogged_relations,
 )
+from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
 from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, TRIGGER_NAME
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
 
@@ -53,6 +54,7 @@ SELECT FROM pg_subscription
  WHERE subenabled AND (subname, pg_get_userbyid(subowner)) <> ('holdfast_upgrade', 'postgres'))
 """
 """Without an enabled subscription, feedback is suspended. A major upgrade refuses all commands on subscriptions."""
+_UNLOCKED_QUERY: Final = f"SELECT 1 FROM pg_database WHERE datname = %s AND {HAS_NO_LOGIN_LOCK}"
 _EXTENSION_SETTINGS_QUERY: Final = """
 SELECT name FROM unnest(ARRAY['pglogical.synchronous_commit', 'spock.synchronous_commit']) AS name
  WHERE current_setting(name, true) = 'off' AND EXISTS (SELECT FROM pg_replication_origin WHERE roname !~ '^pg_')
@@ -193,20 +195,29 @@ class DurabilityCheck:
     async def _check_subscription_trigger(self) -> list[Finding]:
         """Report the first database that lacks the trigger. Of those that had it, one is checked again."""
         names = {name for (name,) in await self._instance.get_session("durability").fetch(_TRIGGER_DATABASES_QUERY)}
-        self._with_trigger = [name for name in self._with_trigger[1:] if name in names]
-        for database in sorted(names.difference(self._with_trigger)):
+        previous = self._with_trigger
+        self._with_trigger = [name for name in previous[1:] if name in names]
+        for database in sorted(names.difference(self._with_trigger), key=lambda name: (name not in previous, name)):
+            has_trigger = await self._has_trigger(database)
+            # An alarm marks the whole epoch as weakened, which a slow or locked database does not justify.
+            if has_trigger or (has_trigger is None and database in previous):
+                self._with_trigger.append(database)
+                continue
             message = f'database "{database}" lacks the event trigger {TRIGGER_NAME}'
-            try:
-                async with aclosing(new_admin_session(self._instance, database, is_probe=True)) as session:
-                    if await session.fetch(HAS_TRIGGER_QUERY):
-                        self._with_trigger.append(database)
-                        continue
-            except PostgresError:
+            if has_trigger is None:
                 message = f'could not check database "{database}" for the event trigger {TRIGGER_NAME}'
             detail = "While a subscription is enabled, a new one can confirm rows that a failover would lose."
             hint = "Run `holdfast apply --subscription-trigger`, which covers all databases."
             return [Finding("durability_opt_out", Severity.ALARM, message, detail, hint)]
         return []
+
+    async def _has_trigger(self, database: str) -> bool | None:
+        """Return None if the database cannot be queried now."""
+        with suppress(PostgresError):
+            if await self._instance.get_session("durability").fetch(_UNLOCKED_QUERY, (database,)):
+                async with aclosing(new_admin_session(self._instance, database, is_probe=True)) as session:
+                    return bool(await session.fetch(HAS_TRIGGER_QUERY))
+        return None
 
     async def _scan_next_database(self, *, rescan: bool) -> None:
         names = {name for (name,) in await self._instance.get_session("durability").fetch(_DATABASES_QUERY)}

@@ -275,6 +275,10 @@ async def test_agent_creates_no_trigger_and_reports_its_absence_while_a_subscrip
     assert await list_opt_outs(server) == [alarm]
     assert await apply_trigger(server) == ["app", "postgres"]
     assert await list_opt_outs(server) == []
+    async with app.transaction():
+        await app.execute("LOCK pg_class")
+        for _ in ("app", "postgres"):
+            assert await list_opt_outs(server) == []
     for damage in ("ALTER EVENT TRIGGER holdfast_subscriptions DISABLE", "DROP SCHEMA holdfast_subscriptions CASCADE"):
         await app.execute(damage.encode())
         await list_opt_outs(server)  # each check returns to one of the two databases
