@@ -254,6 +254,8 @@ async def read_table(
     except psycopg.Error as error:
         if session.info.transaction_status is TransactionStatus.INERROR:
             await session.execute(cleanup.encode())
+        elif not session.closed:  # a cancellation can arrive outside the transaction
+            await session.execute("DEALLOCATE ALL")
         if isinstance(error, psycopg.errors.UndefinedFunction) and "array_eq" in format_error(error):
             raise renamed from error
         raise
