@@ -34,6 +34,7 @@ UNTRACKED = replace(CLIENT_WRITE, committed_at="1970-01-01 00:10:00.0 UTC")
 TOKEN = "ab-1-77"
 TRACKED = replace(UNTRACKED, client=ClientIdentity("shop", "app"), commit_token=TOKEN)
 ASYNC_FAILOVER = [SERVING, opened(2, ASYNC), serving(2, "n2")]
+NO_TRIGGER = replace(WEAKENED, detail={"reason": 'database "app" lacks the event trigger holdfast_subscriptions'})
 LOST_PROXY = Event(3, "n2", "proxy.lost", 2)
 
 
@@ -71,6 +72,7 @@ def classify(events: list[Event], *lost: LostTransaction) -> list[str]:
         ([*ASYNC_FAILOVER, autocommit(0), LOST_PROXY], TRACKED, "possibly_committed"),
         (FAILOVER, TRACKED, "awaited_quorum"),
         ([*FAILOVER, UNLOGGED], TRACKED, "awaited_quorum"),
+        ([*FAILOVER, NO_TRIGGER], TRACKED, "awaited_quorum"),
         ([*FAILOVER, WEAKENED], TRACKED, "possibly_committed"),
         ([*FAILOVER, replace(WEAKENED, detail={"user": "shop"})], TRACKED, "possibly_committed"),
         ([*FAILOVER, replace(WEAKENED, detail={"user": "batch"})], TRACKED, "awaited_quorum"),

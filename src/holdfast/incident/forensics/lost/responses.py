@@ -27,6 +27,7 @@ from holdfast.core.model.findings import UNLOGGED_TABLES
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, parse_commit_time_ms
 from holdfast.core.model.quoting import format_name
 from holdfast.incident.forensics.lost.loss_proof import was_quorum_required
+from holdfast.postgres.subscription_trigger import TRIGGER_DESCRIPTION
 
 _CLOCK_SKEW_MS: Final = 1000
 """Difference between two hosts' clocks that ``holdfast doctor`` accepts."""
@@ -75,7 +76,7 @@ class _EpochEvidence:
         ordered = sorted(lost, key=lambda t: t.lsn)
         self._last_lsns = {_get_backend(t.commit_token): t.lsn for t in ordered if t.commit_token is not None}
         weakened = (e for e in events if e.kind == "durability.weakened" and e.epoch == epoch)
-        self._opt_outs = {str(e.detail.get("user", "")) for e in weakened if e.detail.get("code") != UNLOGGED_TABLES}
+        self._opt_outs = {str(e.detail.get("user", "")) for e in weakened if _affects_commit_waits(e)}
         """Roles that have lowered synchronous_commit. The empty name stands for any role."""
 
         later = [e for e in events if e.epoch > epoch]
@@ -128,6 +129,12 @@ class _EpochEvidence:
         if must_wait and self._has_lost_proxy:
             return ClientResponse.AWAITED_QUORUM
         return ClientResponse.POSSIBLY_COMMITTED
+
+
+def _affects_commit_waits(weakening: Event) -> bool:
+    """Return whether a weakening can let a client's commit complete without the quorum."""
+    lacks_trigger = str(weakening.detail.get("reason")).endswith(TRIGGER_DESCRIPTION)
+    return weakening.detail.get("code") != UNLOGGED_TABLES and not lacks_trigger
 
 
 def _is_rebuild(event: Event) -> bool:
