@@ -230,16 +230,6 @@ async def read_table(
     the table no longer has that name, and psycopg.Error, also if a policy would hide rows.
     """
     renamed = PostgresError(f"table {format_name(*name_parts)} was renamed or dropped")
-    rows = await _fetch(session, _ARRAY_TYPE_QUERY.format(oid=oid, name=quote_regclass(*name_parts)))
-    if not rows:
-        raise renamed
-    ((array_type,),) = rows
-    # No lock prevents the exchange of two schemas. With any other relation, this fails before planning can run code.
-    if array_type is not None:  # a sequence has no row type
-        condition = f"({condition}) AND (true OR array_eq(ARRAY[t.*], $1))"
-    table = f"{'' if includes_children else 'ONLY'} {quote_identifier(*name_parts)}"
-    query = f"SELECT {select_list} FROM {table} AS t WHERE {condition}"
-
     preparations = ["SET LOCAL transaction_read_only = on", "SET LOCAL constraint_exclusion = off"]
     if session.info.transaction_status is TransactionStatus.IDLE:
         preparations.insert(0, "BEGIN")
@@ -248,6 +238,15 @@ async def read_table(
         await session.execute("SAVEPOINT holdfast_read")
         cleanup = "ROLLBACK TO holdfast_read; RELEASE holdfast_read; DEALLOCATE ALL"
     try:
+        rows = await _fetch(session, _ARRAY_TYPE_QUERY.format(oid=oid, name=quote_regclass(*name_parts)))
+        if not rows:
+            raise renamed
+        ((array_type,),) = rows
+        # No lock prevents the exchange of two schemas. With any other relation, this fails before planning.
+        if array_type is not None:  # a sequence has no row type
+            condition = f"({condition}) AND (true OR array_eq(ARRAY[t.*], $1))"
+        table = f"{'' if includes_children else 'ONLY'} {quote_identifier(*name_parts)}"
+        query = f"SELECT {select_list} FROM {table} AS t WHERE {condition}"
         await _prepare(session, "holdfast_read", query, array_type or session.adapters.types["text"].array_oid)
         # One message, because a recovery conflict would terminate a session that is idle in its transaction.
         cursor = await session.execute("; ".join((*preparations, "EXECUTE holdfast_read(NULL)", cleanup)).encode())
