@@ -124,3 +124,15 @@ async def test_dump_data_checks_rehearsal_and_rescue(lab: Lab, monkeypatch: pyte
     log = "".join(logs) + await read_final_log(lab)
     assert list_kinds(log, as_superuser=True) == set()
     assert list_kinds(log, as_superuser=False) >= {*PLANNED, "view"}
+
+
+async def test_sequence_in_a_weaker_roles_schema_of_a_template_is_not_read_by_name(lab: Lab) -> None:
+    dsn = (await lab.primary("a")).instance.build_superuser_conninfo()
+    template = await lab.connect("a", dbname="template1")
+    await template.execute("CREATE ROLE tenant; CREATE SCHEMA AUTHORIZATION tenant; CREATE SEQUENCE tenant.numbers")
+    async with ReplicatedDatabases.open(dsn, "postgres") as source:
+        version = await source._read_template_version("template1")
+        assert await source._read_template_version("template1") == version
+        await template.execute("SELECT nextval('tenant.numbers')")
+        assert await source._read_template_version("template1") != version
+    assert await lab.execute("a", "SELECT to_regrole('holdfast_login')") == [(None,)]

@@ -275,11 +275,19 @@ SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND
    AND relname NOT IN ('pg_statistic', 'pg_statistic_ext_data')
 """
 """The catalogs that define the objects of one database."""
+_IS_EXPOSED_SEQUENCE: Final = """relkind = 'S' AND NOT (
+    SELECT pg_has_role(CASE nspowner WHEN 'pg_database_owner'::regrole THEN datdba ELSE nspowner END, relowner, 'USAGE')
+      FROM pg_namespace n, pg_database WHERE n.oid = relnamespace AND datname = current_database())"""
+"""True if the schema's owner would gain privileges by giving the sequence's name to a view."""
+EXPOSED_SEQUENCE_VALUES: Final = (
+    f"SELECT name, pg_sequence_last_value(oid) FROM {_RELATIONS} WHERE {_IS_EXPOSED_SEQUENCE}"
+)
+"""These are read by OID, which yields NULL until the first ``nextval``."""
 STORED_RELATIONS: Final = f"""
 SELECT {_READ_COLUMNS} FROM {_RELATIONS}
- WHERE relkind IN ('r', 'm', 'S') AND relispopulated ORDER BY relowner
+ WHERE relkind IN ('r', 'm', 'S') AND relispopulated AND NOT ({_IS_EXPOSED_SEQUENCE}) ORDER BY relowner
 """
-"""The relations that have rows of their own."""
+"""The other relations that have rows of their own."""
 SEQUENCE_CACHE_SIZES: Final = f"SELECT name, seqcache FROM {_RELATIONS} JOIN pg_sequence ON seqrelid = c.oid"
 DIGESTS: Final = {"r": "count(*), sum(hashtextextended(ROW(t.*)::text, 0))"}
 """By ``relkind``: the select list for a relation ``t`` that is compared with the other cluster's."""

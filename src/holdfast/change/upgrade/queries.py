@@ -554,6 +554,8 @@ class ReplicatedDatabases:
             catalogs = await session.fetch(objects.CATALOGS)
             queries = (objects.build_catalog_version(catalog) for (catalog,) in catalogs)
             rows = await session.fetch(" UNION ALL ".join(queries))
+            set_timeout = f"SET LOCAL lock_timeout = {_TIMEOUTS.lock_wait_ms}"
+            rows += await session.fetch(f"{set_timeout}; {objects.EXPOSED_SEQUENCE_VALUES}")
             relations = await session.fetch(f"{_BEGIN_SNAPSHOT}; {objects.STORED_RELATIONS}")
             rows += (await _read_as_owners(session, relations, objects.VERSIONS, _TIMEOUTS.lock_wait_ms)).items()
         return _hash(" ".join(sorted(map(repr, rows))))
