@@ -23,7 +23,7 @@ from holdfast.postgres.inventory import (
     list_unlogged_relations,
 )
 from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
-from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, TRIGGER_DESCRIPTION
+from holdfast.postgres.subscription_trigger import HAS_TRIGGER_QUERY, PROTECTED_DATABASES_QUERY, TRIGGER_NAME
 from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL, is_synchronous
 
 _REQUIRED_SETTINGS: Final = {
@@ -203,9 +203,9 @@ class DurabilityCheck:
             if has_trigger or (has_trigger is None and database in previous):
                 self._with_trigger.append(database)
                 continue
-            message = f'database "{database}" lacks {TRIGGER_DESCRIPTION}'
+            message = f'database "{database}" lacks the event trigger {TRIGGER_NAME}'
             if has_trigger is None:
-                message = f'could not check database "{database}" for {TRIGGER_DESCRIPTION}'
+                message = f'could not check database "{database}" for the event trigger {TRIGGER_NAME}'
             detail = "While a subscription is enabled, a new one can confirm rows that a failover would lose."
             hint = "Run `holdfast apply --subscription-trigger`, which covers all databases."
             return [Finding("durability_opt_out", Severity.ALARM, message, detail, hint)]

@@ -14,8 +14,6 @@ from holdfast.postgres.subscriptions import DEFAULT_COMMIT_LEVEL
 
 TRIGGER_NAME: Final = "holdfast_subscriptions"
 """The name of the trigger, and of its function's schema."""
-TRIGGER_DESCRIPTION: Final = f"the event trigger {TRIGGER_NAME}"
-"""The end of the alarm's message, by which loss reports recognize it in stored events."""
 _FUNCTION: Final = f"{TRIGGER_NAME}.make_synchronous()"
 # The function has the privileges of its caller, who has just created or altered the subscription.
 _CREATE: Final = f"""

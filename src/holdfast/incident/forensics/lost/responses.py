@@ -23,11 +23,9 @@ from holdfast.core.model.client_response import (
     build_answer_key,
 )
 from holdfast.core.model.event import Event
-from holdfast.core.model.findings import UNLOGGED_TABLES
 from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport, parse_commit_time_ms
 from holdfast.core.model.quoting import format_name
 from holdfast.incident.forensics.lost.loss_proof import was_quorum_required
-from holdfast.postgres.subscription_trigger import TRIGGER_DESCRIPTION
 
 _CLOCK_SKEW_MS: Final = 1000
 """Difference between two hosts' clocks that ``holdfast doctor`` accepts."""
@@ -76,8 +74,8 @@ class _EpochEvidence:
         ordered = sorted(lost, key=lambda t: t.lsn)
         self._last_lsns = {_get_backend(t.commit_token): t.lsn for t in ordered if t.commit_token is not None}
         weakened = (e for e in events if e.kind == "durability.weakened" and e.epoch == epoch)
-        self._opt_outs = {str(e.detail.get("user", "")) for e in weakened if _affects_commit_waits(e)}
-        """Roles that have lowered synchronous_commit. The empty name stands for any role."""
+        self._opt_outs = {str(e.detail["user"]) for e in weakened if "user" in e.detail}
+        """Roles that a proxy has seen lower synchronous_commit. Other weakenings say nothing about its clients."""
 
         later = [e for e in events if e.epoch > epoch]
         successor = min((e.epoch for e in later if e.kind == "epoch.serving"), default=epoch)
@@ -114,7 +112,7 @@ class _EpochEvidence:
             return ClientResponse.POSSIBLY_COMMITTED
         if not self._is_successor_local:  # the lookups are in the other region's event log
             return ClientResponse.NOT_RECORDED
-        if self._is_synchronous and self._opt_outs.isdisjoint(("", lost.client.user)):
+        if self._is_synchronous and lost.client.user not in self._opt_outs:
             return ClientResponse.AWAITED_QUORUM
         return ClientResponse.POSSIBLY_COMMITTED
 
@@ -129,12 +127,6 @@ class _EpochEvidence:
         if must_wait and self._has_lost_proxy:
             return ClientResponse.AWAITED_QUORUM
         return ClientResponse.POSSIBLY_COMMITTED
-
-
-def _affects_commit_waits(weakening: Event) -> bool:
-    """Return whether a weakening can let a client's commit complete without the quorum."""
-    lacks_trigger = str(weakening.detail.get("reason")).endswith(TRIGGER_DESCRIPTION)
-    return weakening.detail.get("code") != UNLOGGED_TABLES and not lacks_trigger
 
 
 def _is_rebuild(event: Event) -> bool:
