@@ -138,6 +138,11 @@ CASES = {
         """sum("%s'") = 2 FROM r""",
     ),
 }
+INCLUDED = {
+    "large_object": True,
+    "new_trigger": False,
+}
+"""Whether ``--include`` restores more of a case."""
 SEQUENCES = "SELECT * FROM pg_sequences ORDER BY 1, 2"
 
 
@@ -168,6 +173,10 @@ async def test_transactions_are_restored_unless_they_conflict(lab: Lab) -> None:
         assert await (await new.execute(f"SELECT {case.condition}")).fetchall() == [(True,)], name
     accepted = await run_as(lab, "app", build_script(report, accepts_changed_references=True))
     assert [expected[xid][0] for xid, text in accepted.outcomes.items() if text == "restored"] == ["replaced_parent"]
+    doubted = frozenset(xid for xid, (name, _) in expected.items() if name in INCLUDED)
+    included = await run_as(lab, "app", build_script(report, included=doubted))
+    restored = {expected[xid][0] for xid, text in included.outcomes.items() if text == "restored"}
+    assert {name: name in restored for name in INCLUDED} == INCLUDED
 
 
 async def test_interrupted_concurrent_and_repeated_runs_restore_once(lab: Lab) -> None:

@@ -406,9 +406,8 @@ BEGIN
                                            WHERE number = lost.number GROUP BY 1) r USING (id) ORDER BY id LOOP
     IF t.problem IS NOT NULL THEN
       RETURN t.problem;
-    ELSIF t.new_trigger IS NOT NULL AND lost.state <> 'included' THEN
-      RETURN format('lacks the effects of the new trigger %I on %s; to restore it without them, use --include %s',
-                    t.new_trigger, t.relation, lost.xid);
+    ELSIF t.new_trigger IS NOT NULL THEN  -- it may feed a copy that is about to replace the table
+      RETURN format('lacks the effects of the new trigger %I on %s', t.new_trigger, t.relation);
     END IF;
     CONTINUE WHEN t.old_count = 0;
     EXECUTE t.locate_sql USING lost.number;
