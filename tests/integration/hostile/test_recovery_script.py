@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -32,6 +33,12 @@ async def test_unsuitable_login_changes_nothing(lab: Lab) -> None:
     admin = await lab.connect("b")
     await admin.execute(f"CREATE ROLE writer {LOGIN}; GRANT ALL ON t TO writer")
     assert "only its owner can prevent its triggers" in (await run_as(lab, "writer", script)).summary
+    await admin.execute(f"CREATE ROLE forger {LOGIN}; CREATE SCHEMA AUTHORIZATION forger")
+    (name,) = re.findall(r"'(\d+:\w+/\w+:\d+)'", script)
+    domain = "DOMAIN holdfast_restored_1"
+    await run_as(lab, "forger", f"CREATE {domain} AS text; COMMENT ON {domain} IS '{name} restored as 9'")
+    assert "needs a decision: is recorded in domain forger." in (await run_as(lab, "app", script)).summary
+    await run_as(lab, "forger", f"DROP {domain}")
     for setting in ("role=app", "session_authorization=app", TRUST_OPTION.removeprefix("-c ")):
         await run_as(lab, "app", f"ALTER DATABASE postgres SET {setting}")
     privileges = ("SUPERUSER", "CREATEROLE", "REPLICATION", "NOINHERIT IN ROLE r0", "IN ROLE pg_write_server_files")

@@ -453,10 +453,20 @@ BEGIN
     (SELECT string_agg(id || ' restored as ' || new_xmin, E'\n') FROM lost_transaction WHERE state = 'restored'));
 END $$;
 
+-- Any role can create such a domain, so it counts only if its owner could have changed the tables.
 CREATE PROCEDURE pg_temp.find_restored() LANGUAGE sql AS $$
-  UPDATE lost_transaction SET state = 'already restored', reason = NULL, new_xmin = split_part(line, ' ', 4)
-    FROM pg_type t, string_to_table(obj_description(t.oid, 'pg_type'), E'\n') line
-   WHERE typname ~ '^holdfast_restored_' AND id = split_part(line, ' ', 1);
+  WITH records AS (
+    SELECT DISTINCT ON (number) number, t.oid::regtype, split_part(line, ' ', 4) AS version,
+           NOT EXISTS (SELECT FROM lost_row r JOIN lost_table c ON c.id = table_id WHERE r.number = l.number
+                          AND NOT has_table_privilege(typowner, relation, CASE WHEN before IS NULL THEN 'INSERT'
+                                    WHEN after IS NULL THEN 'DELETE' ELSE 'UPDATE' END)) AS is_trusted
+      FROM pg_type t, string_to_table(obj_description(t.oid, 'pg_type'), E'\n') line, lost_transaction l
+     WHERE typname ~ '^holdfast_restored_' AND id = split_part(line, ' ', 1) ORDER BY number, is_trusted DESC)
+  UPDATE lost_transaction l SET
+    state = CASE WHEN is_trusted THEN 'already restored' ELSE 'needs a decision' END,
+    new_xmin = CASE WHEN is_trusted THEN version END,
+    reason = CASE WHEN NOT is_trusted THEN format('is recorded in domain %s, whose owner cannot restore it', oid) END
+    FROM records r WHERE r.number = l.number AND (is_trusted OR state <> 'not selected');
   -- A transaction that was prepared before the divergence point has the same ID on this server.
   UPDATE lost_transaction SET state = 'already restored', reason = 'by COMMIT PREPARED'
    WHERE CASE WHEN gid IS NOT NULL AND age(xid) > 0 AND (SELECT first_new_xid FROM lost_history) IS NOT NULL
