@@ -53,7 +53,7 @@ CASES = {
     "same_change": Case(T, {ADD: "a row of", "UPDATE t SET n = 0": "depends on"}, ADD, "n = 110 FROM t"),
     "changed_back": Case(T, {ADD: "a row of"}, f"{ADD}; UPDATE t SET n = 100", "n = 100 FROM t"),
     "cascades": Case(FAMILY, {"DELETE FROM t": "would change other"}, "INSERT INTO c VALUES (-1)", "id = -1 FROM c"),
-    "replaced_parent": Case(FAMILY, {"INSERT INTO c VALUES (-1)": "refers to"}, REPLACE, "count(*) = 0 FROM c"),
+    "replaced_parent": Case(FAMILY, {"INSERT INTO c VALUES (-1)": "refers to"}, f"{REPLACE}; INSERT INTO c VALUES (-1)", "count(*) = 1 FROM c"),
     "adopted_child": Case(
         f"{T} CREATE TABLE c (id int REFERENCES t)",
         {REPLACE: "gives key"},
@@ -91,6 +91,9 @@ CASES = {
         {"DELETE FROM t": "restored"},
         "",
         "count(*) = 1 FROM log",
+    ),
+    "updated_parent": Case(
+        f"{FAMILY} INSERT INTO c VALUES (-1)", {"INSERT INTO c VALUES (-1)": "restored"}, ADD, "count(*) = 2 FROM c"
     ),
     "inheritance": Case(
         f"{T} CREATE TABLE heir () INHERITS (t); INSERT INTO heir TABLE t",

@@ -105,6 +105,7 @@ END $$;
 CREATE PROCEDURE pg_temp.build_reference_checks(lost lost_table) LANGUAGE plpgsql AS $$
 DECLARE
   fk record;
+  is_continuous text;
 BEGIN
   FOR fk IN
     SELECT k.oid, conrelid, confrelid, conrelid = part AS is_child, confrelid = part AS is_parent,
@@ -112,6 +113,8 @@ BEGIN
                       ' AND ') AS to_parent,
            string_agg(format('%s %s t.%I', pg_temp.format_value('after', p), pg_temp.format_operator(op), c.attname),
                       ' AND ') AS to_child,
+           string_agg(format('t.%I %s s.%I', p.attname, pg_temp.format_operator(op), c.attname), ' AND ') AS to_sibling,
+           bool_and(convalidated AND NOT condeferrable) AS is_immediate, array_agg(child) AS columns,
            string_agg(format('r.before -> %1$L IS DISTINCT FROM r.after -> %1$L', c.attname), ' OR ') AS is_changed,
            string_agg(format('r.before ->> %L = %s', c.attname, pg_temp.format_text(c.attname)), ' AND ')
              AS had_reference,
@@ -125,17 +128,29 @@ BEGIN
      GROUP BY 1, 2, 3, 4, 5 ORDER BY 1
   LOOP
     IF fk.is_child THEN
+      -- A row from before the failover that still refers to the key shows that the key has never been vacant.
+      -- Writers are waiting, so a large table is searched only if it has an index.
+      is_continuous := 'false';
+      IF fk.is_immediate AND (
+           EXISTS (SELECT FROM pg_index WHERE indrelid = fk.conrelid AND indkey[0] = ANY (fk.columns)
+                                          AND indisvalid AND indpred IS NULL)
+           OR (SELECT sum(pg_relation_size(p)) FROM pg_temp.list_partitions(fk.conrelid) p) < 1e6) THEN
+        is_continuous := format('(SELECT true FROM %s s WHERE %s AND age(s.xmin) > '
+          '(SELECT age(first_new_xid) FROM lost_history) LIMIT 1)', pg_temp.format_target(fk.conrelid), fk.to_sibling);
+      END IF;
       UPDATE lost_table SET check_sql = check_sql || format($sql$
         SELECT min(CASE
           WHEN creator.number < $1 AND creator.state NOT IN ('restored', 'already restored')
             THEN format('depends on transaction %%s, which is not restored', creator.xid)
           WHEN NOT (SELECT accepts_changed_references FROM lost_history) AND pg_temp.is_new(t.xmin, $1)
+               AND %7$s IS NOT TRUE
             THEN format('refers to key %%s of %%s, whose row was changed or replaced after the failover; if it is the '
                         'same row, use --accept-changed-references', ARRAY[%1$s], t.tableoid::regclass) END)
           FROM lost_row r JOIN %2$s t ON %3$s LEFT JOIN lost_transaction creator ON creator.number = (
                SELECT max(k.number) FROM lost_key k WHERE k.key = jsonb_build_array(%4$s, %1$s) AND k.number <= $1)
          WHERE r.number = $1 AND r.table_id = %5$s AND r.after IS NOT NULL AND (%6$s)
-        $sql$, fk.current_key, pg_temp.format_target(fk.confrelid), fk.to_parent, fk.oid, lost.id, fk.is_changed)
+        $sql$, fk.current_key, pg_temp.format_target(fk.confrelid), fk.to_parent, fk.oid, lost.id, fk.is_changed,
+        is_continuous)
        WHERE id = lost.id;
     END IF;
     IF fk.is_parent THEN
