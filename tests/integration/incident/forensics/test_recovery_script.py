@@ -95,6 +95,23 @@ CASES = {
     "updated_parent": Case(
         f"{FAMILY} INSERT INTO c VALUES (-1)", {"INSERT INTO c VALUES (-1)": "restored"}, ADD, "count(*) = 2 FROM c"
     ),
+    "reference_by_value": Case(
+        "CREATE TABLE t (id int GENERATED ALWAYS AS IDENTITY (START 7001) PRIMARY KEY, n int); CREATE TABLE c (x text)",
+        {ORDER: "duplicate key", "INSERT INTO c VALUES (7001)": "depends on", "INSERT INTO c VALUES (7)": "restored"},
+        ORDER,
+        "count(*) = 2 FROM c",
+    ),
+    "reference_by_name": Case(
+        "CREATE TABLE invoices (id serial PRIMARY KEY, parent int); CREATE TABLE c (invoice_no int, amount int)",
+        {
+            "INSERT INTO invoices DEFAULT VALUES": "duplicate key",
+            "INSERT INTO invoices (parent) VALUES (1)": "depends on",
+            "INSERT INTO c VALUES (2, 0)": "depends on",
+            "INSERT INTO c VALUES (0, 1)": "restored",
+        },
+        "INSERT INTO invoices DEFAULT VALUES",
+        "amount = 1 FROM c",
+    ),
     "inheritance": Case(
         f"{T} CREATE TABLE heir () INHERITS (t); INSERT INTO heir TABLE t",
         {"DELETE FROM ONLY t": "restored"},
@@ -144,6 +161,8 @@ CASES = {
 INCLUDED = {
     "large_object": True,
     "new_trigger": False,
+    "reference_by_value": True,
+    "reused_key": False,
 }
 """Whether ``--include`` restores more of a case."""
 SEQUENCES = "SELECT * FROM pg_sequences ORDER BY 1, 2"

@@ -3,6 +3,8 @@
 
 CREATE TEMP TABLE lost_key (key jsonb, number int);  -- referenced keys that lost transactions created
 CREATE TEMP TABLE lost_trigger (is_constraint boolean, disable_sql text, enable_sql text);
+CREATE TEMP TABLE lost_reference (child int, parent int, source text);  -- possible ones, without a foreign key
+CREATE INDEX ON lost_reference (child);
 CREATE INDEX ON lost_key USING hash (key);
 CREATE INDEX ON lost_row (number, table_id);
 CREATE INDEX ON lost_transaction (new_xmin);
@@ -177,35 +179,39 @@ BEGIN
   END LOOP;
 END $$;
 
--- Without a foreign key, take a column such as order_id or orderId for a reference to the primary key of orders.
-CREATE PROCEDURE pg_temp.build_undeclared_checks(parent lost_table) LANGUAGE plpgsql AS $$
-DECLARE
-  key_name text := (SELECT attname FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid
-                     WHERE conrelid = parent.relation AND contype = 'p' AND conkey = ARRAY[attnum]);
-  names text[] := ARRAY(SELECT lower(replace(prefix || key_name, '_', '')) FROM unnest(ARRAY['', parent.name,
-    regexp_replace(parent.name, 's$', ''), regexp_replace(parent.name, 'es$', ''),
-    regexp_replace(parent.name, 'ies$', 'y')]) prefix);
-  child record;
-BEGIN
-  FOR child IN SELECT id, attname FROM lost_table JOIN pg_attribute ON attrelid = relation
-                WHERE schema = parent.schema AND relation <> parent.relation
-                  AND lower(replace(attname, '_', '')) = ANY (names) AND attname ~* '.id$'
-                  AND NOT EXISTS (SELECT FROM pg_constraint
-                                   WHERE conrelid = relation AND contype = 'f' AND attnum = ANY (conkey)) LOOP
-    UPDATE lost_table SET check_sql = check_sql || format($sql$
-      SELECT min(format('depends on transaction %%s, which is not restored, if %%I refers to its row', xid, %1$L))
-        FROM lost_row r JOIN lost_transaction creator ON creator.number = (
-             SELECT max(k.number) FROM lost_key k
-              WHERE k.key = jsonb_build_array(%2$s, r.after -> %1$L) AND k.number <= $1)
-       WHERE r.number = $1 AND r.table_id = %3$s AND r.after -> %1$L IS DISTINCT FROM r.before -> %1$L
-         AND state NOT IN ('restored', 'already restored')
-      $sql$, child.attname, parent.relation::oid, id) WHERE id = child.id;
-  END LOOP;
-  IF FOUND THEN
-    INSERT INTO lost_key SELECT jsonb_build_array(parent.relation::oid::bigint, after -> key_name), number FROM lost_row
-     WHERE table_id = parent.id AND after IS NOT NULL AND after -> key_name IS DISTINCT FROM before -> key_name;
-  END IF;
-END $$;
+-- Without a foreign key, only an equal value suggests a reference to a primary key that a lost transaction created.
+-- Small numbers and natural keys are often equal by chance, so they also need a column name such as order_no.
+CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
+  WITH columns AS MATERIALIZED (
+    SELECT id AS table_id, attname::text AS key, lower(replace(attname, '_', '')) AS label, relation, schema, name,
+           regexp_replace(lower(name), '[^[:alnum:]]|(?<=...)(ies|es|s|y)$', '', 'g') AS stem,
+           attidentity <> '' OR EXISTS (SELECT FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)
+                                           AND pg_get_expr(adbin, adrelid) ~ '^nextval') AS is_serial,
+           atthasdef OR attidentity <> '' OR atttypid = 'uuid'::regtype AS is_generated,
+           EXISTS (SELECT FROM pg_constraint
+                    WHERE conrelid = relation AND contype = 'p' AND conkey = ARRAY[attnum]) AS is_key,
+           EXISTS (SELECT FROM pg_constraint
+                    WHERE conrelid = relation AND contype = 'f' AND attnum = ANY (conkey)) AS is_declared
+      FROM lost_table JOIN pg_attribute ON attrelid = relation),
+  written AS MATERIALIZED (
+    SELECT number, value, c.* FROM lost_row r, jsonb_each_text(after) v, columns c
+     WHERE (c.table_id, c.key) = (r.table_id, v.key) AND NOT is_declared AND length(value) < 200
+       AND value IS DISTINCT FROM before ->> v.key)
+  INSERT INTO lost_reference
+  SELECT child.number, max(parent.number), format('%s.%I', child.relation, child.key)
+    FROM written child JOIN written parent USING (value)
+   WHERE parent.is_key AND parent.number <= child.number AND NOT child.is_serial
+     AND NOT (child.is_key AND child.relation = parent.relation)
+     AND (child.schema = parent.schema OR (child.schema, parent.name) NOT IN (
+          SELECT nspname, relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+           WHERE relname IN (SELECT name FROM lost_table)))
+     AND (parent.is_generated AND length(value) > 3 AND NOT child.is_key
+          OR child.label = parent.label AND child.label ~ '.id$'
+          OR child.label ~ (parent.stem || '(ies|es|e|s|y)?(uuid|id|no|nr|number|ref|key|code|fk)$')
+          OR child.label ~ ('^' || parent.stem || '[ey]?$')
+          OR child.relation = parent.relation AND child.label ~ '^parent')
+   GROUP BY child.number, child.relation, child.key, parent.relation, value;
+$$;
 
 -- The effects of triggers and rules are among the lost rows. No other session sees them disabled.
 CREATE PROCEDURE pg_temp.disable_triggers(relation regclass) LANGUAGE plpgsql AS $$
@@ -312,7 +318,6 @@ BEGIN
   END IF;
   FOR lost IN SELECT * FROM lost_table ORDER BY id LOOP
     CALL pg_temp.build_reference_checks(lost);
-    CALL pg_temp.build_undeclared_checks(lost);
     CONTINUE WHEN lost.id <> ALL (needed);
     BEGIN
       IF lost.relation IS NULL THEN
@@ -417,6 +422,13 @@ BEGIN
   IF FOUND THEN
     RETURN failure;
   END IF;
+  SELECT format('depends on transaction %s, which is not restored, if %s refers to its row; otherwise, use --include %s',
+                xid, source, lost.xid) INTO failure FROM lost_reference JOIN lost_transaction ON number = parent
+   WHERE child = lost.number AND parent < child AND state NOT IN ('restored', 'already restored')
+     AND lost.state <> 'included' ORDER BY 1;
+  IF FOUND THEN
+    RETURN failure;
+  END IF;
   FOR t IN SELECT * FROM lost_table JOIN (SELECT table_id AS id, count(before) AS old_count FROM lost_row
                                            WHERE number = lost.number GROUP BY 1) r USING (id) ORDER BY id LOOP
     IF t.problem IS NOT NULL THEN
@@ -503,6 +515,9 @@ BEGIN
   IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'included')) THEN
     RETURN;
   END IF;
+  SET LOCAL enable_nestloop = off;  -- the planner cannot estimate the number of values
+  CALL pg_temp.find_undeclared_references();
+  SET LOCAL enable_nestloop = on;
   SET LOCAL lock_timeout = '500ms';
   FOR attempt IN 1..20 LOOP
     BEGIN
