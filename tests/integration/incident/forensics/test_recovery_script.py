@@ -112,6 +112,22 @@ CASES = {
         "INSERT INTO invoices DEFAULT VALUES",
         "amount = 1 FROM c",
     ),
+    "validating_trigger": Case(
+        T
+        + build_trigger(
+            "TRIGGER f BEFORE INSERT ON t FOR EACH ROW",
+            "IF EXISTS (SELECT FROM t WHERE n = NEW.n) THEN RAISE 'booked'; END IF; NEW.id = NEW.id + 10",
+        ),
+        {"INSERT INTO t VALUES (1, 1)": "booked", "INSERT INTO t VALUES (2, 2)": "restored"},
+        "INSERT INTO t VALUES (3, 1)",
+        "sum(id) = 24 FROM t",
+    ),
+    "validated_total": Case(
+        FAMILY + build_trigger("TRIGGER f BEFORE INSERT ON c FOR EACH ROW", "ASSERT (SELECT n FROM t) > 0"),
+        {"INSERT INTO c VALUES (-1); UPDATE t SET n = 0": "restored"},
+        "",
+        "n = 0 FROM t, c",
+    ),
     "inheritance": Case(
         f"{T} CREATE TABLE heir () INHERITS (t); INSERT INTO heir TABLE t",
         {"DELETE FROM ONLY t": "restored"},
@@ -163,6 +179,8 @@ INCLUDED = {
     "new_trigger": False,
     "reference_by_value": True,
     "reused_key": False,
+    "validating_trigger": True,
+    "constraint_trigger": False,
 }
 """Whether ``--include`` restores more of a case."""
 SEQUENCES = "SELECT * FROM pg_sequences ORDER BY 1, 2"

@@ -2,7 +2,7 @@
 -- The procedure from here to the summary is the same in every recovery script.
 
 CREATE TEMP TABLE lost_key (key jsonb, number int);  -- referenced keys that lost transactions created
-CREATE TEMP TABLE lost_trigger (is_constraint boolean, disable_sql text, enable_sql text);
+CREATE TEMP TABLE lost_trigger (purpose text, disable_sql text, enable_sql text);  -- constraint, check or effect
 CREATE TEMP TABLE lost_reference (child int, parent int, source text);  -- possible ones, without a foreign key
 CREATE INDEX ON lost_reference (child);
 CREATE INDEX ON lost_key USING hash (key);
@@ -93,11 +93,13 @@ BEGIN
     insert_sql = format('INSERT INTO %s AS t %s OVERRIDING SYSTEM VALUE SELECT %s FROM pg_temp.lost_row r WHERE %s '
       'AND r.after IS NOT NULL AND (r.before IS NULL OR r.table_id = ANY ($2)) ORDER BY r.id RETURNING %s',
       relation, list.names, list.new_values, own_rows, list.image),
-    -- Replacing a row must not reset a new column, evade a constraint trigger, or cascade.
+    -- Replacing a row must not reset a new column, evade a trigger's check, or cascade.
     is_replaceable = list.count = (SELECT count(*) FROM pg_attribute
                                     WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped)
       AND NOT EXISTS (SELECT FROM pg_constraint, pg_temp.list_partitions(relation) p
-                       WHERE conrelid = p AND contype = 't' OR confrelid = p AND confdeltype <> 'a'),
+                       WHERE conrelid = p AND contype = 't' OR confrelid = p AND confdeltype <> 'a')
+      AND NOT EXISTS (SELECT FROM pg_trigger, pg_temp.list_partitions(relation) p
+                       WHERE tgrelid = p AND pg_temp.is_check(tgfoid)),
     new_trigger = (SELECT min(tgname::text) FROM pg_trigger, pg_temp.list_partitions(relation) p
                     WHERE tgrelid = p AND NOT tgisinternal AND tgenabled IN ('O', 'A') AND NOT triggers ? tgname::text)
    WHERE id = lost.id;
@@ -213,6 +215,13 @@ CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
    GROUP BY child.number, child.relation, child.key, parent.relation, value;
 $$;
 
+-- Return whether a trigger function appears to validate against other rows, and to write none. A wrong guess cannot
+-- repeat its changes, because those are verified.
+CREATE FUNCTION pg_temp.is_check(oid) RETURNS boolean LANGUAGE sql AS $$
+  SELECT prosrc ~* '\m(assert|raise(?!\s+(debug|log|info|notice|warning)))\M' AND prosrc ~* '\m(select|perform)\M'
+         AND prosrc !~* '\m((insert|merge)\s+into|delete\s+from|set|execute|call)\M|notify|nextval|dblink|trigger_depth'
+    FROM pg_proc WHERE oid = $1 $$;
+
 -- The effects of triggers and rules are among the lost rows. No other session sees them disabled.
 CREATE PROCEDURE pg_temp.disable_triggers(relation regclass) LANGUAGE plpgsql AS $$
 DECLARE
@@ -220,23 +229,24 @@ DECLARE
   statement text;
 BEGIN
   FOR item IN
-    SELECT t::regclass, kind, name, mode, is_constraint FROM (
-      SELECT tgrelid, 'TRIGGER', tgname, tgenabled, tgconstraint <> 0, tgtype & 1 = 0 FROM pg_trigger
-       WHERE NOT tgisinternal UNION ALL
-      SELECT ev_class, 'RULE', rulename, ev_enabled, false, true FROM pg_rewrite
-    ) o (t, kind, name, mode, is_constraint, is_per_statement)
+    SELECT t::regclass, kind, name, mode, purpose FROM (
+      SELECT tgrelid, 'TRIGGER', tgname, tgenabled,
+             CASE WHEN tgconstraint <> 0 THEN 'constraint' WHEN pg_temp.is_check(tgfoid) THEN 'check' ELSE 'effect' END,
+             tgtype & 1 = 0 FROM pg_trigger WHERE NOT tgisinternal UNION ALL
+      SELECT ev_class, 'RULE', rulename, ev_enabled, 'effect', true FROM pg_rewrite
+    ) o (t, kind, name, mode, purpose, is_per_statement)
      WHERE mode IN ('O', 'A') AND (t IN (SELECT pg_temp.list_partitions(relation))
         -- A referential action fires these even if it finds no row.
         OR is_per_statement AND t IN (
            SELECT conrelid FROM pg_constraint JOIN pg_class c ON c.oid = conrelid
             WHERE confrelid IN (SELECT pg_temp.list_partitions(relation)) AND pg_has_role(relowner, 'USAGE')))
   LOOP
-    INSERT INTO lost_trigger VALUES (item.is_constraint,
+    INSERT INTO lost_trigger VALUES (item.purpose,
       format('ALTER TABLE ONLY %s DISABLE %s %I', item.t, item.kind, item.name),
       format('ALTER TABLE ONLY %s ENABLE %s %s %I', item.t, CASE item.mode WHEN 'A' THEN 'ALWAYS' END, item.kind,
              item.name))
       RETURNING disable_sql INTO statement;
-    IF NOT item.is_constraint THEN
+    IF item.purpose = 'effect' THEN
       EXECUTE statement;
     END IF;
   END LOOP;
@@ -256,7 +266,7 @@ BEGIN
        AND EXISTS (SELECT FROM lost_row WHERE table_id = lost.id AND before -> attname::text <> after -> attname::text)
   LOOP
     EXECUTE command || 'BY DEFAULT';
-    INSERT INTO lost_trigger VALUES (false, NULL, command || 'ALWAYS');
+    INSERT INTO lost_trigger VALUES ('effect', NULL, command || 'ALWAYS');
   END LOOP;
 END $$;
 
@@ -377,14 +387,14 @@ BEGIN
     EXECUTE statement INTO is_exact USING current, replaced, row_count;
     SET LOCAL search_path = pg_catalog, pg_temp;
     IF NOT is_exact THEN
-      RAISE 'would not give its rows exactly the lost values';
+      RAISE SQLSTATE 'HF001' USING MESSAGE = 'would not give its rows exactly the lost values';
     END IF;
   END LOOP;
   PERFORM set_config('search_path', user_path, true);
   SET CONSTRAINTS ALL IMMEDIATE;
   SET LOCAL search_path = pg_catalog, pg_temp;
   IF pg_temp.count_changes() <> expected_count THEN
-    RAISE triggered_data_change_violation USING MESSAGE = 'would change other rows through a foreign key or a trigger';
+    RAISE SQLSTATE 'HF001' USING MESSAGE = 'would change other rows through a foreign key or a trigger';
   END IF;
   FOR statement IN SELECT unnest(check_sql) FROM lost_table
                     WHERE id IN (SELECT table_id FROM lost_row WHERE number = current) ORDER BY id LOOP
@@ -395,17 +405,24 @@ BEGIN
   END LOOP;
 END $$;
 
--- Constraint triggers check the rows. If they accept them but also write, repeat the changes without them.
-CREATE PROCEDURE pg_temp.change_rows_once(current int, steps text[], replaced int[]) LANGUAGE plpgsql AS $$
+-- The triggers that remain enabled check the rows. If they accept them but also write, repeat the changes without them.
+-- The operator can overrule an ordinary trigger, which may depend on the client's session or the order of statements.
+CREATE PROCEDURE pg_temp.change_rows_once(lost lost_transaction, steps text[], replaced int[], purposes text[])
+LANGUAGE plpgsql AS $$
+DECLARE
+  disable text;
+  enable text;
 BEGIN
-  CALL pg_temp.change_rows(current, steps, replaced);
-EXCEPTION WHEN triggered_data_change_violation THEN
-  IF SQLERRM NOT LIKE 'would change other rows%' OR NOT EXISTS (SELECT FROM lost_trigger WHERE is_constraint) THEN
+  CALL pg_temp.change_rows(lost.number, steps, replaced);
+EXCEPTION WHEN OTHERS OR assert_failure THEN
+  IF purposes = '{}' OR SQLSTATE <> 'HF001' AND (lost.state <> 'included' OR purposes[1] <> 'check') THEN
     RAISE;
   END IF;
-  EXECUTE (SELECT string_agg(disable_sql, ';') FROM lost_trigger WHERE is_constraint);
-  CALL pg_temp.change_rows(current, steps, replaced);
-  EXECUTE (SELECT string_agg(enable_sql, ';') FROM lost_trigger WHERE is_constraint);
+  SELECT coalesce(string_agg(disable_sql, ';'), ''), coalesce(string_agg(enable_sql, ';'), '') INTO disable, enable
+    FROM lost_trigger WHERE purpose = purposes[1];
+  EXECUTE disable;
+  CALL pg_temp.change_rows_once(lost, steps, replaced, purposes[2:]);
+  EXECUTE enable;
 END $$;
 
 -- Restore a whole transaction and return NULL, or change nothing and return the reason.
@@ -414,6 +431,7 @@ DECLARE
   t record;
   plan record;
   replaceable int[] := '{}';
+  purposes text[] := ARRAY(SELECT DISTINCT purpose FROM lost_trigger WHERE purpose <> 'effect' ORDER BY 1);
   failure text;
   detail text;
 BEGIN
@@ -446,11 +464,12 @@ BEGIN
       replaceable := replaceable || t.id;
     END IF;
   END LOOP;
-  -- The later plans are for keys that were deleted and inserted again, and for unique values that were exchanged.
-  FOR plan IN SELECT * FROM (VALUES ('{dui}'::text[], '{}'::int[]), ('{du,i}', '{}'), ('{d,ui}', '{}'),
+  -- The later plans are for keys that were deleted and inserted again, for triggers that check a new row against
+  -- a total that includes it afterwards, and for unique values that were exchanged.
+  FOR plan IN SELECT * FROM (VALUES ('{dui}'::text[], '{}'::int[]), ('{du,i}', '{}'), ('{d,ui}', '{}'), ('{i,du}', '{}'),
                                     ('{dui}', replaceable), ('{du,i}', replaceable)) p (steps, replaced) LOOP
     BEGIN
-      CALL pg_temp.change_rows_once(lost.number, plan.steps, plan.replaced);
+      CALL pg_temp.change_rows_once(lost, plan.steps, plan.replaced, purposes);
       RETURN NULL;
     EXCEPTION WHEN OTHERS OR assert_failure THEN
       GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;
@@ -540,7 +559,7 @@ BEGIN
     UPDATE lost_transaction SET state = 'needs a decision', reason = failure
      WHERE number = lost.number AND failure IS NOT NULL;
   END LOOP;
-  EXECUTE (SELECT coalesce(string_agg(enable_sql, ';'), '') FROM lost_trigger WHERE NOT is_constraint);
+  EXECUTE (SELECT coalesce(string_agg(enable_sql, ';'), '') FROM lost_trigger WHERE purpose = 'effect');
   IF EXISTS (SELECT FROM lost_transaction WHERE state = 'restored') THEN
     CALL pg_temp.write_record();
   END IF;
