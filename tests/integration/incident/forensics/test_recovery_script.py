@@ -225,8 +225,9 @@ async def test_interrupted_concurrent_and_repeated_runs_restore_once(lab: Lab) -
     await lab.execute("a", 'CREATE DATABASE "an=other" OWNER app')
     elsewhere = "\\connect -reuse-previous=on postgresql:///an%3Dother\n"
     await run_as(lab, "app", f"{elsewhere}CREATE TABLE u (n int)", node="a")
+    await lab.execute("a", "CREATE SEQUENCE public.s; GRANT USAGE ON public.s TO app")
     await cut_off(lab)
-    first = await commit(old, "INSERT INTO t VALUES (1), (1)")
+    first = await commit(old, "INSERT INTO t VALUES (1), (nextval('s'))")
     await run_as(lab, "app", f"{elsewhere}INSERT INTO u VALUES (77)", node="a")
     second = await commit(old, ADD)
     third = await commit(old, ADD)
@@ -241,6 +242,10 @@ async def test_interrupted_concurrent_and_repeated_runs_restore_once(lab: Lab) -
         second: "not selected: excluded by the operator",
         third: f"needs a decision: depends on transaction {second}, which is not restored",
     }
+    again = await run_as(lab, "app", build_script(report, excluded=frozenset({second, third}), database="postgres"))
+    assert again.status == 3
+    assert "could not advance sequence public.s" in again.summary
+    await lab.execute("b", "SELECT setval('public.s', 100)")
     writer = await connect_owner(lab, "b")
     async with writer.transaction():
         await writer.execute("INSERT INTO t VALUES (1)")

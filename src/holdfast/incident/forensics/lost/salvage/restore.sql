@@ -342,7 +342,8 @@ BEGIN
     END;
   END LOOP;
   FOR s IN SELECT l.*, c.oid::regclass FROM lost_sequence l JOIN pg_namespace n ON nspname = schema
-             JOIN pg_class c ON (relnamespace, relname, relkind) = (n.oid, name, 'S') LOOP
+             JOIN pg_class c ON (relnamespace, relname, relkind) = (n.oid, name, 'S')
+            WHERE needed <> '{}' OR CASE relkind WHEN 'S' THEN has_sequence_privilege(c.oid, 'USAGE') END LOOP
     BEGIN
       CALL pg_temp.advance_sequence(s.oid, s.last_value::numeric);
     EXCEPTION WHEN insufficient_privilege OR numeric_value_out_of_range THEN
@@ -531,7 +532,7 @@ BEGIN
   UPDATE lost_table SET relation = c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
    WHERE (nspname, relname) = (schema, name) AND relkind IN ('r', 'p');
   CALL pg_temp.find_restored();
-  IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'included')) THEN
+  IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'included', 'already restored')) THEN
     RETURN;
   END IF;
   SET LOCAL enable_nestloop = off;  -- the planner cannot estimate the number of values
