@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from holdfast.change.migrate.types import PREFIX
 from tests.support.postgres.lab import Lab
 from tests.support.postgres.recovery import build_script, commit, connect_owner, cut_off, fail_over, run_as, start_pair
 
@@ -33,6 +34,14 @@ FAMILY = f"{T} CREATE TABLE c (id int REFERENCES t ON DELETE CASCADE);"
 ORDER = "INSERT INTO t (n) VALUES (1); INSERT INTO c VALUES (lastval())"
 REPLACE = "DELETE FROM t; INSERT INTO t VALUES (-1, 100)"
 ADD = "UPDATE t SET n = n + 10"
+
+
+def build_rewrite(number: int) -> str:
+    name = f"{PREFIX}{number}"
+    trigger = build_trigger(f"TRIGGER {name}_0 AFTER INSERT ON t FOR EACH ROW", f"INSERT INTO {name}.log SELECT")
+    return f"{T} CREATE SCHEMA {name} CREATE TABLE log () CREATE TABLE t (id int); {trigger}"
+
+
 CASES = {
     "reused_key": Case(
         FAMILY, {ORDER: "duplicate key", "INSERT INTO c VALUES (1)": "depends on"}, ORDER, "count(*) = 1 FROM c"
@@ -127,6 +136,18 @@ CASES = {
         {"INSERT INTO c VALUES (-1); UPDATE t SET n = 0": "restored"},
         "",
         "n = 0 FROM t, c",
+    ),
+    "running_rewrite": Case(
+        build_rewrite(1),
+        {f"INSERT INTO {PREFIX}1.t SELECT id FROM t": "restored", "INSERT INTO t VALUES (1)": "lacks the effects"},
+        "DELETE FROM t",
+        f"count(*) = 0 FROM {PREFIX}1.t",
+    ),
+    "finished_rewrite": Case(
+        build_rewrite(2),
+        {"INSERT INTO t VALUES (1)": "restored"},
+        f"DROP SCHEMA {PREFIX}2 CASCADE; DROP FUNCTION f CASCADE",
+        "count(*) = 2 FROM t",
     ),
     "inheritance": Case(
         f"{T} CREATE TABLE heir () INHERITS (t); INSERT INTO heir TABLE t",

@@ -101,7 +101,8 @@ BEGIN
       AND NOT EXISTS (SELECT FROM pg_trigger, pg_temp.list_partitions(relation) p
                        WHERE tgrelid = p AND pg_temp.is_check(tgfoid)),
     new_trigger = (SELECT min(tgname::text) FROM pg_trigger, pg_temp.list_partitions(relation) p
-                    WHERE tgrelid = p AND NOT tgisinternal AND tgenabled IN ('O', 'A') AND NOT triggers ? tgname::text)
+                    WHERE tgrelid = p AND NOT tgisinternal AND tgenabled IN ('O', 'A')
+                      AND (NOT triggers ? tgname::text OR tgname ~ '^holdfast_migrate_'))
    WHERE id = lost.id;
 END $$;
 
@@ -531,6 +532,8 @@ BEGIN
    WHERE age(first_new_xid) < 0 OR system_identifier <> (pg_control_system()).system_identifier;
   UPDATE lost_table SET relation = c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
    WHERE (nspname, relname) = (schema, name) AND relkind IN ('r', 'p');
+  -- An online rewrite has continued from its own copy and change log. Its table is restored once it has ended.
+  DELETE FROM lost_row WHERE table_id IN (SELECT id FROM lost_table WHERE schema ~ '^holdfast_migrate_');
   CALL pg_temp.find_restored();
   IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'included', 'already restored')) THEN
     RETURN;
