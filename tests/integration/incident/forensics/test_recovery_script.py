@@ -62,7 +62,12 @@ CASES = {
     "same_change": Case(T, {ADD: "a row of", "UPDATE t SET n = 0": "depends on"}, ADD, "n = 110 FROM t"),
     "changed_back": Case(T, {ADD: "a row of"}, f"{ADD}; UPDATE t SET n = 100", "n = 100 FROM t"),
     "cascades": Case(FAMILY, {"DELETE FROM t": "would change other"}, "INSERT INTO c VALUES (-1)", "id = -1 FROM c"),
-    "replaced_parent": Case(FAMILY, {"INSERT INTO c VALUES (-1)": "refers to"}, f"{REPLACE}; INSERT INTO c VALUES (-1)", "count(*) = 1 FROM c"),
+    "replaced_parent": Case(
+        FAMILY,
+        {"INSERT INTO c VALUES (-1)": "refers to"},
+        f"{REPLACE}; INSERT INTO c VALUES (-1)",
+        "count(*) = 1 FROM c",
+    ),
     "adopted_child": Case(
         f"{T} CREATE TABLE c (id int REFERENCES t)",
         {REPLACE: "gives key"},
