@@ -208,7 +208,7 @@ INCLUDED = {
     "validating_trigger": True,
     "constraint_trigger": False,
 }
-"""Whether ``--include`` restores more of a case."""
+"""True for the cases of which ``--include`` restores more."""
 SEQUENCES = "SELECT * FROM pg_sequences ORDER BY 1, 2"
 
 
