@@ -154,6 +154,19 @@ CASES = {
         f"DROP SCHEMA {PREFIX}2 CASCADE; DROP FUNCTION f CASCADE",
         "count(*) = 2 FROM t",
     ),
+    "polymorphic_reference": Case(
+        f"""{T} CREATE TABLE shops (id int PRIMARY KEY, n int); INSERT INTO shops VALUES (77);
+            CREATE TABLE c (object_id int, created_by int, shop_id int)""",
+        {
+            "INSERT INTO t VALUES (77)": "duplicate key",
+            "INSERT INTO c (object_id) VALUES (77)": "depends on",
+            "INSERT INTO c (created_by) VALUES (77)": "depends on",
+            "INSERT INTO c (shop_id) VALUES (77)": "restored",
+            "UPDATE shops SET n = 1; INSERT INTO c (object_id) VALUES (77)": "restored",
+        },
+        "INSERT INTO t VALUES (77)",
+        "count(*) = 2 FROM c",
+    ),
     "inheritance": Case(
         f"{T} CREATE TABLE heir () INHERITS (t); INSERT INTO heir TABLE t",
         {"DELETE FROM ONLY t": "restored"},

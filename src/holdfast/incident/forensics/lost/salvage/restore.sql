@@ -184,10 +184,15 @@ END $$;
 
 -- Without a foreign key, only an equal value suggests a reference to a primary key that a lost transaction created.
 -- Small numbers and natural keys are often equal by chance, so they also need a column name such as order_no.
+-- A name such as object_id can mean any table, unless the transaction wrote another one's row with that key.
 CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
   WITH columns AS MATERIALIZED (
     SELECT id AS table_id, attname::text AS key, lower(replace(attname, '_', '')) AS label, relation, schema, name,
            regexp_replace(lower(name), '[^[:alnum:]]|(?<=...)(ies|es|s|y)$', '', 'g') AS stem,
+           attname ~* '.id$|_(by|no|nr|number|ref|key|fk)$'
+             AND regexp_replace(lower(attname), '[iesy]*_?(id|no|nr|number|ref|key|fk)$|_', '', 'g') NOT IN (
+                 SELECT regexp_replace(lower(relname), '[iesy]*$|_', '', 'g') FROM pg_class
+                  WHERE relkind IN ('r', 'p')) AS is_generic,
            attidentity <> '' OR EXISTS (SELECT FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)
                                            AND pg_get_expr(adbin, adrelid) ~ '^nextval') AS is_serial,
            atthasdef OR attidentity <> '' OR atttypid = 'uuid'::regtype AS is_generated,
@@ -212,7 +217,11 @@ CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
           OR child.label = parent.label AND child.label ~ '.id$'
           OR child.label ~ (parent.stem || '(ies|es|e|s|y)?(uuid|id|no|nr|number|ref|key|code|fk)$')
           OR child.label ~ ('^' || parent.stem || '[ey]?$')
-          OR child.relation = parent.relation AND child.label ~ '^parent')
+          OR child.relation = parent.relation AND child.label ~ '^parent'
+          OR child.is_generic AND NOT EXISTS (
+             SELECT FROM lost_row r JOIN columns c USING (table_id)
+              WHERE r.number = child.number AND c.is_key AND c.relation NOT IN (child.relation, parent.relation)
+                AND coalesce(after, before) ->> c.key = child.value))
    GROUP BY child.number, child.relation, child.key, parent.relation, value;
 $$;
 
