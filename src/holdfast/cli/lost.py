@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from datetime import UTC, datetime
 from pathlib import Path
@@ -140,6 +140,7 @@ def script(
     By default, it restores those that a client may have seen succeed, and lists the others. Each is restored as a
     whole or not at all, and only once. psql exits with status 3 if anything needs a decision.
     """
+    from holdfast.incident.forensics.lost.operations import read_loss_assessment
     from holdfast.incident.forensics.lost.salvage.selection import Selection
 
     selection = Selection(
@@ -150,8 +151,12 @@ def script(
         accepts_changed_references=accept_changed_references,
     )
     reports, notes = _select_reports_with_rows(node, epoch)
+    _, synchronous = run_with_cluster(lambda cluster: read_loss_assessment(cluster, reports, []))
+    warnings = selection.list_warnings(synchronous)
     run_with_cluster(
-        lambda cluster: print_script(cluster, reports, notes, identity, selection, as_json=as_json, is_dry_run=dry_run)
+        lambda cluster: print_script(
+            cluster, reports, notes, identity, selection, as_json=as_json, warnings=warnings, is_dry_run=dry_run
+        )
     )
 
 
@@ -190,19 +195,24 @@ async def print_script(
     selection: Selection,
     *,
     as_json: bool,
+    warnings: Sequence[str] = (),
     is_dry_run: bool = False,
 ) -> None:
     """Download the salvaged rows and print the recovery script in pieces. Raises the errors of `SalvageCopy`."""
     from holdfast.incident.forensics.lost.operations import SalvageCopy
 
     with SalvageCopy(cluster, identity) as copy:
-        lines = (await copy.download_script(reports, selection)).generate(notes, is_dry_run=is_dry_run)
+        lines = (await copy.download_script(reports, selection)).generate(
+            notes, warnings=warnings, is_dry_run=is_dry_run
+        )
         if as_json:
             _stream([json.dumps(_summarize(reports, notes)).removesuffix("}"), ', "sql": "'])
             _stream(json.dumps(line)[1:-1] for line in lines)
             _stream(['"}\n'])
             return
         _stream(lines)
+    for warning in warnings:
+        echo(warning, err=True)
     for note in notes:
         echo(f"incomplete: {note}", err=True)
 

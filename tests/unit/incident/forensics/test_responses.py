@@ -13,6 +13,7 @@ from holdfast.core.model.lost_transactions import LostTransaction
 from holdfast.core.model.lsn import Lsn
 from holdfast.incident.forensics.lost.loss_proof import assess_losses, describe_lost_commits
 from holdfast.incident.forensics.lost.responses import classify_responses
+from holdfast.incident.forensics.lost.salvage.selection import Selection
 from holdfast.incident.forensics.reconcile.rules import LostChange, RowImage, classify_entry, classify_lost_changes
 from holdfast.incident.outcome.answer_log import MAX_ANSWER_EVENTS, AnswerLog
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit, InterruptedCommitLog
@@ -138,3 +139,11 @@ def test_reconcile_does_not_reapply_repeated_payment(response: ClientResponse, h
     current = [RowImage(b"second", ("500",))] if has_second_row else []
     assert classify_entry(("500",), lost, current, is_unique=False, is_complete=True) == rule
     assert classify_lost_changes([("500",)], lost, current, is_unique=False) == [rule]
+
+
+def test_only_untracked_commits_selected_by_default_get_a_warning() -> None:
+    lost = report(replace(UNTRACKED, xid=1), replace(UNTRACKED, xid=2), replace(TRACKED, xid=3))
+    selection = Selection(excluded=frozenset({2}))
+    (warning,) = selection.list_warnings(classify_responses([lost], [*FAILOVER, WEAKENED]))
+    assert warning.endswith("--exclude 1")
+    assert selection.list_warnings(classify_responses([lost], [*FAILOVER, LOST_PROXY])) == []

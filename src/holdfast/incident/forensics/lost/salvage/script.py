@@ -91,7 +91,9 @@ class RecoveryScript:
         if selection.database is not None and not any(selection.database in s.transactions for s in self._sources):
             raise ConfigurationError(f"no rows of database {selection.database} were salvaged. Check --dbname")
 
-    def generate(self, omissions: Sequence[str] = (), *, is_dry_run: bool = False) -> Iterator[str]:
+    def generate(
+        self, omissions: Sequence[str] = (), *, warnings: Sequence[str] = (), is_dry_run: bool = False
+    ) -> Iterator[str]:
         """Yield the text in pieces. ``omissions`` describe what the reports lack, and make the script fail."""
         sections: dict[tuple[int, str], list[_Source]] = defaultdict(list)
         for source in self._sources:
@@ -112,7 +114,7 @@ class RecoveryScript:
         for t in rowless:
             if t.state is not State.NEEDS_DECISION:
                 yield _build_echo(f"transaction {t.lost.xid}: no rows to restore: {t.reason}")
-        yield from map(_build_echo, left)
+        yield from map(_build_echo, (*warnings, *left))
         yield _FOOTER
 
     def _read_source(self, report: LostTransactionReport) -> _Source:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
 from holdfast.core.model.client_response import ClientResponse
-from holdfast.core.model.lost_transactions import LostTransaction
+from holdfast.core.model.lost_transactions import LostTransaction, LostTransactionReport
 from holdfast.core.model.quoting import quote_literal
 from holdfast.incident.forensics.lost.types import SalvagedTransaction
 
@@ -56,6 +57,17 @@ class Selection:
         if doubt := _find_doubt(lost, salvaged):
             return State.NEEDS_DECISION, doubt + hint
         return State.SELECTED, response.description
+
+    def list_warnings(self, synchronous: Iterable[LostTransactionReport]) -> list[str]:
+        """Describe the commits selected by default although they required a quorum, and no proxy tracked them."""
+        decided = self.included | self.excluded
+        return [
+            f"warning: transaction {t.xid} was acknowledged only if its session did not wait for a standby; "
+            f"if its client got an error and repeated it, use --exclude {t.xid}"
+            for report in synchronous
+            for t in report.client_transactions
+            if t.client is None and t.client_response.is_restored_by_default and t.xid not in decided
+        ]
 
 
 def _find_doubt(lost: LostTransaction, salvaged: SalvagedTransaction) -> str:
