@@ -215,7 +215,8 @@ CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
            WHERE relname IN (SELECT name FROM lost_table)))
      AND (parent.is_generated AND length(value) > 3 AND NOT child.is_key
           OR child.label = parent.label AND child.label ~ '.id$'
-          OR child.label ~ (parent.stem || '(ies|es|e|s|y)?(uuid|id|no|nr|number|ref|key|code|fk)$')
+          OR child.label ~ concat(CASE WHEN length(parent.stem) < 4 THEN '^' END, parent.stem,
+                                  '(ies|es|e|s|y)?(uuid|id|no|nr|number|ref|key|code|fk)$')
           OR child.label ~ ('^' || parent.stem || '[ey]?$')
           OR child.relation = parent.relation AND child.label ~ '^parent'
           OR child.is_generic AND NOT EXISTS (
