@@ -28,7 +28,7 @@ from holdfast.core.model.quoting import format_name
 from holdfast.incident.forensics.lost.loss_proof import was_quorum_required
 
 _CLOCK_SKEW_MS: Final = 1000
-"""Difference between two hosts' clocks that ``holdfast doctor`` accepts."""
+"""Difference between two hosts' clocks that ``holdfast check setup`` accepts."""
 
 _Record = TypeVar("_Record", InterruptedCommits, AbsentAnswers)
 
@@ -130,7 +130,7 @@ class _EpochEvidence:
 
 
 def _is_rebuild(event: Event) -> bool:
-    """Return whether ``holdfast dcs rebuild`` wrote the event, in which case any earlier one may be missing."""
+    """Return whether ``holdfast cluster dcs rebuild`` wrote the event, so that any earlier one may be missing."""
     return event.kind == "epoch.opened" and event.detail.keys().isdisjoint(("quorum", "overruled_nodes"))
 
 
