@@ -89,4 +89,5 @@ print(*sys.modules)
 
 def test_lab_requires_this_version() -> None:
     project = tomllib.loads((ROOT / "lab/pyproject.toml").read_text())["project"]
-    assert (project["version"], project["dependencies"]) == (__version__, [f"pg-holdfast=={__version__}"])
+    assert project["version"] == __version__
+    assert project["dependencies"] == ["networkx>=3.4", f"pg-holdfast=={__version__}"]
