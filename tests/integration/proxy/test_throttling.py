@@ -93,6 +93,7 @@ async def overload(
 ) -> AsyncIterator[Overload]:
     # A slow machine must not lift a limit, and pauses would only slow down the tests.
     monkeypatch.setattr(query_limit, "UNNEEDED_MS", math.inf)
+    monkeypatch.setattr(throttle_module, "_ALONE_MS", math.inf)
     monkeypatch.setattr(ProxyTimeouts, "burst_wait_timeout_ms", 600_000)
     monkeypatch.setattr(Throttle, "forget_server", lambda *_: None)  # there is no agent
     monkeypatch.setattr(query_limit, "MAX_PAUSE_MS", 0.0)
@@ -203,6 +204,29 @@ async def test_running_writes_are_never_cancelled(overload: Overload) -> None:
     await overload.wait_until_blocked(3)
     await overload.sample_until(lambda: 0 < overload.count("limit") < 0.5, SUFFERING)
     assert (overload.throttle.requeued_count, await overload.finish()) == (0, [1, 1, 1])
+
+
+async def test_long_statements_wait_only_while_there_is_other_work(
+    overload: Overload, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report = "insert into written select count(*) from throttled returning id"
+    for _ in range(3):
+        await overload.start(report)
+    await overload.wait_until_blocked(3)
+    await overload.sample_until(lambda: overload.count("running") == 3, SUFFERING)
+    monkeypatch.setattr(throttle_module, "_ALONE_MS", 0)
+    await overload.start(report)  # the trial
+    await overload.start(report)
+    await overload.wait_until_queued(1)
+    previous = overload.throttle.report
+    await overload.sample_until(lambda: overload.throttle.report is not previous, SUFFERING)
+    assert overload.count("waiting") == 1
+
+    await overload.sample_until(lambda: overload.count("waiting") == 0)
+
+    await overload.wait_until_blocked(5)
+    assert overload.throttle.has_limits
+    assert await overload.finish() == [1] * 5
 
 
 async def test_statements_that_all_differ_share_one_limit(overload: Overload, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -136,12 +136,12 @@ class QueryLimit:
         self.waiting_with_locks.pop(permit, None)
         permit.limit = None
 
-    def start_waiting(self, now_ms: float) -> Iterator[ThrottlePermit]:
-        """Start and yield every waiting execution for which there is capacity."""
+    def start_waiting(self, now_ms: float, *, ignores_share: bool = False) -> Iterator[ThrottlePermit]:
+        """Start and yield every waiting execution for which there is capacity, or all with ``ignores_share``."""
         self.advance(now_ms)
         while queue := self.waiting_with_locks or self.waiting:
             first = next(iter(queue))
-            if not self._has_capacity(first):
+            if not (ignores_share or self._has_capacity(first)):
                 return
             permit = next((permit for permit in queue if permit.is_preferred), first)
             del queue[permit]

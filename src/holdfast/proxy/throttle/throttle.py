@@ -71,6 +71,8 @@ _PACED_PER_S: Final = 5
 """Protected transactions per second below which no capacity is left idle for them; health checks stay below it."""
 _ALONE_PER_S: Final = 2
 """The same, below which the throttled queries count as the only work."""
+_ALONE_MS = 5000
+"""Time for which they must be the only work before their queues are emptied. A shorter gap may be a stall."""
 _EXCLUDED_MS: Final = 10_000
 """Time after an expensive execution in which a session does not count as protected: it would only wait more."""
 _WAITING_TRIALS_MAX: Final = 2
@@ -186,6 +188,7 @@ class Throttle:
         self._budget = self._class_limit = 1.0
         self._sampled_ms = self._controlled_ms = self._rotated_ms = _now_ms()
         self._recovered_ms = -math.inf
+        self._alone_ms = 0.0
 
     def apply_policy(self, policy: Policy) -> None:
         mode = policy.throttling if policy.admission else ThrottlingMode.OFF
@@ -577,6 +580,7 @@ class Throttle:
                 minimum = 1.0  # the others wait for locks or connections, which waiting transactions may hold
             self._share_budget(reports, weight, ratio, minimum)
             self._limit_classes(samples, weight, ratio, len(reports))
+        self._empty_queues_if_alone(reports, interval_ms)
         is_blind = now_ms - self._sampled_ms > ProxyTimeouts.activity_timeout_ms
         for limit, query in list(self._queries.items()):
             self._expire_waiting(query, now_ms)
@@ -652,6 +656,26 @@ class Throttle:
         is_running = any(not p.is_throttled and p.excluded_until_ms < _now_ms() for p in queue.short_running)
         return bool(self._queries) and (is_running or bool(queue.waiting) or self._has_pool_waiters(name))
 
+    def _is_alone(self, reports: Sequence[ThrottleReport]) -> bool:
+        """Return whether hardly any other transactions complete, through this proxy or the others."""
+        if any(monitor.per_s >= _ALONE_PER_S for monitor in self._monitors.values()):
+            return False
+        return sum(report.protected_per_s for report in reports) < _ALONE_PER_S
+
+    def _empty_queues_if_alone(self, reports: Sequence[ThrottleReport], interval_ms: float) -> None:
+        """Start the expensive statements whose wait protects nobody. Their limits stay, for work that arrives later."""
+        if not self._queries or not self._is_alone(reports) or self._admission.is_server_unavailable():
+            self._alone_ms = 0.0
+            return
+        self._alone_ms += interval_ms
+        queues = self._admission.limiter.queues
+        if self._alone_ms < _ALONE_MS or any(self._is_blocked(name, queue) for name, queue in queues.items()):
+            return
+        for limit in list(self._queries):
+            if limit.rule is ThrottleRule.EXPENSIVE:
+                for permit in limit.start_waiting(_now_ms(), ignores_share=True):
+                    permit.holder.on_wait_ended(None)
+
     def _share_budget(self, reports: Sequence[ThrottleReport], weight: int, ratio: float, minimum: float) -> None:
         """Divide the budget equally among the queries of all proxies that have statements waiting."""
         cpus = self._cpus
@@ -659,8 +683,7 @@ class Throttle:
         # Enough to keep every CPU busy while a proxy starts the next statement.
         full = 2 * cpus
         is_paced = sum(r.protected_per_s for r in reports if r.protected_weight == weight) >= _PACED_PER_S
-        is_alone = all(monitor.per_s < _ALONE_PER_S for monitor in self._monitors.values())
-        is_alone &= sum(report.protected_per_s for report in reports) < _ALONE_PER_S
+        is_alone = self._is_alone(reports)
         # Good service during a pause does not show that more would be harmless.
         tested = max(self._budget, 2 * sum(report.throttled_load for report in reports), _RECOVERY_SHARE * cpus)
         self._budget = adjust_budget(self._budget, ratio, minimum * cpus, min(tested, full)) if is_paced else full
