@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager
@@ -112,6 +113,8 @@ class AgentClient:
     headers: Mapping[str, str] | None = None
     is_alive: WaitCondition | None = None
     """If set, a request outlasts its timeout, by default `COMMAND_REQUEST_TIMEOUT_S`, while this returns True."""
+    wait_limit_s: float = math.inf
+    """Time after which ``is_alive`` extends a timeout no further."""
 
     async def fetch_report(self, timeout_ms: int | None = None) -> NodeReport:
         return await self._get("/node", NodeReport.from_json, timeout_ms)
@@ -269,7 +272,7 @@ class AgentClient:
         timeout_s = default_s if timeout_ms is None else timeout_ms / 1000
         if self.is_alive is None or not timeout_s:
             return CpuAwareTimeout(timeout_s or None)
-        return timeout_unless(self.is_alive, timeout_s)
+        return timeout_unless(self.is_alive, timeout_s, self.wait_limit_s)
 
     def _build_url(self, path: str) -> str:
         return build_api_url(self.url, path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -63,6 +64,8 @@ class ClusterClient:
         """The cluster's name or directory, for messages."""
         self.topology = self._known = known or ClusterTopology(self.name)
         self.timeouts = CommandTimeouts()
+        self.wait_limit_s = math.inf
+        """See `AgentClient.wait_limit_s`. Views set it, because they can show the data of the other sources."""
         self.report_errors: dict[str, str] = {}
         """By agent, the error of the last request for its report that failed."""
         self._keys = DcsKeys(self.name)
@@ -212,7 +215,7 @@ class ClusterClient:
 
     def client_for(self, url: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for the HTTP API at ``url``, which sends no token unless ``headers`` contain one."""
-        return AgentClient(self.http(), url, headers, partial(self._is_alive, url))
+        return AgentClient(self.http(), url, headers, partial(self._is_alive, url), self.wait_limit_s)
 
     def agent_client(self, node: str, headers: Mapping[str, str] | None = None) -> AgentClient:
         """Return a client for a node's agent that sends the API token and ``headers``."""

@@ -40,31 +40,35 @@ if TYPE_CHECKING:
 @click.pass_context
 def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
     """Show the nodes, the findings and the fault tolerance. Exit with status 1 if the cluster is unhealthy."""
-    from holdfast.health.checks.operations import collect_findings
-
     if watch:
         run_with_cluster(lambda cluster: _watch(cluster, as_json))
-    snapshot, report = run_with_cluster(collect_findings)
+    snapshot, report = run_with_cluster(_collect)
     _show(snapshot, report, as_json)
     ctx.exit(0 if report.healthy else EXIT_FAILED)
+
+
+async def _collect(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport]:
+    from holdfast.core.config.timeouts import STATUS_WAIT_S
+    from holdfast.health.checks.operations import collect_findings
+
+    cluster.wait_limit_s = STATUS_WAIT_S
+    return await collect_findings(cluster)
 
 
 async def _watch(cluster: ClusterClient, as_json: bool) -> None:
     from rich.console import Console
     from rich.live import Live
 
-    from holdfast.health.checks.operations import collect_findings
-
     interval_s = cluster.timeouts.local_watch_interval_ms / 1000
     console = Console()
     if as_json or not console.is_terminal:
         while True:
-            _show(*await collect_findings(cluster), as_json)
+            _show(*await _collect(cluster), as_json)
             await asyncio.sleep(interval_s)
             await cluster.discover()
     with Live(console=console, auto_refresh=False) as live:
         while True:
-            live.update(_render_status(*await collect_findings(cluster)), refresh=True)
+            live.update(_render_status(*await _collect(cluster)), refresh=True)
             await asyncio.sleep(interval_s)
             await cluster.discover()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
@@ -18,19 +19,24 @@ WaitCondition = Callable[[], bool | Awaitable[bool]]
 
 
 @contextlib.asynccontextmanager
-async def timeout_unless(should_wait: WaitCondition, timeout_s: float) -> AsyncIterator[None]:
+async def timeout_unless(
+    should_wait: WaitCondition, timeout_s: float, limit_s: float = math.inf
+) -> AsyncIterator[None]:
     """Raise `TimeoutError` after ``timeout_s``, unless ``should_wait`` then grants the same time again.
 
-    The block gets at most `MAX_TIMEOUT_PERIODS` such periods. Unlike a retry, this keeps the work that a slow peer has
-    already done, and is safe for a request that must not be repeated.
+    The block gets at most `MAX_TIMEOUT_PERIODS` such periods, and no new one once they add up to ``limit_s``.
+    Unlike a retry, this keeps the work that a slow peer has already done, and is safe for a request that must not
+    be repeated.
     """
 
     async def expire() -> None:
         try:
-            for _ in range(MAX_TIMEOUT_PERIODS):
+            for period in range(1, MAX_TIMEOUT_PERIODS + 1):
                 with contextlib.suppress(TimeoutError):
                     async with CpuAwareTimeout(timeout_s):
                         await asyncio.Event().wait()
+                if period * timeout_s >= limit_s:
+                    return
                 answer = should_wait()
                 if not isinstance(answer, bool):
                     answer = await answer

@@ -238,10 +238,12 @@ async def test_data_that_cannot_be_refreshed_is_marked_as_stale(cluster: LocalCl
         await console.sign_in(cluster.layout.read_secret("api-token"))
         await expect(page.locator("#readiness")).to_contain_text("Candidate")
         await page.context.set_offline(True)
-        await console.wait_for_headline("State unknown")
+        await console.wait_for_headline("No agent responds. As of")
         await expect(page.locator("#readiness .title")).to_contain_text("Stale")
-        for card in ("readiness", "findings", "topology"):
-            await expect(page.locator(f"#{card}")).not_to_contain_text(re.compile("Ready|no problem|streaming"))
+        await expect(page.locator("#readiness")).to_contain_text("last known: Ready")
+        await expect(page.locator("#topology")).to_contain_text("last known: streaming")
+        await expect(page.locator("#findings")).not_to_contain_text("no problem")
+        await expect(page.locator("#hero.good, #readiness .good, #topology .good")).to_have_count(0)
         await expect(page.locator("#actions button")).to_have_count(0)
         await console.check_accessibility()
         await page.context.set_offline(False)
@@ -254,5 +256,5 @@ async def test_data_that_cannot_be_refreshed_is_marked_as_stale(cluster: LocalCl
         async with frozen(process_of(cluster, "etcd")):
             await console.wait_for_headline("etcd is unreachable")
             await expect(page.locator("#readiness")).to_contain_text("Could not refresh")
-            await expect(page.locator("#topology")).to_contain_text("streaming")
+            await expect(page.locator("#topology .badge.good", has_text="streaming").first).to_be_visible()
         await console.wait_for_headline(f"Primary {leader}.")

@@ -17,7 +17,9 @@ from holdfast.api.service import ServiceRoute
 from holdfast.cluster.ops.failover_check import forecast_failover, read_forecast
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
+from holdfast.health.checks.types import HealthReport
 from holdfast.health.response.operations import diagnose
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.agent.routes import NODE, serve_routes
@@ -81,6 +83,26 @@ async def test_request_to_live_agent_does_not_wait_forever(cluster: ClusterClien
     await cluster.dcs().put(KEYS.node(NODE), b"")
     with pytest.raises(AgentTimeoutError):
         await cluster.agent_client(NODE).get("/hung", bytes, 10)
+
+
+async def test_view_stops_extending_a_timeout_at_its_limit(
+    cluster: ClusterClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster, "_is_alive", is_alive := AsyncMock(return_value=True))
+    cluster.wait_limit_s = 0.025
+    with pytest.raises(AgentTimeoutError):
+        await cluster.agent_client(NODE).get("/hung", bytes, 10)
+    assert is_alive.await_count == 2
+
+
+async def test_status_keeps_its_data_and_is_unhealthy_if_etcd_fails_midway(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = create_client(MemoryDcs("main"))
+    await cluster.dcs().put(KEYS.cluster_state, make_state().to_json())
+    assert HealthReport(True, (await read_status(cluster)).problems).healthy
+    monkeypatch.setattr("holdfast.cluster.ops.status.list_procedures", AsyncMock(side_effect=DcsUnavailableError("")))
+    status = await read_status(cluster)
+    assert status.primary == "n1"
+    assert not HealthReport(True, status.problems).healthy
 
 
 async def test_long_command_repeats_request_that_timed_out(cluster: ClusterClient) -> None:

@@ -210,17 +210,26 @@ async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
     return read
 
 
-async def _read_procedures(cluster: ClusterClient) -> tuple[ProcedureStatus, ...]:
-    with suppress(DcsUnavailableError, StoredStateError):
-        return tuple(await list_procedures(cluster))
-    return ()
+class _Operations(NamedTuple):
+    backups: BackupStatus | None = None
+    procedures: tuple[ProcedureStatus, ...] = ()
+    last_canary: str | None = None
+    problems: tuple[Finding, ...] = ()
 
 
-async def _read_last_canary(cluster: ClusterClient) -> str | None:
-    with suppress(DcsUnavailableError):
-        if (entry := await cluster.dcs().get(DcsKeys(cluster.name).canary_result)) is not None:
-            return entry.value.decode(errors="replace")
-    return None
+async def _read_operations(cluster: ClusterClient, primary: NodeReport | None) -> _Operations:
+    """Read the procedures and backups. If the DCS becomes unavailable, return what was read, with a finding."""
+    read = _Operations()
+    try:
+        async with cluster.limit_dcs_wait():
+            with suppress(StoredStateError):
+                read = read._replace(procedures=tuple(await list_procedures(cluster)))
+            read = read._replace(backups=await read_backup_status(cluster, primary))
+            entry = await cluster.dcs().get(DcsKeys(cluster.name).canary_result)
+    except DcsUnavailableError as error:
+        message = f"the state of procedures and backups is incomplete: {error}"
+        return read._replace(problems=(Finding("not_examined", Severity.UNKNOWN, message),))
+    return read._replace(last_canary=None if entry is None else entry.value.decode(errors="replace"))
 
 
 async def read_status(cluster: ClusterClient) -> ClusterStatus:
@@ -251,6 +260,7 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     findings = collect_component_findings(reports, cluster.nodes, survey)
     is_impaired = any(f.is_serious or f == _PROXY_RECONNECTING for found in findings.values() for f in found)
     leader_report = reports.get(leader.node) if leader else None
+    operations = await _read_operations(cluster, leader_report) if running and reachable else _Operations()
     return ClusterStatus(
         location=cluster.location,
         running=running,
@@ -280,18 +290,20 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
         votes_needed=len(voters) // 2 + 1,
         planned_switchover=plan,
         blockers=prediction.on_primary_loss.blockers if prediction and prediction.primary is not None else (),
-        proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, responses)),
+        proxy_restrictions=describe_all_restrictions(responses, await _read_throttled(cluster, reports, responses)),
         findings=findings,
-        problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports)) if running else (),
+        problems=(*await cluster.diagnose(reports), *_describe_primary_alarms(reports), *operations.problems)
+        if running
+        else (),
         policy=policy.flatten() if running and reachable else {},
         components=survey.components,
         hosts=tolerance.hosts,
         zones=tolerance.zones,
         policy_changes=policy.get_non_default_values(),
-        backups=await read_backup_status(cluster, leader_report) if cluster_state and reachable else None,
+        backups=operations.backups if cluster_state else None,
         client_errors=_parse_client_errors(responses),
-        procedures=await _read_procedures(cluster) if running and reachable else (),
-        last_canary=await _read_last_canary(cluster) if running and reachable else None,
+        procedures=operations.procedures,
+        last_canary=operations.last_canary,
         metrics=_build_metrics_urls(topology) if running else {},
         consoles=topology.list_console_urls() if running else (),
         region=region,
@@ -390,7 +402,9 @@ def _parse_client_errors(responses: Sequence[ProxyResponse]) -> tuple[ClientErro
     return tuple(parse(response.status.get("client_errors", {})) for response in responses if response.status)
 
 
-async def _read_throttled(cluster: ClusterClient, responses: Sequence[ProxyResponse]) -> dict[str, str]:
+async def _read_throttled(
+    cluster: ClusterClient, reports: NodeReports, responses: Sequence[ProxyResponse]
+) -> dict[str, str]:
     """Return the texts of throttled queries by fingerprint. Only the agents have them, because they require a token."""
     texts: dict[str, str] = {}
 
@@ -401,7 +415,7 @@ async def _read_throttled(cluster: ClusterClient, responses: Sequence[ProxyRespo
                 texts.update(report.queries)
 
     if any(r.status and r.status.get("throttling", {}).get("limits") for r in responses):
-        await asyncio.gather(*map(read, cluster.nodes))
+        await asyncio.gather(*(read(node) for node in cluster.nodes if reports[node] is not None))
     return texts
 
 

@@ -21,6 +21,8 @@ MAX_FENCING_RETRY_DELAY_MS = 300_000
 """Longest pause between runs of a failing `fencing.command`. It leaves a host time to boot after a reset."""
 COMMAND_REQUEST_TIMEOUT_S = 2.0
 """Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
+STATUS_WAIT_S = 15.0
+"""Time after which a view of the status no longer extends the timeout of a request to a live agent or proxy."""
 COMMAND_DCS_TIMEOUT_MS = 10_000
 """Timeout of a request to etcd without which a command fails."""
 PROXY_STATUS_TIMEOUT_MS = 5000
@@ -78,9 +80,12 @@ CONSOLE_INTERVALS_S = {
 """Interval at which each section of the web console is collected while it has a viewer."""
 CONSOLE_WAIT_S = 0.3
 """Time for which a poll of the console waits for new results before it returns the earlier ones."""
-CONSOLE_VIEWING_GAP_S = 10.0
-"""Time without a poll of the console after which an agent discards the results that it collected earlier."""
-CONSOLE_SECTION_TIMEOUT_S = 30.0
+CONSOLE_NODE_WAIT_S = 1.0
+"""Time for which the console waits for a node's sessions before it shows that node's earlier ones."""
+CONSOLE_RETENTION_S = 120.0
+"""Time for which an agent keeps the console's results without a poll, and a node's sessions without a new answer."""
+CONSOLE_SECTION_TIMEOUT_S = 60.0
+"""Longer than the waits for any one hung source, so that the data of the other sources is not discarded."""
 CONSOLE_IDLE_S = 90.0
 """Time without a result after which the console's collector is ended. A background tab polls once a minute."""
 FINDINGS_INTERVAL_S = 60.0

@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
+from holdfast.api.agent_client import AgentTimeoutError
 from holdfast.api.client import ClusterClient
 from holdfast.cluster.ops.status import ClusterStatus
 from holdfast.core.config.timeouts import SCHEDULED_CHECKS_WAIT_S, Timeouts
@@ -63,6 +64,9 @@ async def _fetch_scheduled_results(cluster: ClusterClient, status: ClusterStatus
         return await cluster.agent_client(name).call(
             "GET", SCHEDULED_CHECKS_PATH, ScheduledResults.from_json, HoldfastError, timeout_ms, query
         )
+    except AgentTimeoutError:
+        message = "the request for the results of the setup and tuning checks timed out"
+        return ScheduledResults((Finding("not_examined", Severity.UNKNOWN, message, subject=name),))
     except HoldfastError as error:
         return ScheduledResults((describe_missing_results(f"the agent of {name} did not supply it ({error})"),))
 

@@ -38,7 +38,8 @@ class HealthReport(JsonRecord):
 
     @property
     def healthy(self) -> bool:
-        return self.ready and not any(finding.is_serious for finding in self.findings)
+        """False also if a source was not examined, because its data could have shown an error."""
+        return self.ready and not any(finding.is_serious or finding.code == "not_examined" for finding in self.findings)
 
     @property
     def is_creating(self) -> bool:

@@ -21,14 +21,15 @@ from holdfast.cluster.cdc.operations import list_slots_at_risk
 from holdfast.cluster.ops.failover_check import estimate_rto, forecast_failover
 from holdfast.cluster.ops.status import read_status
 from holdfast.core.config.settings import ClientSettings
-from holdfast.core.config.timeouts import CONSOLE_SECTION_TIMEOUT_S, SCHEDULED_CHECKS_TIMEOUT_S
+from holdfast.core.config.timeouts import CONSOLE_SECTION_TIMEOUT_S, SCHEDULED_CHECKS_TIMEOUT_S, STATUS_WAIT_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.operations import collect_findings, run_scheduled_checks
 from holdfast.health.slo.operations import read_slo_report
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import StatementOrder
-from holdfast.incident.activity.operations import read_activity, read_activity_before, read_current_sessions
+from holdfast.health.web.sessions import LatestSessions
+from holdfast.incident.activity.operations import read_activity, read_activity_before
 from holdfast.incident.failover_history import find_last_failover
 from holdfast.incident.operations import read_incident_log
 from holdfast.system.cpu_wait import CpuAwareTimeout
@@ -108,10 +109,6 @@ async def _read_activity(cluster: ClusterClient, since_s: int, until_s: int) -> 
     return asdict(await read_activity(cluster, since_s, until_s))
 
 
-async def _read_sessions(cluster: ClusterClient) -> object:
-    return asdict(await read_current_sessions(cluster))
-
-
 SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
     "status": _read_status,
     "traffic": _read_traffic,
@@ -123,7 +120,7 @@ SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
     "incidents": _read_incidents,
     "report": _render_report,
     "activity": _read_activity,
-    "sessions": _read_sessions,
+    "sessions": LatestSessions().read,
 }
 
 
@@ -131,6 +128,8 @@ async def _answer(cluster: ClusterClient, key: str) -> None:
     """Write the answer. An unexpected exception is answered too, and asyncio then logs it to the agent's log."""
     name, *arguments = key.split("/")
     timeout_s = SCHEDULED_CHECKS_TIMEOUT_S if name == "scheduled" else CONSOLE_SECTION_TIMEOUT_S
+    if name not in ("scheduled", "sessions"):  # in these, a slow source delays nothing that a viewer sees
+        cluster.wait_limit_s = STATUS_WAIT_S
     status = "error"
     value = json.dumps("an internal error occurred: see the agent's log")
     try:

@@ -12,6 +12,7 @@ import json
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from aiohttp import web
@@ -20,8 +21,8 @@ from holdfast.api.service import ServiceRoute, build_error_response
 from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import (
     CONSOLE_INTERVALS_S,
+    CONSOLE_RETENTION_S,
     CONSOLE_SECTION_TIMEOUT_S,
-    CONSOLE_VIEWING_GAP_S,
     CONSOLE_WAIT_S,
 )
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
@@ -40,15 +41,18 @@ class _Section:
     interval_s: float
     requested_s: float | None = None
     collected_s: float | None = None
+    duration_s: float = 0.0
+    """Time that the collection took, by which parts of the data can be older than ``collected_s``."""
     data: bytes = b"null"
     error: bytes = b"null"
 
-    def store(self, result: asyncio.Future[Result]) -> None:
+    def store(self, requested_s: float, result: asyncio.Future[Result]) -> None:
         is_ok, value = result.result()
         if is_ok:
             self.data = value
             self.error = b"null"
             self.collected_s = time.monotonic()
+            self.duration_s = self.collected_s - requested_s
         else:
             self.error = value
 
@@ -60,7 +64,14 @@ class _Section:
 
     def to_json(self) -> bytes:
         age_s = None if self.collected_s is None else time.monotonic() - self.collected_s
-        times = json.dumps({"interval_s": self.interval_s, "collected_s": self.collected_s, "age_s": age_s})
+        times = json.dumps(
+            {
+                "interval_s": self.interval_s,
+                "collected_s": self.collected_s,
+                "age_s": age_s,
+                "duration_s": self.duration_s,
+            }
+        )
         return b'%s, "error": %s, "data": %s}' % (times[:-1].encode(), self.error, self.data)
 
 
@@ -83,7 +94,7 @@ class ConsoleService:
         topology = self._get_topology()
         now_s = time.monotonic()
         started = []
-        if now_s - self._polled_s > CONSOLE_VIEWING_GAP_S:  # nothing was collected while there was no viewer
+        if now_s - self._polled_s > CONSOLE_RETENTION_S:  # nothing was collected while there was no viewer
             for section in self._sections.values():
                 section.clear()
         self._polled_s = now_s
@@ -93,7 +104,7 @@ class ConsoleService:
             if is_due and name not in self._collector.pending:
                 section.requested_s = now_s
                 started.append(result := self._collector.request(name, topology))
-                result.add_done_callback(section.store)
+                result.add_done_callback(partial(section.store, now_s))
         if started:
             await asyncio.wait(started, timeout=CONSOLE_WAIT_S)
         members = list_member_origins(topology, self._scheme)

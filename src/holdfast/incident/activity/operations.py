@@ -65,8 +65,13 @@ async def read_current_sessions(cluster: ClusterClient, node: str | None = None)
     answers, problems = await _ask_agents(
         cluster, _select_nodes(cluster, node), SESSIONS_PATH, CurrentSessions.from_json
     )
-    queues = sorted((queue for answer in answers.values() for queue in answer.queues), key=lambda q: -q.waiting)
-    oldest = sorted((s for answer in answers.values() for s in answer.oldest), key=lambda s: -s.transaction_ms)
+    return merge_sessions(list(answers.values()), problems)
+
+
+def merge_sessions(answers: Sequence[CurrentSessions], problems: dict[str, str]) -> CurrentSessions:
+    """Combine the answers of several nodes, with the longest queues and the oldest transactions first."""
+    queues = sorted((queue for answer in answers for queue in answer.queues), key=lambda q: -q.waiting)
+    oldest = sorted((s for answer in answers for s in answer.oldest), key=lambda s: -s.transaction_ms)
     return CurrentSessions(tuple(queues), tuple(oldest[:REPORT_ROWS_MAX]), problems)
 
 

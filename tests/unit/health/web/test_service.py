@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.timeouts import CONSOLE_VIEWING_GAP_S
+from holdfast.core.config.timeouts import CONSOLE_RETENTION_S
 from holdfast.core.model.cluster_config import ClusterConfig, ConfigChange
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.collector_process import Collector, Result
@@ -42,8 +42,8 @@ async def test_data_of_an_earlier_viewing_period_is_not_served(monkeypatch: pyte
 
     assert await poll(0) == {"old"}
     results.clear()  # the collector is slow from now on
-    assert await poll(CONSOLE_VIEWING_GAP_S) == {"old"}
-    assert await poll(2 * CONSOLE_VIEWING_GAP_S + 1) == {None}
+    assert await poll(CONSOLE_RETENTION_S) == {"old"}
+    assert await poll(2 * CONSOLE_RETENTION_S + 1) == {None}
 
 
 async def test_report_omits_parameter_values_and_hba_rules(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,6 @@
 // The activity card: the load of a chosen period, its lock queues, and the current sessions, which an operator can stop.
 
-import { badge, byId, clock, count, duration, el, number, patch, prose, sql, timestamp } from "./dom.js";
+import { age, badge, byId, clock, count, duration, el, number, patch, prose, sql, timestamp } from "./dom.js";
 
 const REFRESH_MS = 5000;
 /** The types of wait event from the bottom of a bar to its top, with their colours. */
@@ -58,14 +58,16 @@ function renderPeriod(report) {
   ];
 }
 
-export function renderSessions({ queues, oldest, problems }, client) {
-  if (!client.isCurrent("sessions")) return soft("Unknown until the data is current.");
+export function renderSessions({ queues, oldest, problems, ages_s = {} }, client) {
+  const verb = client.isFresh("sessions") ? "has" : "had";
+  const describe = (node) => (node in ages_s
+    ? `The sessions of ${node} are ${age(1000 * ages_s[node] + Date.now() - client.sections.sessions.at)}` : `${node} is not included`);
   const unknown = Object.keys(problems);
   return [
-    el("div", unknown.map((node) => el("p.warn", `${node} is not included: ${problems[node]}`))),
+    el("div", unknown.map((node) => el("p.warn", `${describe(node)}: ${problems[node]}`))),
     queues.map((q) => renderQueue(q, el("b", `${count(q.waiting, "session")} waiting on ${q.node}`), client.isOperator)),
     oldest.length > 0 && el("ul.tree", oldest.map((s) => renderSession(s, { canStop: client.isOperator }))),
-    queues.length + oldest.length === 0 && soft(`No ${unknown.length ? "other " : ""}node has a lock queue, or a transaction older than a second.`),
+    queues.length + oldest.length === 0 && soft(`No ${unknown.length ? "other " : ""}node ${verb} a lock queue, or a transaction older than a second.`),
   ];
 }
 
@@ -105,6 +107,8 @@ export class Activity {
   #report = null;
   /** The period that was selected in the chart, in Unix seconds. */
   #zoom = null;
+  /** The time of the last successful request for the selected period. */
+  #loadedAt = null;
   #requests = 0;
   #timer;
 
@@ -121,6 +125,7 @@ export class Activity {
 
   #select(zoom) {
     this.#zoom = zoom;
+    this.#loadedAt = null;
     byId("activity-reset").hidden = !zoom && !byId("activity-at").value;
     patch(byId("activity-reset"), zoom ? "Zoom out" : "Back to now");
     patch(byId("activity-span"), "Loading…");
@@ -135,11 +140,16 @@ export class Activity {
     const now = Math.ceil(Date.now() / 1000);
     const end = byId("activity-at").value ? byId("activity-at").valueAsNumber / 1000 + length / 2 : now;
     const [since, until] = (this.#zoom ?? [end - length, end]).map(Math.round);
-    const { report, message } = await this.client.request(`/console/activity?since_s=${since}&until_s=${until}`, { timeoutMs: 35_000 });
+    const { report, message } = await this.client.request(`/console/activity?since_s=${since}&until_s=${until}`, { timeoutMs: 65_000 });
     if (request !== this.#requests || !byId("activity")) return;
     const isFinal = report && until < now - 60 && !Object.keys(report.problems).length;
     // A long period takes longer to sum, and changes less.
     if (!isFinal) this.#timer = setTimeout(() => this.#load(), report && until - since > 900 ? 12 * REFRESH_MS : REFRESH_MS);
+    if (!report && this.#loadedAt) {
+      const warning = el("p.warn", `Could not refresh since ${timestamp(this.#loadedAt)}: `, message);
+      return patch(byId("activity-report"), warning, renderPeriod(this.#report));
+    }
+    this.#loadedAt = report ? now * 1000 : null;
     this.#report = report;
     patch(byId("activity-span"), report && span(report.since_s, report.until_s));
     patch(byId("activity-report"), report ? renderPeriod(report) : el("p.warn", "Could not refresh: ", message));

@@ -1,6 +1,7 @@
 // The connection to the cluster. The token goes only to the page's own origin and to the members that an agent lists.
 
 const POLL_TIMEOUT_MS = 4000;
+const MAX_POLL_TIMEOUT_MS = 64_000;
 const REQUEST_TIMEOUT_MS = 120_000;
 const STALE_MARGIN_MS = 5000;
 /** Time that an agent gets to deliver a current status before the next one is tried. */
@@ -12,7 +13,7 @@ export class Client {
   cluster = "";
   members = {};
   witnesses = [];
-  /** By name: `data`, `error`, `intervalMs`, and `at`, the time of collection on the browser's clock. */
+  /** By name: `data`, `error`, `intervalMs`, and `since` and `at`, the earliest start and the end of the collection on the browser's clock. */
   sections = {};
   origin = location.origin;
   /** False if the page was opened through an alias or a tunnel. The other agents do not accept such an origin. */
@@ -22,6 +23,8 @@ export class Client {
   #switchedAt = Date.now();
   #sparePolledAt = 0;
   #refusals = 0;
+  #pollTimeoutMs = POLL_TIMEOUT_MS;
+  #failures = 0;
   #headers;
 
   constructor(token, user) {
@@ -57,10 +60,12 @@ export class Client {
 
   /** Update the sections, and move to the next agent if this one fails or has no current view of the cluster. */
   async poll() {
-    const state = await this.request("/console/state", { timeoutMs: POLL_TIMEOUT_MS });
+    const sentAt = Date.now();
+    const state = await this.request("/console/state", { timeoutMs: this.#pollTimeoutMs });
+    this.#adjustTimeout(state.status !== 0, Date.now() - sentAt);
     this.isConnected = state.status === 200 && state.cluster === (this.cluster || state.cluster);
     if (state.status) this.#refusals = [401, 403].includes(state.status) ? this.#refusals + 1 : 0;
-    if (this.isConnected) this.#merge(state);
+    if (this.isConnected) this.#merge(state, sentAt);
     const isUseful = this.isCurrent("status") && this.sections.status.data.dcs_reachable;
     const origins = this.#listOrigins();
     const next = origins[(origins.indexOf(this.origin) + 1) % origins.length];
@@ -72,15 +77,24 @@ export class Client {
     }
   }
 
-  #merge({ cluster, members, witnesses, sections }) {
+  /** Wait longer once every agent has failed, because they may all be slow. A fast response restores the timeout. */
+  #adjustTimeout(hasResponded, elapsedMs) {
+    this.#failures = hasResponded ? 0 : this.#failures + 1;
+    const wantedMs = Math.min(Math.max(POLL_TIMEOUT_MS, 2 * elapsedMs), MAX_POLL_TIMEOUT_MS);
+    if (hasResponded) this.#pollTimeoutMs = wantedMs;
+    else if (this.#failures >= this.#listOrigins().length) this.#pollTimeoutMs = Math.max(this.#pollTimeoutMs, wantedMs);
+  }
+
+  #merge({ cluster, members, witnesses, sections }, sentAt) {
     Object.assign(this, { cluster, members, witnesses });
     this.canFailOver ||= Object.values(members).includes(location.origin);
-    for (const [name, { data, error, age_s, collected_s, interval_s }] of Object.entries(sections)) {
+    for (const [name, { data, error, age_s, collected_s, interval_s, duration_s = 0 }] of Object.entries(sections)) {
       const known = (this.sections[name] ??= { at: 0 });
       const [at, version] = [Date.now() - age_s * 1000, `${this.origin} ${collected_s}`];
+      const since = sentAt - (age_s + duration_s) * 1000;
       // Another agent's data may be older than the page's, which is kept unless the browser's clock was set back.
       const isNewer = at > known.at || known.at > Date.now();
-      if (data !== null && version !== known.version && isNewer) Object.assign(known, { data, at, version });
+      if (data !== null && version !== known.version && isNewer) Object.assign(known, { data, at, since, version });
       Object.assign(known, { error, intervalMs: interval_s * 1000 });
     }
   }
@@ -102,6 +116,17 @@ export class Client {
     return (this.canFailOver && this.members[node]) || this.origin;
   }
 
+  /** Return the age of the oldest data that a section can contain. */
+  measureAgeMs(name) {
+    return Math.max(0, Date.now() - this.sections[name].since);
+  }
+
+  /** True if a section is current, and no slow source has delayed it. Only such data counts as healthy. */
+  isFresh(name) {
+    return this.isCurrent(name) && this.measureAgeMs(name) < this.sections[name].intervalMs + 2 * STALE_MARGIN_MS;
+  }
+
+  /** True if a section's last collection has just succeeded. This suffices for actions, which the agent checks again. */
   isCurrent(name) {
     const section = this.sections[name];
     return Boolean(section?.data) && !section.error && Math.abs(Date.now() - section.at) < section.intervalMs + STALE_MARGIN_MS;

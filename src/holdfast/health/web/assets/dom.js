@@ -57,6 +57,7 @@ const scaled = (units) => (value) => {
 };
 export const bytes = scaled([[1, "B"], [2 ** 10, "KiB"], [2 ** 20, "MiB"], [2 ** 30, "GiB"], [2 ** 40, "TiB"]]);
 export const duration = scaled([[1, "ms"], [1e3, "s"], [6e4, "min"], [36e5, "h"], [864e5, "d"]]);
+export const age = (ms) => `${duration(Math.max(1, Math.ceil(ms / 1000)) * 1000)} old`;
 export const rate = (value) => (value == null ? "–" : `${number(value, value < 10 ? 1 : 0)}/s`);
 export const clock = (ms) => new Date(ms).toISOString().slice(11, 19);
 export const timestamp = (ms) => `${new Date(ms).toISOString().slice(0, 10)} ${clock(ms)} UTC`;

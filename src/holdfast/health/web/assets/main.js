@@ -4,7 +4,7 @@ import { Actions } from "./actions.js";
 import { Activity, confirmStop, renderSessions } from "./activity.js";
 import { History } from "./charts.js";
 import { Client } from "./client.js";
-import { badge, byId, duration, el, patch, prose } from "./dom.js";
+import { age, badge, byId, el, patch, prose } from "./dom.js";
 import * as views from "./views.js";
 
 const POLL_INTERVAL_MS = 1000;
@@ -29,8 +29,8 @@ const CARDS = {
 
 function renderCard(client, id) {
   const [title, subtitle, name, view] = CARDS[id];
-  const { data, error, at } = client.sections[name] ?? {};
-  const isStale = Boolean(data) && !client.isCurrent(name);
+  const { data, error } = client.sections[name] ?? {};
+  const isStale = Boolean(data) && !client.isFresh(name);
   let body = !error && el("p.soft", "Loading…");
   try {
     if (data) body = view(data, client);
@@ -39,7 +39,8 @@ function renderCard(client, id) {
     body = el("p.bad", "This section cannot be shown. Reload the page if Holdfast has been upgraded.");
   }
   byId(id).classList.toggle("stale", isStale);
-  const note = isStale ? badge("warn", `Stale: ${duration(Math.round((Date.now() - at) / 1000) * 1000)} old`) : el("span.soft", subtitle);
+  const ageText = data && age(client.measureAgeMs(name));
+  const note = isStale ? badge("warn", `Stale: ${ageText}`) : el("span.soft", [subtitle, ageText].filter(Boolean).join(" · "));
   patch(byId(id).querySelector(":scope:has(.plot) > div") ?? byId(id),
     el("div.title", el("h2", title), note), el("div", error && el("p.warn", "Could not refresh: ", error)), el("div", body));
 }

@@ -4,6 +4,8 @@ import { badge, bytes, clock, count, duration, el, icon, number, prose, sql, tim
 
 /** Replaces a reassuring status in a stale section. */
 const UNKNOWN = "Unknown until the data is current.";
+/** Show a state. One from stale data is labelled, and never has the tone of health. */
+const stateBadge = ([tone, text], isFresh) => (isFresh ? badge(tone, text) : badge(tone === "good" ? "idle" : tone, `last known: ${text}`));
 const soft = (...children) => el("p.soft", ...children);
 const facts = (rows) => el("dl.facts", rows.filter(Boolean).map(([name, ...value]) => [el("dt", name), el("dd", value)]));
 const sentence = (text) => text && prose(/[.!?]$/.test(text) ? `${text} ` : `${text}. `);
@@ -24,18 +26,22 @@ const isSerious = (f) => f.severity === "alarm" || f.severity === "error";
 
 /** Return the findings of a report. It is older than the status, which may already show the end of its alarms. */
 function listFindings(report, client) {
-  const hasRecovered = !report.ready && client.isCurrent("status") && client.sections.status.data.healthy;
+  const hasRecovered = !report.ready && client.isFresh("status") && client.sections.status.data.healthy;
   return report.findings.filter((f) => !(hasRecovered && f.severity === "alarm"));
 }
 
 /** Return the tone, the title and the explanation of the cluster's health. Stale data never counts as healthy. */
 export function assess(client) {
-  const { data: s, at, error } = client.sections.status ?? {};
-  if (!s && !error) return ["idle", "Connecting", "Waiting for the first status of the cluster"];
-  if (!client.isCurrent("status")) {
-    const reason = client.isConnected ? error ?? "The agent has no current status" : "No agent responds";
-    return ["warn", "State unknown", s ? `${reason}. The data below is from ${timestamp(at)}` : reason];
-  }
+  const { data: s, since, error } = client.sections.status ?? {};
+  if (!s) return error ? ["warn", "State unknown", error] : ["idle", "Connecting", "Waiting for the first status of the cluster"];
+  const [tone, title, text] = assessStatus(s, client);
+  if (client.isCurrent("status") && (client.isFresh("status") || !s.healthy)) return [tone, title, text];
+  const reason = client.isConnected ? error ?? "The status is delayed" : "No agent responds";
+  const lastTitle = ["Healthy", "Checking"].includes(title) ? "No current status" : `Last known: ${title}`;
+  return [tone === "bad" ? "bad" : "warn", lastTitle, `${reason}. As of ${timestamp(since)}: ${text}`];
+}
+
+function assessStatus(s, client) {
   if (s.region?.role === "fenced") return ["bad", "This region is fenced", `It runs no server. Use region ${s.region.peer}, and run \`holdfast region rejoin\` here`];
   if (!s.dcs_reachable) return ["bad", "etcd is unreachable", s.tolerates];
   if (s.primary_lost) return ["bad", `Primary ${s.primary} has failed`, s.wait_reason ?? s.tolerates];
@@ -48,10 +54,13 @@ export function assess(client) {
   const subject = isFollowing(s) ? `This is a standby region. ${describeRegion(s.region)}` : `Primary ${s.primary}`;
   const summary = `${subject}. Fault tolerance: ${s.tolerates}`;
   if (!s.healthy) return ["warn", "Degraded", summary];
-  if (!client.isCurrent("findings")) return [client.sections.findings?.error ? "warn" : "idle", "Checking", `${summary}. There are no current findings yet`];
-  const problem = listFindings(client.sections.findings.data, client).find((f) => isSerious(f) || (f.area === "now" && f.severity !== "notice"));
+  const { data: report, since, error } = client.sections.findings ?? {};
+  const isFresh = client.isFresh("findings");
+  const problem = report && listFindings(report, client).find((f) => isSerious(f) || (f.area === "now" && f.severity !== "notice"));
+  if (!problem && !isFresh) return [error ? "warn" : "idle", "Checking", `${summary}. There are no current findings yet`];
   if (!problem) return ["good", "Healthy", summary];
-  return [isSerious(problem) ? "bad" : "warn", "Needs attention", `${subject}. First finding${problem.subject && ` (${problem.subject})`}: ${problem.message}`];
+  const time = isFresh ? "" : ` at ${clock(since)} UTC`;
+  return [isSerious(problem) ? "bad" : "warn", "Needs attention", `${subject}. First finding${time}${problem.subject && ` (${problem.subject})`}: ${problem.message}`];
 }
 
 export const renderHeadline = ([tone, title, text]) => [icon(tone), el("div", el("h1", title), el("p", sentence(text)))];
@@ -70,7 +79,7 @@ export function renderFindings(report, client) {
   const status = client.sections.status?.data;
   const plan = status?.planned_switchover;
   if (plan) items.push(el("li", badge("idle", "Planned"), el("div", sentence(`A switchover is scheduled for ${timestamp(plan.at_ms)}`))));
-  const isCurrent = client.isCurrent("findings") && client.isCurrent("status") && status.healthy;
+  const isCurrent = client.isFresh("findings") && client.isFresh("status") && status.healthy;
   return [
     items.length ? el("ul.findings", items) : soft(isCurrent ? "The checks find no problem." : UNKNOWN),
     report.scheduled_age_s !== null && soft(`The setup and the tuning were checked at ${clock(client.sections.findings.at - 1000 * report.scheduled_age_s)} UTC. `,
@@ -78,11 +87,10 @@ export function renderFindings(report, client) {
   ];
 }
 
-function renderNode(node, s, isCurrent) {
+function renderNode(node, s, isFresh) {
   const isPrimary = node.name === s.primary;
-  const [tone, state] =
-    !isCurrent ? ["idle", "unknown"]
-    : isPrimary && s.primary_lost ? ["bad", s.primary_lost]
+  const state =
+    isPrimary && s.primary_lost ? ["bad", s.primary_lost]
     : !node.agent_alive ? ["bad", "no response"]
     : node.isolated ? ["warn", "isolated"]
     : node.streaming ? ["good", "streaming"]
@@ -90,31 +98,31 @@ function renderNode(node, s, isCurrent) {
     : [isPrimary && node.role === "primary" ? "good" : "warn", node.role];
   const lag = node.lag_bytes === null ? "unknown" : bytes(node.lag_bytes);
   const replication = isPrimary ? `epoch ${s.epoch}` : `lag ${lag}${isFollowing(s) ? "" : ` · ${node.in_quorum ? "in" : "not in"} quorum`}`;
-  return el(`li.box${isPrimary ? ".primary" : ""}`, { "data-node": node.name }, el("div", el("b", node.name), badge(tone, state)),
+  return el(`li.box${isPrimary ? ".primary" : ""}`, { "data-node": node.name }, el("div", el("b", node.name), stateBadge(state, isFresh)),
     soft(replication), node.position && soft(el("code", node.position)), node.progress && soft(node.progress),
     node.pending_restart.length > 0 && soft("restart pending"));
 }
 
 function renderProxy(record, s, client) {
-  const proxy = client.isCurrent("traffic") && client.sections.traffic.data.find(({ name }) => name === record.name);
+  const proxy = client.sections.traffic?.data?.find(({ name }) => name === record.name);
   const state = !proxy ? ["idle", "unknown"]
     : proxy.problem ? ["warn", "no status"]
     : proxy.held ? ["warn", "holding"]
     : proxy.serving ? ["good", "serving"] : s.region?.role === "standby" ? ["idle", "reads only"] : ["warn", "no primary"];
-  return el("li.box", el("div", el("b", record.write_address), badge(...state)),
+  return el("li.box", el("div", el("b", record.write_address), stateBadge(state, !proxy || client.isFresh("traffic"))),
     proxy && soft(proxy.problem || `${count(proxy.clients, "client")} · ${number(proxy.held)} held`));
 }
 
 export function renderTopology(s, client) {
   const column = (title, boxes) => el("div", el("h3", title), el("ul", boxes.length ? boxes : el("li.box.empty", "none")));
-  const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === (s.primary ?? s.relay)) === isPrimary).map((node) => renderNode(node, s, client.isCurrent("status")));
+  const nodes = (isPrimary) => s.nodes.filter((node) => (node.name === (s.primary ?? s.relay)) === isPrimary).map((node) => renderNode(node, s, client.isFresh("status")));
   const votes = s.voters.filter((voter) => voter.would_fail_over).length;
-  const witness = (name) => badge(...(s.voters.find((v) => v.name === name)?.health_status ? ["good", `${name} votes`] : ["warn", `${name} has no assessment`]));
+  const witness = (name) => stateBadge(s.voters.find((v) => v.name === name)?.health_status ? ["good", `${name} votes`] : ["warn", `${name} has no assessment`], client.isFresh("status"));
   return [
     el("div.topology", column("Proxies", s.proxies.map((proxy) => renderProxy(proxy, s, client))), column(s.relay ? "Relay" : "Primary", nodes(true)),
       column(s.primary || s.relay ? "Standbys" : "Nodes", nodes(false))),
     facts([
-      s.region && ["Regions", client.isCurrent("status") ? describeRegion(s.region) : UNKNOWN],
+      s.region && ["Regions", !client.isFresh("status") && "Last known: ", describeRegion(s.region)],
       !isFollowing(s) && ["Quorum", prose(s.durability ?? "unknown")],
       !isFollowing(s) && ["Voters", `${votes} of ${s.voters.length} consider the primary failed; a failover needs ${s.votes_needed}`],
       !isFollowing(s) && client.witnesses.length > 0 && ["Witnesses", client.witnesses.map(witness)],
@@ -123,7 +131,6 @@ export function renderTopology(s, client) {
 }
 
 export function renderReadiness({ primary, on_primary_loss: loss, untolerated = [], component_faults = [], slots_not_ready, region }, client) {
-  if (!client.isCurrent("readiness")) return soft(UNKNOWN);
   const status = client.sections.status?.data;
   if (status?.dcs_reachable && status.primary !== primary) return soft("The primary has changed. Waiting for a new forecast.");
   const risks = [...untolerated, ...component_faults, ...loss.blockers, ...slots_not_ready];
@@ -132,7 +139,7 @@ export function renderReadiness({ primary, on_primary_loss: loss, untolerated = 
     : loss.rpo_bytes === null ? "Unknown" : loss.is_async ? `At least ${bytes(loss.rpo_bytes)} of WAL` : "No acknowledged commit";
   const state = !loss.candidate || untolerated.length ? ["bad", "Not ready"] : risks.length ? ["warn", "Ready, with limits"] : ["good", "Ready"];
   return [
-    el("p.figure", badge(...state)),
+    el("p.figure", stateBadge(state, client.isFresh("readiness"))),
     loss.candidate
       ? facts([
         ["Candidate", el("b", loss.candidate), soft(prose(loss.reason))],
@@ -146,7 +153,7 @@ export function renderReadiness({ primary, on_primary_loss: loss, untolerated = 
 
 export function renderSlo({ objectives, window_days, requests, covered_s }, client) {
   const render = ({ description, measured_percent: measured, budget_remaining_percent: left, burn_rate_1h: burn }) => {
-    const tone = left === null ? "idle" : left <= 0 ? "bad" : left < 25 ? "warn" : client.isCurrent("slo") ? "good" : "idle";
+    const tone = left === null ? "idle" : left <= 0 ? "bad" : left < 25 ? "warn" : client.isFresh("slo") ? "good" : "idle";
     return el("div.objective", el("div", el("b", description), badge(tone, left === null ? "no data" : left <= 0 ? "budget spent" : `${number(Math.floor(left))} % left`)),
       el(`progress.${tone}`, { max: 100, value: Math.max(0, left ?? 0), "aria-label": `Error budget left: ${description}` }),
       measured !== null && soft(`Measured ${number(Math.floor(measured * 1000) / 1000, 3)} %`, burn !== null && ` · burn rate ${number(burn, 1)} in the last hour`));
@@ -173,7 +180,7 @@ export function renderBackups(s) {
 }
 
 export const renderThrottled = ({ proxy_restrictions: limits }, client) =>
-  limits.length ? el("ul.notes", limits.map((f) => el("li", `${f.subject}: ${f.message}`))) : soft(client.isCurrent("status") ? "No proxy throttles or quarantines a query, or limits its clients." : UNKNOWN);
+  limits.length ? el("ul.notes", limits.map((f) => el("li", `${f.subject}: ${f.message}`))) : soft(client.isFresh("status") ? "No proxy throttles or quarantines a query, or limits its clients." : UNKNOWN);
 
 /** Render a table that becomes a list of labelled values on a phone. A column is a title and a class. */
 const table = (columns, rows) =>

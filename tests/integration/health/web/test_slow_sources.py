@@ -1,0 +1,122 @@
+"""The console's page in a browser, with an agent whose data is late."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import asdict, replace
+from typing import Any
+
+import pytest
+from aiohttp import web
+from playwright.async_api import Page, async_playwright, expect
+
+from holdfast.cluster.ops.status import NodeStatus, read_status
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.health.checks.types import HealthReport
+from holdfast.health.web.site import build_site
+from holdfast.incident.activity.types import ActivityReport
+from holdfast.system.http_server import HttpRoute, HttpServer
+from holdfast.system.sockets import LISTEN_BACKLOG, listen
+from holdfast_lab.memory_dcs import MemoryDcs
+from tests.support.browser import require_browser
+from tests.support.dcs.cluster_client import create_client
+from tests.support.e2e.console import Console
+from tests.support.ports import free_port
+
+Responses = dict[str, dict[str, Any]]
+
+
+@pytest.fixture
+def responses() -> Responses:
+    return {"/authorize": {}, "/console/state": {}, "/console/activity": {}}
+
+
+@pytest.fixture
+async def page(responses: Responses) -> AsyncIterator[Page]:
+    async def respond(request: web.Request) -> web.Response:
+        return web.json_response(responses[request.path.removeprefix("/v1")])
+
+    executable = require_browser()
+    routes = [HttpRoute("POST" if path == "/authorize" else "GET", path, respond, ["secret"]) for path in responses]
+    server = HttpServer({}, routes)
+    server.site = build_site(lambda: ClusterTopology("main"), "http")
+    port = free_port()
+    await server.start(await listen("127.0.0.1", port, LISTEN_BACKLOG))
+    errors: list[Exception] = []
+    async with (
+        async_playwright() as playwright,
+        await playwright.chromium.launch(executable_path=executable) as browser,
+    ):
+        page = await browser.new_page()
+        page.on("pageerror", lambda error: errors.append(error))
+        await page.clock.set_fixed_time(1000)
+        await page.goto(f"http://127.0.0.1:{port}/console")
+        yield page
+    await server.stop()
+    assert not errors
+
+
+async def test_old_data_stays_visible_with_its_age_and_is_never_healthy(page: Page, responses: Responses) -> None:
+    sections: dict[str, object] = {}
+
+    async def publish(now_s: int, **collected: tuple[object, int]) -> None:
+        await page.clock.set_fixed_time(now_s)
+        for _ in range(2):  # so that no poll spans the step of the clock
+            if sections:
+                await page.wait_for_event("request", lambda request: request.url.endswith("/state"))
+        for name, (data, duration_s) in collected.items():
+            sections[name] = {"data": data, "interval_s": 1, "age_s": 0, "collected_s": now_s, "duration_s": duration_s}
+
+    node = NodeStatus("n1", "primary", 1, None, None, False, False, True, 5432, None)
+    empty = await read_status(create_client(MemoryDcs("main")))
+    status = replace(empty, phase="serving", primary="n1", wait_reason=None, healthy=True, nodes=(node,)).to_dict()
+    findings = HealthReport(True).to_dict()
+    session = {"id": "n1:7:1", "pid": 7, "depth": 0, "state": "active", "statement": "SELECT busy()"}
+    sessions = {"queues": [], "oldest": [session], "problems": {"n1": "slow"}, "ages_s": {"n1": 5}}
+    responses["/console/state"] = {"cluster": "main", "members": {}, "witnesses": [], "sections": sections}
+    responses["/console/activity"] = {"report": asdict(ActivityReport(0, 10, 10, ({},), (), (), (), ()))}
+    await publish(1000, status=(status, 0), findings=(findings, 0), sessions=(sessions, 0))
+    await Console(page).sign_in("secret")
+    await expect(page.locator("#headline h1")).to_have_text("Healthy")
+    await expect(page.locator("#activity-report")).to_contain_text("No sample shows")
+
+    responses["/console/activity"] = {"message": "timed out"}
+    await publish(1040, status=(status, 20), findings=(findings, 2))
+    await expect(page.locator("#topology .title")).to_contain_text("Stale: 20 s old")
+    await expect(page.locator("#findings .title .soft")).to_have_text("2 s old")
+    await expect(page.locator("#headline h1")).to_have_text("No current status")
+    await expect(page.locator("#headline")).to_contain_text("Primary n1")
+    await expect(page.locator("[data-node=n1] .badge")).to_have_text("last known: primary")
+    await expect(page.locator("#console .good")).to_have_count(0)
+    await expect(page.get_by_role("button", name="Pause")).to_be_visible()
+    for text in ("Stale: 40 s old", "The sessions of n1 are 45 s old", "SELECT busy()"):
+        await expect(page.locator("#sessions")).to_contain_text(text)
+
+    await publish(1050, status=(status | {"healthy": False, "primary_lost": "dead"}, 0))
+    await expect(page.locator("#headline h1")).to_have_text("Primary n1 has failed")
+    await page.clock.set_fixed_time(1080)
+    await expect(page.locator("#hero.bad h1")).to_have_text("Last known: Primary n1 has failed")
+    await expect(page.locator("#actions button")).to_have_count(0)
+    for text in ("Could not refresh since", "No sample shows"):
+        await expect(page.locator("#activity-report")).to_contain_text(text)
+
+
+async def test_poll_waits_longer_only_while_every_agent_is_slow(page: Page) -> None:
+    script = """async (delays) => {
+        const { Client } = await import("/console/client.js");
+        const client = new Client("secret", "");
+        const state = { status: 200, cluster: "main", members: { n1: origin, n2: "other" }, sections: {} };
+        const timeouts = [];
+        let now = 0;
+        Date.now = () => now;
+        for (const delay of delays) {
+            client.request = async (path, { timeoutMs }) => {
+                timeouts.push(timeoutMs / 1000);
+                now += Math.min(1000 * delay, timeoutMs);
+                return 1000 * delay < timeoutMs ? state : { status: 0 };
+            };
+            await client.poll();
+        }
+        return timeouts;
+    }"""
+    assert await page.evaluate(script, [0, 9, 9, 9, 9, 0, 0]) == [4, 4, 4, 8, 16, 18, 4]
