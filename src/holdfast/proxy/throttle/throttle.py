@@ -663,7 +663,7 @@ class Throttle:
         return sum(report.protected_per_s for report in reports) < _ALONE_PER_S
 
     def _empty_queues_if_alone(self, reports: Sequence[ThrottleReport], interval_ms: float) -> None:
-        """Start the expensive statements whose wait protects nobody. Their limits stay, for work that arrives later."""
+        """Start the waiting expensive statements if there is no other work. Their limits stay, for later work."""
         if not self._queries or not self._is_alone(reports) or self._admission.is_server_unavailable():
             self._alone_ms = 0.0
             return
