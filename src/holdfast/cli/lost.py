@@ -115,6 +115,13 @@ def rows(table: str | None, node: str | None, epoch: int | None, identity: Path 
     is_flag=True,
     help="Assume that referenced rows which were written after the failover were updated, not replaced.",
 )
+@click.option(
+    "--accept-unverified",
+    multiple=True,
+    type=click.INT,
+    metavar="XID",
+    help="Do not check this transaction with ordinary triggers, or for references without a foreign key.",
+)
 @click.option("--dbname", help="Only the transactions of this database.")
 @click.option("--dry-run", is_flag=True, help="Print a script that shows the same summary, but commits nothing.")
 @node_option
@@ -128,6 +135,7 @@ def script(
     include_response: tuple[str, ...],
     exclude: tuple[int, ...],
     accept_changed_references: bool,
+    accept_unverified: tuple[int, ...],
     dbname: str | None,
     dry_run: bool,
     node: str | None,
@@ -148,6 +156,7 @@ def script(
         excluded=frozenset(exclude),
         responses=frozenset(map(ClientResponse, include_response)),
         database=dbname,
+        accepted=frozenset(accept_unverified),
         accepts_changed_references=accept_changed_references,
     )
     reports, notes = _select_reports_with_rows(node, epoch)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
 from holdfast.change.migrate.types import PREFIX
+from holdfast.core.model.lost_transactions import LostTransactionReport
 from tests.support.postgres.lab import Lab
 from tests.support.postgres.recovery import build_script, commit, connect_owner, cut_off, fail_over, run_as, start_pair
 
@@ -40,6 +41,16 @@ def build_rewrite(number: int) -> str:
     name = f"{PREFIX}{number}"
     trigger = build_trigger(f"TRIGGER {name}_0 AFTER INSERT ON t FOR EACH ROW", f"INSERT INTO {name}.log SELECT")
     return f"{T} CREATE SCHEMA {name} CREATE TABLE log () CREATE TABLE t (id int); {trigger}"
+
+
+def build_booking(action: str, taken: str = "cannot be checked", free: str = "cannot be checked") -> Case:
+    """Return a case in which only a trigger prevents that both primaries sell the same seat."""
+    shared = """CREATE TABLE seats (seat text);
+        CREATE FUNCTION is_free(text) RETURNS boolean RETURN NOT EXISTS (SELECT FROM seats WHERE seat = $1);"""
+    shared += build_trigger("TRIGGER f BEFORE INSERT ON seats FOR EACH ROW", action)
+    sale = "INSERT INTO seats VALUES ('A')"
+    lost = {sale: taken, "INSERT INTO seats VALUES ('B')": free}
+    return Case(shared, lost, sale, "count(*) = count(DISTINCT seat) FROM seats")
 
 
 CASES = {
@@ -115,16 +126,17 @@ CASES = {
         ORDER,
         "count(*) = 2 FROM c",
     ),
-    "reference_by_name": Case(
+    "short_key": Case(
         "CREATE TABLE invoices (id serial PRIMARY KEY, parent int); CREATE TABLE c (invoice_no int, amount int)",
         {
             "INSERT INTO invoices DEFAULT VALUES": "duplicate key",
             "INSERT INTO invoices (parent) VALUES (1)": "depends on",
             "INSERT INTO c VALUES (2, 0)": "depends on",
-            "INSERT INTO c VALUES (0, 1)": "restored",
+            "INSERT INTO c VALUES (0, 1)": "depends on",
+            "INSERT INTO c VALUES (0, 987)": "restored",
         },
         "INSERT INTO invoices DEFAULT VALUES",
-        "amount = 1 FROM c",
+        "amount = 987 FROM c",
     ),
     "validating_trigger": Case(
         T
@@ -135,6 +147,44 @@ CASES = {
         {"INSERT INTO t VALUES (1, 1)": "booked", "INSERT INTO t VALUES (2, 2)": "restored"},
         "INSERT INTO t VALUES (3, 1)",
         "sum(id) = 24 FROM t",
+    ),
+    "natural_keys": Case(
+        """CREATE TABLE t (login text UNIQUE, a text, b text, UNIQUE (a, b));
+           CREATE TABLE c (x text, y text, list text[], document jsonb)""",
+        {
+            "INSERT INTO t VALUES ('al', 'east', 'e7')": "duplicate key",
+            "INSERT INTO c (x) VALUES ('al')": "depends on",
+            "INSERT INTO c (list) VALUES ('{bo,al}')": "depends on",
+            """INSERT INTO c (document) VALUES ('{"to": ["al"]}')""": "depends on",
+            "INSERT INTO c VALUES ('east', 'e7')": "depends on",
+            "INSERT INTO c VALUES ('east', 'e8')": "restored",
+        },
+        "INSERT INTO t VALUES ('al')",
+        "y = 'e8' FROM c",
+    ),
+    "writing_check": Case(
+        "CREATE TABLE rooms (room text); CREATE TABLE log ();"
+        + build_trigger(
+            "TRIGGER f BEFORE INSERT ON rooms FOR EACH ROW",
+            "INSERT INTO log SELECT; IF EXISTS (SELECT FROM rooms WHERE room = NEW.room) THEN RAISE 'booked'; END IF",
+        ),
+        {"INSERT INTO rooms VALUES ('A')": "booked", "INSERT INTO rooms VALUES ('B')": "restored"},
+        "INSERT INTO rooms VALUES ('A')",
+        "count(*) = 2 FROM log",
+    ),
+    "check_in_function": build_booking("ASSERT is_free(NEW.seat), 'booked'", taken="booked", free="restored"),
+    "check_without_raise": build_booking("PERFORM 1 / is_free(NEW.seat)::int", taken="division by", free="restored"),
+    "skipping_check": build_booking("IF NOT is_free(NEW.seat) THEN RETURN NULL; END IF"),
+    "dynamic_check": build_booking("EXECUTE 'SELECT 1 / is_' || 'free($1)::int' USING NEW.seat"),
+    "check_with_lasting_effect": build_booking("PERFORM pg_advisory_lock_shared(1); ASSERT is_free(NEW.seat)"),
+    "stock_check": Case(
+        FAMILY
+        + build_trigger(
+            "TRIGGER f BEFORE INSERT ON c FOR EACH ROW", "UPDATE t SET n = n - 100 WHERE n >= 100; ASSERT FOUND"
+        ),
+        {"INSERT INTO c VALUES (-1)": "restored"},
+        "",
+        "n = 0 FROM t, c",
     ),
     "validated_total": Case(
         FAMILY + build_trigger("TRIGGER f BEFORE INSERT ON c FOR EACH ROW", "ASSERT (SELECT n FROM t) > 0"),
@@ -161,11 +211,11 @@ CASES = {
             "INSERT INTO t VALUES (77)": "duplicate key",
             "INSERT INTO c (object_id) VALUES (77)": "depends on",
             "INSERT INTO c (created_by) VALUES (77)": "depends on",
-            "INSERT INTO c (shop_id) VALUES (77)": "restored",
-            "UPDATE shops SET n = 1; INSERT INTO c (object_id) VALUES (77)": "restored",
+            "INSERT INTO c (shop_id) VALUES (78)": "restored",
+            "UPDATE shops SET n = 1; INSERT INTO c (object_id) VALUES (77)": "depends on",
         },
         "INSERT INTO t VALUES (77)",
-        "count(*) = 2 FROM c",
+        "count(*) = 1 FROM c",
     ),
     "inheritance": Case(
         f"{T} CREATE TABLE heir () INHERITS (t); INSERT INTO heir TABLE t",
@@ -213,15 +263,16 @@ CASES = {
         """sum("%s'") = 2 FROM r""",
     ),
 }
-INCLUDED = {
-    "large_object": True,
+OVERRULED = {
+    "dynamic_check": True,
+    "large_object": False,
     "new_trigger": False,
     "reference_by_value": True,
     "reused_key": False,
     "validating_trigger": True,
     "constraint_trigger": False,
 }
-"""True for the cases of which ``--include`` restores more."""
+"""True for the cases of which ``--accept-unverified`` restores more."""
 SEQUENCES = "SELECT * FROM pg_sequences ORDER BY 1, 2"
 
 
@@ -230,32 +281,42 @@ async def test_transactions_are_restored_unless_they_conflict(lab: Lab) -> None:
     for name, case in CASES.items():
         await commit(old, f"CREATE SCHEMA {name}; SET search_path = {name}; {case.shared}")
     await cut_off(lab)
-    expected = {
-        await commit(old, f"SET search_path = {name}; {statements}"): (name, outcome)
-        for name, case in CASES.items()
-        for statements, outcome in case.lost.items()
-    }
+    expected: dict[str, dict[int, str]] = {name: {} for name in CASES}
+    for name, case in CASES.items():
+        for statements, outcome in case.lost.items():
+            xid = await commit(old, f"SET search_path = {name}; {statements}")
+            expected[name][xid] = outcome
     report = await fail_over(lab)
     new = await connect_owner(lab, "b")
     for name, case in CASES.items():
         await commit(new, f"SET search_path = {name}; {case.later}")
     sequences = await lab.execute("b", SEQUENCES)
-    rehearsal = await run_as(lab, "app", build_script(report, is_dry_run=True))
+    await run_as(lab, "app", build_script(report, is_dry_run=True))
     assert await lab.execute("b", SEQUENCES) == sequences
-    run = await run_as(lab, "app", build_script(report))
-    assert "the recovery is not complete" in run.errors, run.errors
-    assert (run.status, run.summary) == (3, rehearsal.summary)
-    for xid, (name, outcome) in expected.items():
-        assert run.outcomes[xid].removeprefix("needs a decision: ").startswith(outcome), (name, run.summary)
+
     for name, case in CASES.items():
+        # Each case has a script of its own, because equal values would connect the cases.
+        xids = frozenset(expected[name])
+        part = replace(report, transactions=tuple(t for t in report.transactions if t.xid in xids))
+        rehearsal = await run_as(lab, "app", build_script(part, is_dry_run=True))
+        run = await run_as(lab, "app", build_script(part))
+        assert "left for a decision" in run.summary, run.errors
+        for xid, outcome in expected[name].items():
+            assert run.outcomes[xid].removeprefix("needs a decision: ").startswith(outcome), (name, run.summary)
+        is_complete = set(case.lost.values()) == {"restored"}
+        assert (run.status, run.summary) == (0 if is_complete else 3, rehearsal.summary)
         await new.execute(f"SET search_path = {name}")
         assert await (await new.execute(f"SELECT {case.condition}")).fetchall() == [(True,)], name
-    accepted = await run_as(lab, "app", build_script(report, accepts_changed_references=True))
-    assert [expected[xid][0] for xid, text in accepted.outcomes.items() if text == "restored"] == ["replaced_parent"]
-    doubted = frozenset(xid for xid, (name, _) in expected.items() if name in INCLUDED)
-    included = await run_as(lab, "app", build_script(report, included=doubted))
-    restored = {expected[xid][0] for xid, text in included.outcomes.items() if text == "restored"}
-    assert {name: name in restored for name in INCLUDED} == INCLUDED
+        if not is_complete:
+            assert await restores_more(lab, part, accepts_changed_references=True) == (name == "replaced_parent")
+        if name in OVERRULED:
+            assert await restores_more(lab, part, included=xids) == (name == "large_object"), name
+            assert await restores_more(lab, part, accepted=xids) == OVERRULED[name], name
+
+
+async def restores_more(lab: Lab, report: LostTransactionReport, **choices: object) -> bool:
+    run = await run_as(lab, "app", build_script(report, is_dry_run=True, **choices))
+    return "restored" in run.outcomes.values()
 
 
 async def test_interrupted_concurrent_and_repeated_runs_restore_once(lab: Lab) -> None:

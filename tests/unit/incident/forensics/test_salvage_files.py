@@ -163,6 +163,6 @@ def test_only_possibly_acknowledged_commit_is_selected_by_default(response: Clie
     lost = replace(LOST, client_response=response)
     state, _ = Selection().decide(1, lost, SalvagedTransaction())
     assert (state is State.SELECTED) == (response is ClientResponse.POSSIBLY_COMMITTED)
-    assert state is not State.INCLUDED
-    assert SELECTION.decide(1, lost, SalvagedTransaction())[0] is State.INCLUDED
+    assert state is not State.ACCEPTED
+    assert SELECTION.decide(1, lost, SalvagedTransaction())[0] is State.SELECTED
     assert SELECTION.decide(1, replace(lost, is_partial=True), SalvagedTransaction())[0] is State.NEEDS_DECISION

@@ -18,7 +18,7 @@ CREATE TEMP TABLE lost_history (
   system_identifier bigint, first_new_xid xid, accepts_changed_references boolean, user_path text, all_tables oid[]);
 CREATE TEMP TABLE lost_table (
   id int PRIMARY KEY, schema text, name text, columns jsonb, triggers jsonb,
-  relation regclass, problem text, new_trigger text, is_replaceable boolean,
+  relation regclass, is_needed boolean, problem text, new_trigger text, is_replaceable boolean,
   locate_sql text, delete_sql text, update_sql text, insert_sql text, check_sql text[] DEFAULT '{}');
 CREATE TEMP TABLE lost_sequence (schema text, name text, last_value bigint, problem text);
 CREATE TEMP TABLE lost_transaction (

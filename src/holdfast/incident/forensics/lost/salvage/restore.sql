@@ -3,6 +3,7 @@
 
 CREATE TEMP TABLE lost_key (key jsonb, number int);  -- referenced keys that lost transactions created
 CREATE TEMP TABLE lost_trigger (purpose text, disable_sql text, enable_sql text);  -- constraint, check or effect
+CREATE TEMP TABLE lost_trigger_class (table_id int, trigger_id oid, name name, type int, purpose text);
 CREATE TEMP TABLE lost_reference (child int, parent int, source text);  -- possible ones, without a foreign key
 CREATE INDEX ON lost_reference (child);
 CREATE INDEX ON lost_key USING hash (key);
@@ -98,8 +99,7 @@ BEGIN
                                     WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped)
       AND NOT EXISTS (SELECT FROM pg_constraint, pg_temp.list_partitions(relation) p
                        WHERE conrelid = p AND contype = 't' OR confrelid = p AND confdeltype <> 'a')
-      AND NOT EXISTS (SELECT FROM pg_trigger, pg_temp.list_partitions(relation) p
-                       WHERE tgrelid = p AND pg_temp.is_check(tgfoid)),
+      AND NOT EXISTS (SELECT FROM lost_trigger_class WHERE table_id = lost.id AND purpose = 'check'),
     new_trigger = (SELECT min(tgname::text) FROM pg_trigger, pg_temp.list_partitions(relation) p
                     WHERE tgrelid = p AND NOT tgisinternal AND tgenabled IN ('O', 'A')
                       AND (NOT triggers ? tgname::text OR tgname ~ '^holdfast_migrate_'))
@@ -182,56 +182,133 @@ BEGIN
   END LOOP;
 END $$;
 
--- Without a foreign key, only an equal value suggests a reference to a primary key that a lost transaction created.
--- Small numbers and natural keys are often equal by chance, so they also need a column name such as order_no.
--- A name such as object_id can mean any table, unless the transaction wrote another one's row with that key.
+-- Without a foreign key, nothing shows that a value is not a reference. A row therefore counts as referring to each
+-- unique key that a lost transaction created and whose values it contains, also inside an array or a JSON value.
 CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
   WITH columns AS MATERIALIZED (
-    SELECT id AS table_id, attname::text AS key, lower(replace(attname, '_', '')) AS label, relation, schema, name,
-           regexp_replace(lower(name), '[^[:alnum:]]|(?<=...)(ies|es|s|y)$', '', 'g') AS stem,
-           attname ~* '.id$|_(by|no|nr|number|ref|key|fk)$'
-             AND regexp_replace(lower(attname), '[iesy]*_?(id|no|nr|number|ref|key|fk)$|_', '', 'g') NOT IN (
-                 SELECT regexp_replace(lower(relname), '[iesy]*$|_', '', 'g') FROM pg_class
-                  WHERE relkind IN ('r', 'p')) AS is_generic,
-           attidentity <> '' OR EXISTS (SELECT FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)
-                                           AND pg_get_expr(adbin, adrelid) ~ '^nextval') AS is_serial,
-           atthasdef OR attidentity <> '' OR atttypid = 'uuid'::regtype AS is_generated,
-           EXISTS (SELECT FROM pg_constraint
-                    WHERE conrelid = relation AND contype = 'p' AND conkey = ARRAY[attnum]) AS is_key,
+    SELECT id AS table_id, attname::text AS name, relation, attnum,
+           attidentity <> ''
+             OR EXISTS (SELECT FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)
+                                                 AND pg_get_expr(adbin, adrelid) ~ '^nextval') AS is_serial,
            EXISTS (SELECT FROM pg_constraint
                     WHERE conrelid = relation AND contype = 'f' AND attnum = ANY (conkey)) AS is_declared
       FROM lost_table JOIN pg_attribute ON attrelid = relation),
   written AS MATERIALIZED (
-    SELECT number, value, c.* FROM lost_row r, jsonb_each_text(after) v, columns c
-     WHERE (c.table_id, c.key) = (r.table_id, v.key) AND NOT is_declared AND length(value) < 200
-       AND value IS DISTINCT FROM before ->> v.key)
+    SELECT r.id, number, relation, name, element AS value, is_declared,
+           NOT is_declared AND v.value IS DISTINCT FROM before ->> name AS can_refer
+      FROM lost_row r, jsonb_each_text(after) v, columns c,
+           LATERAL (SELECT v.value UNION
+                    SELECT coalesce(m[1], m[2]) FROM regexp_matches(v.value, '"((?:[^"\\]|\\.)*)"|([^][{}(),:"\s]+)', 'g') m
+                     WHERE v.value ~ '^[[{("]') e (element)
+     WHERE (c.table_id, c.name) = (r.table_id, v.key) AND NOT is_serial),
+  frequencies AS (SELECT value, count(*) FROM written GROUP BY value),
+  keys AS MATERIALIZED (
+    -- The rarest value comes first. A join on a common one, such as a tenant, would take quadratic time.
+    SELECT number, indexrelid, relation, array_agg(name) AS names,
+           array_agg(after ->> name ORDER BY f.count NULLS FIRST, name) AS parts,
+           min(after ->> name) FILTER (WHERE is_serial) AS serial_part
+      FROM lost_row r JOIN columns c USING (table_id)
+           JOIN pg_index ON indrelid = relation AND indisunique AND attnum = ANY ((indkey::int2[])[:indnkeyatts - 1])
+           LEFT JOIN frequencies f ON f.value = after ->> name
+     WHERE after ->> name IS NOT NULL
+     GROUP BY r.id, indexrelid, relation
+    -- The values of a key that consists of foreign keys identify the rows that those refer to.
+    HAVING bool_or(after -> name IS DISTINCT FROM before -> name) AND NOT bool_and(is_declared)),
+  matches AS (
+    SELECT w.number AS child, k.number AS parent, indexrelid, parts,
+           min(format('%s.%I', w.relation, w.name))
+             FILTER (WHERE w.can_refer AND NOT (w.relation = k.relation AND w.name = ANY (names))) AS source
+      FROM keys k JOIN written first ON first.value = parts[1] AND first.number >= k.number
+           JOIN written w ON w.id = first.id AND w.value = ANY (parts)
+     WHERE NOT w.is_declared OR w.value IS DISTINCT FROM serial_part  -- its foreign key is checked instead
+     GROUP BY w.id, w.number, k.number, indexrelid, parts
+    HAVING array_agg(w.value) @> parts)
   INSERT INTO lost_reference
-  SELECT child.number, max(parent.number), format('%s.%I', child.relation, child.key)
-    FROM written child JOIN written parent USING (value)
-   WHERE parent.is_key AND parent.number <= child.number AND NOT child.is_serial
-     AND NOT (child.is_key AND child.relation = parent.relation)
-     AND (child.schema = parent.schema OR (child.schema, parent.name) NOT IN (
-          SELECT nspname, relname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
-           WHERE relname IN (SELECT name FROM lost_table)))
-     AND (parent.is_generated AND length(value) > 3 AND NOT child.is_key
-          OR child.label = parent.label AND child.label ~ '.id$'
-          OR child.label ~ concat(CASE WHEN length(parent.stem) < 4 THEN '^' END, parent.stem,
-                                  '(ies|es|e|s|y)?(uuid|id|no|nr|number|ref|key|code|fk)$')
-          OR child.label ~ ('^' || parent.stem || '[ey]?$')
-          OR child.relation = parent.relation AND child.label ~ '^parent'
-          OR child.is_generic AND NOT EXISTS (
-             SELECT FROM lost_row r JOIN columns c USING (table_id)
-              WHERE r.number = child.number AND c.is_key AND c.relation NOT IN (child.relation, parent.relation)
-                AND coalesce(after, before) ->> c.key = child.value))
-   GROUP BY child.number, child.relation, child.key, parent.relation, value;
+  SELECT child, max(parent), source FROM matches WHERE source IS NOT NULL GROUP BY child, source, indexrelid, parts;
 $$;
 
--- Return whether a trigger function appears to validate against other rows, and to write none. A wrong guess cannot
--- repeat its changes, because those are verified.
-CREATE FUNCTION pg_temp.is_check(oid) RETURNS boolean LANGUAGE sql AS $$
-  SELECT prosrc ~* '\m(assert|raise(?!\s+(debug|log|info|notice|warning)))\M' AND prosrc ~* '\m(select|perform)\M'
-         AND prosrc !~* '\m((insert|merge)\s+into|delete\s+from|set|execute|call)\M|notify|nextval|dblink|trigger_depth'
-    FROM pg_proc WHERE oid = $1 $$;
+-- Return the words of a function's source, those of comments and strings included.
+CREATE FUNCTION pg_temp.list_words(text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
+  SELECT regexp_split_to_array(lower($1), '[^[:alnum:]_]+') $$;
+
+-- Return how an ordinary trigger is treated. A name in its source counts for each object that could have this name.
+--   effect:  It reads no table, so newer rows cannot change its decision. It is disabled.
+--   check:   It reads tables, and a rollback undoes all that it does. It runs in a trial.
+--   unknown: It can be neither skipped nor run safely.
+CREATE FUNCTION pg_temp.classify_trigger(t pg_trigger) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+  functions oid[] := ARRAY[t.tgfoid];
+  relations oid[] := '{}';
+  reached_count int := 0;
+  source text;
+  own_source text := (SELECT prosrc FROM pg_proc WHERE oid = t.tgfoid);
+  words text[];
+  called text[];
+BEGIN
+  WHILE reached_count < cardinality(functions || relations) LOOP
+    reached_count := cardinality(functions || relations);
+    SELECT concat_ws(' ', substring(pg_get_triggerdef(t.oid) FROM ' WHEN (.*) EXECUTE FUNCTION '), string_agg(code, ' '))
+      INTO source FROM (
+        SELECT concat(prosrc, pg_get_function_sqlbody(p.oid)) FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+         WHERE p.oid = ANY (functions) AND lanname IN ('sql', 'plpgsql') UNION ALL
+        SELECT pg_get_ruledef(oid) FROM pg_rewrite WHERE ev_class = ANY (relations)) s (code);
+    words := pg_temp.list_words(source);
+    called := ARRAY(SELECT m[1] FROM regexp_matches(lower(source), '(\w+)[^\w(,;]*(?:\(|/\*|--)', 'g') m);
+    relations := ARRAY(
+      SELECT DISTINCT p::oid FROM pg_class c, pg_temp.list_partitions(c.oid) p
+       WHERE relkind IN ('r', 'p', 'v', 'm', 'f') AND relpersistence <> 't'
+         AND relnamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
+         AND array_remove(pg_temp.list_words(relname), '') <@ words);
+    functions := ARRAY(
+      SELECT unnest(functions) UNION
+      SELECT oid FROM pg_proc
+       WHERE prorettype <> 'trigger'::regtype
+         AND CASE WHEN pronamespace = 'pg_catalog'::regnamespace AND oid < 16384
+                  THEN proname = ANY (called) AND (provolatile = 'v' OR proname ~ '_to_xml')
+                  ELSE pg_temp.list_words(proname) && called END UNION
+      SELECT oprcode FROM pg_operator WHERE oid >= 16384 AND strpos(source, oprname) > 0 UNION
+      -- The triggers of the lost tables are classified separately.
+      SELECT tgfoid FROM pg_trigger
+       WHERE tgrelid = ANY (relations) AND words && '{insert,update,delete,merge,truncate}'
+         AND NOT tgisinternal AND tgenabled IN ('O', 'A')
+         AND coalesce(pg_partition_root(tgrelid), tgrelid) NOT IN (SELECT relation FROM lost_table
+                                                                    WHERE is_needed AND relation IS NOT NULL));
+  END LOOP;
+
+  IF 'execute' = ANY (words) OR source ~* '\mu&"' OR EXISTS (
+       SELECT FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+        WHERE p.oid = ANY (functions) AND lanname NOT IN ('sql', 'plpgsql') AND provolatile <> 'i'
+          AND NOT (lanname IN ('c', 'internal') AND proname ~ ('^(clock_timestamp|timeofday|random|nextval|currval|lastval'
+            '|current_query|set_config|pg_notify|pg_(try_)?advisory_xact_lock.*|gen_random_.*|gen_salt|uuid.*|unaccent'
+            '|moddatetime|insert_username|autoinc|tsvector_update_trigger.*|suppress_redundant_updates_trigger)$'))) THEN
+    RETURN 'unknown';
+  END IF;
+  -- The rows that a trigger wrote are verified like any others, unless it examined the result of the statement.
+  IF NOT words && '{found,returning,diagnostics}' THEN
+    words := pg_temp.list_words(regexp_replace(source, '\m(insert\s+into|update|delete\s+from)[ \t]+[\w".]+', '', 'gi'));
+  END IF;
+  IF NOT EXISTS (SELECT FROM pg_class
+                  WHERE oid = ANY (relations) AND array_remove(pg_temp.list_words(relname), '') <@ words) THEN
+    RETURN 'effect';
+  END IF;
+  IF 'copy' = ANY (words) OR EXISTS (SELECT FROM pg_foreign_table WHERE ftrelid = ANY (relations))
+     -- A trial cannot tell a row that a BEFORE trigger skipped from one that another trigger has changed already.
+     OR t.tgtype & 3 = 3 AND own_source ~* '\mreturn\M(?!\s+(new|old|coalesce\s*\(\s*new\s*,\s*old\s*\))\s*;)'
+     OR t.tgtype & 3 = 3 AND own_source ~* '\m(new|old)\s*:?=' THEN
+    RETURN 'unknown';
+  END IF;
+  RETURN 'check';
+END $$;
+
+-- The copies of a trigger on partitions are classified only once.
+CREATE PROCEDURE pg_temp.classify_triggers() LANGUAGE sql AS $$
+  WITH groups AS MATERIALIZED (
+    SELECT l.id, array_agg(t.oid) AS ids, tgname, tgtype, pg_temp.classify_trigger((array_agg(t))[1]) AS purpose
+      FROM lost_table l, pg_temp.list_partitions(relation) p, pg_trigger t
+     WHERE is_needed AND tgrelid = p AND tgconstraint = 0 AND tgenabled IN ('O', 'A')
+     GROUP BY l.id, tgname, tgtype, tgfoid, tgqual::text)
+  INSERT INTO lost_trigger_class SELECT id, unnest(ids), tgname, tgtype, purpose FROM groups;
+$$;
 
 -- The effects of triggers and rules are among the lost rows. No other session sees them disabled.
 CREATE PROCEDURE pg_temp.disable_triggers(relation regclass) LANGUAGE plpgsql AS $$
@@ -242,7 +319,9 @@ BEGIN
   FOR item IN
     SELECT t::regclass, kind, name, mode, purpose FROM (
       SELECT tgrelid, 'TRIGGER', tgname, tgenabled,
-             CASE WHEN tgconstraint <> 0 THEN 'constraint' WHEN pg_temp.is_check(tgfoid) THEN 'check' ELSE 'effect' END,
+             CASE WHEN tgconstraint <> 0 THEN 'constraint'
+                  WHEN oid IN (SELECT trigger_id FROM lost_trigger_class WHERE purpose = 'check') THEN 'check'
+                  ELSE 'effect' END,
              tgtype & 1 = 0 FROM pg_trigger WHERE NOT tgisinternal UNION ALL
       SELECT ev_class, 'RULE', rulename, ev_enabled, 'effect', true FROM pg_rewrite
     ) o (t, kind, name, mode, purpose, is_per_statement)
@@ -311,7 +390,7 @@ BEGIN
       JOIN pg_sequence USING (seqrelid) JOIN pg_attribute USING (attnum),
            lost_row JOIN lost_transaction USING (number),
            CAST(substring(after ->> attname::text FROM '^-?[0-9]{1,19}$') AS numeric) value
-     WHERE attrelid = lost.relation AND table_id = lost.id AND state IN ('selected', 'included')
+     WHERE attrelid = lost.relation AND table_id = lost.id AND state IN ('selected', 'accepted')
        AND value BETWEEN seqmin AND seqmax AND after -> attname::text IS DISTINCT FROM before -> attname::text
      GROUP BY seqrelid, seqincrement
   LOOP
@@ -324,8 +403,7 @@ CREATE PROCEDURE pg_temp.prepare_tables() LANGUAGE plpgsql AS $$
 DECLARE
   lost lost_table;
   s record;
-  needed int[] := ARRAY(SELECT DISTINCT table_id FROM lost_row JOIN lost_transaction USING (number)
-                         WHERE state IN ('selected', 'included'));
+  needed int[] := ARRAY(SELECT id FROM lost_table WHERE is_needed);
   lockable oid[] := ARRAY(SELECT c.oid FROM lost_table JOIN pg_class c ON c.oid = relation WHERE id = ANY (needed)
                              AND has_table_privilege(c.oid, 'UPDATE, DELETE')
                              AND has_schema_privilege(relnamespace, 'USAGE'));
@@ -374,6 +452,7 @@ DECLARE
   statement text;
   row_count bigint;
   is_exact boolean;
+  are_all_exact boolean := true;
   problem text;
 BEGIN
   -- The restored rows get the ID of this subtransaction, as does this one.
@@ -398,14 +477,14 @@ BEGIN
     PERFORM set_config('search_path', user_path, true);  -- for the functions that constraints call
     EXECUTE statement INTO is_exact USING current, replaced, row_count;
     SET LOCAL search_path = pg_catalog, pg_temp;
-    IF NOT is_exact THEN
-      RAISE SQLSTATE 'HF001' USING MESSAGE = 'would not give its rows exactly the lost values';
-    END IF;
+    are_all_exact := are_all_exact AND is_exact;  -- the triggers of the other steps must still see their rows
   END LOOP;
   PERFORM set_config('search_path', user_path, true);
   SET CONSTRAINTS ALL IMMEDIATE;
   SET LOCAL search_path = pg_catalog, pg_temp;
-  IF pg_temp.count_changes() <> expected_count THEN
+  IF NOT are_all_exact THEN
+    RAISE SQLSTATE 'HF001' USING MESSAGE = 'would not give its rows exactly the lost values';
+  ELSIF pg_temp.count_changes() <> expected_count THEN
     RAISE SQLSTATE 'HF001' USING MESSAGE = 'would change other rows through a foreign key or a trigger';
   END IF;
   FOR statement IN SELECT unnest(check_sql) FROM lost_table
@@ -427,7 +506,7 @@ DECLARE
 BEGIN
   CALL pg_temp.change_rows(lost.number, steps, replaced);
 EXCEPTION WHEN OTHERS OR assert_failure THEN
-  IF purposes = '{}' OR SQLSTATE <> 'HF001' AND (lost.state <> 'included' OR purposes[1] <> 'check') THEN
+  IF purposes = '{}' OR SQLSTATE <> 'HF001' AND (lost.state <> 'accepted' OR purposes[1] <> 'check') THEN
     RAISE;
   END IF;
   SELECT coalesce(string_agg(disable_sql, ';'), ''), coalesce(string_agg(enable_sql, ';'), '') INTO disable, enable
@@ -452,10 +531,10 @@ BEGIN
   IF FOUND THEN
     RETURN failure;
   END IF;
-  SELECT format('depends on transaction %s, which is not restored, if %s refers to its row; otherwise, use --include %s',
-                xid, source, lost.xid) INTO failure FROM lost_reference JOIN lost_transaction ON number = parent
+  SELECT format('depends on transaction %s, which is not restored, if %s refers to its row; otherwise, use '
+                '--accept-unverified %s', xid, source, lost.xid) INTO failure FROM lost_reference JOIN lost_transaction ON number = parent
    WHERE child = lost.number AND parent < child AND state NOT IN ('restored', 'already restored')
-     AND lost.state <> 'included' ORDER BY 1;
+     AND lost.state <> 'accepted' ORDER BY 1;
   IF FOUND THEN
     RETURN failure;
   END IF;
@@ -465,6 +544,14 @@ BEGIN
       RETURN t.problem;
     ELSIF t.new_trigger IS NOT NULL THEN  -- it may feed a copy that is about to replace the table
       RETURN format('lacks the effects of the new trigger %I on %s', t.new_trigger, t.relation);
+    END IF;
+    -- The numbers are the bits of pg_trigger.tgtype for INSERT, DELETE and UPDATE.
+    SELECT min(name::text) INTO detail FROM lost_trigger_class JOIN lost_row USING (table_id)
+     WHERE table_id = t.id AND number = lost.number AND purpose = 'unknown' AND lost.state <> 'accepted'
+       AND type & CASE WHEN before IS NULL THEN 4 WHEN after IS NULL THEN 8 ELSE 16 END <> 0;
+    IF detail IS NOT NULL THEN
+      RETURN format('cannot be checked by trigger %I on %s; if that would accept its rows, use --accept-unverified %s',
+                    detail, t.relation, lost.xid);
     END IF;
     CONTINUE WHEN t.old_count = 0;
     EXECUTE t.locate_sql USING lost.number;
@@ -545,9 +632,12 @@ BEGIN
   -- An online rewrite has continued from its own copy and change log. Its table is restored once it has ended.
   DELETE FROM lost_row WHERE table_id IN (SELECT id FROM lost_table WHERE schema ~ '^holdfast_migrate_');
   CALL pg_temp.find_restored();
-  IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'included', 'already restored')) THEN
+  IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'accepted', 'already restored')) THEN
     RETURN;
   END IF;
+  UPDATE lost_table SET is_needed = id IN (SELECT table_id FROM lost_row JOIN lost_transaction USING (number)
+                                            WHERE state IN ('selected', 'accepted'));
+  CALL pg_temp.classify_triggers();
   SET LOCAL enable_nestloop = off;  -- the planner cannot estimate the number of values
   CALL pg_temp.find_undeclared_references();
   SET LOCAL enable_nestloop = on;
@@ -568,7 +658,7 @@ BEGIN
     SELECT oid FROM pg_class WHERE relkind = 'r' AND relpersistence <> 't'
        AND (relnamespace <> 'pg_catalog'::regnamespace OR relname ~ '^pg_largeobject'));
   -- Users' code runs only in this loop, whose open cursor prevents DISCARD TEMP from removing the objects above.
-  FOR lost IN SELECT * FROM lost_transaction WHERE state IN ('selected', 'included') ORDER BY number LOOP
+  FOR lost IN SELECT * FROM lost_transaction WHERE state IN ('selected', 'accepted') ORDER BY number LOOP
     failure := pg_temp.restore_transaction(lost);
     UPDATE lost_transaction SET state = 'needs a decision', reason = failure
      WHERE number = lost.number AND failure IS NOT NULL;

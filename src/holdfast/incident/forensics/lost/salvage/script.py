@@ -86,7 +86,8 @@ class RecoveryScript:
         transactions = [t for source in self._sources for group in source.transactions.values() for t in group]
         self.undecided_count = sum(t.state is State.NEEDS_DECISION for t in transactions)
         """Number of transactions that need a decision whatever the database contains."""
-        if unknown := (selection.included | selection.excluded) - {t.lost.xid for t in transactions}:
+        named = selection.included | selection.excluded | selection.accepted
+        if unknown := named - {t.lost.xid for t in transactions}:
             raise ConfigurationError(f"transaction {min(unknown)} is not listed. See `holdfast incident lost show`")
         if selection.database is not None and not any(selection.database in s.transactions for s in self._sources):
             raise ConfigurationError(f"no rows of database {selection.database} were salvaged. Check --dbname")

@@ -19,17 +19,19 @@ class State(StrEnum):
     """State of a transaction before the script runs. ``restore.sql`` uses the same values."""
 
     SELECTED = "selected"
-    INCLUDED = "included"
+    ACCEPTED = "accepted"
     NOT_SELECTED = "not selected"
     NEEDS_DECISION = "needs a decision"
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The operator's choices. ``included`` and ``excluded`` hold transaction IDs."""
+    """The operator's choices. ``included``, ``excluded`` and ``accepted`` hold transaction IDs."""
 
     included: frozenset[int] = frozenset()
     excluded: frozenset[int] = frozenset()
+    accepted: frozenset[int] = frozenset()
+    """Transactions that neither ordinary triggers nor references without a foreign key hold back."""
     responses: frozenset[ClientResponse] = frozenset()
     """Responses whose transactions are restored in addition to the default."""
     in_ledger: frozenset[tuple[int, int]] | None = None
@@ -52,10 +54,11 @@ class Selection:
             return state, f"{response.description} ({response}); {_find_doubt(lost, salvaged)}{hint}"
         if lost.is_partial or not salvaged.is_complete:
             return State.NEEDS_DECISION, "not all of its rows were salvaged; see holdfast incident lost rows"
-        if is_included:
-            return State.INCLUDED, response.description
-        if doubt := _find_doubt(lost, salvaged):
+        doubt = _find_doubt(lost, salvaged)
+        if doubt and not is_included:
             return State.NEEDS_DECISION, doubt + hint
+        if lost.xid in self.accepted:
+            return State.ACCEPTED, response.description
         return State.SELECTED, response.description
 
     def list_warnings(self, synchronous: Iterable[LostTransactionReport]) -> list[str]:
