@@ -38,7 +38,7 @@ MODULES = (
     "holdfast/proxy/protocol/requests",
     "holdfast/proxy/protocol/request_timer",
     "holdfast/proxy/protocol/shared_statements",
-    "holdfast/proxy/throttle/admission_base",
+    "holdfast/proxy/admission/admission_base",
     "holdfast/proxy/session/base",
     "holdfast/proxy/session/fast_path",
     "holdfast/proxy/routing/route_cache",

@@ -45,6 +45,11 @@ from holdfast.proxy.address_record import AddressPublisher
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.session import AdminConsole
 from holdfast.proxy.admin.settings import is_reloadable, reload
+from holdfast.proxy.admission.admission import Admission
+from holdfast.proxy.admission.quarantine import Quarantine
+from holdfast.proxy.admission.quarantine_records import QuarantineRecords
+from holdfast.proxy.admission.server_load import poll_activity, poll_load_during_ramp
+from holdfast.proxy.admission.throttle import describe_throttling
 from holdfast.proxy.backend_reports import report_backends
 from holdfast.proxy.cancellation import BackendWaitSampler, Cancellation
 from holdfast.proxy.client import ProxyClient
@@ -91,11 +96,6 @@ from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver
 from holdfast.proxy.status import render_proxy_metrics
-from holdfast.proxy.throttle.admission import Admission
-from holdfast.proxy.throttle.quarantine import Quarantine
-from holdfast.proxy.throttle.quarantine_records import QuarantineRecords
-from holdfast.proxy.throttle.server_load import poll_activity, poll_load_during_ramp
-from holdfast.proxy.throttle.throttle import describe_throttling
 from holdfast.system import systemd, virtual_address
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter

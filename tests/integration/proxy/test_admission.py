@@ -18,10 +18,10 @@ import pytest
 from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.core.config.policy import DEFAULT_POLICY
 from holdfast.core.model.ramp import RULES, RampAction, RampRequest
+from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.limiter import LONG_RUNNING_MS, ConcurrencyLimiter
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.session.session import Session
-from holdfast.proxy.throttle.admission import Admission
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 

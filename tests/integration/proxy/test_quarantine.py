@@ -23,8 +23,8 @@ from holdfast.core.model.quarantine import QuarantineDecision, QuarantinedQuery,
 from holdfast.core.pgwire import messages as m
 from holdfast.core.quarantine_rules import apply_operator_decision
 from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.proxy.admission.quarantine import PROMPT_REFUSALS_MAX, RETRY_MS, Quarantine
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.throttle.quarantine import PROMPT_REFUSALS_MAX, RETRY_MS, Quarantine
 from tests.support.proxy.cluster import KEYS, SURVIVABLE, Cluster, Pair, fetch, until, wait_until_active
 from tests.support.proxy.servers import Server
 from tests.support.proxy.standby_reads import AUTO, wait_for_standby_read

@@ -17,9 +17,9 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.postgres.session import ClosableConnection
 from holdfast.proxy.admission import query_limit
+from holdfast.proxy.admission import throttle as throttle_module
+from holdfast.proxy.admission.throttle import Throttle
 from holdfast.proxy.endpoint.endpoint import EndpointKind
-from holdfast.proxy.throttle import throttle as throttle_module
-from holdfast.proxy.throttle.throttle import Throttle
 from tests.integration.proxy.test_admission import Connection, set_policy
 from tests.support.proxy.cluster import Cluster, fetch, until
 from tests.support.proxy.servers import Server

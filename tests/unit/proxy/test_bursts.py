@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from holdfast.proxy.throttle.admission_base import SessionUsage
-from holdfast.proxy.throttle.bursts import BurstLimiter, Waiter
+from holdfast.proxy.admission.admission_base import SessionUsage
+from holdfast.proxy.admission.bursts import BurstLimiter, Waiter
 
 QUERY = 7
 

@@ -8,12 +8,12 @@ import pytest
 
 from holdfast.core.model.ramp import RampAction
 from holdfast.core.model.server_activity import ServerActivity
+from holdfast.proxy.admission import throttle as throttle_module
+from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.ramp import start_ramp
-from holdfast.proxy.throttle import throttle as throttle_module
-from holdfast.proxy.throttle.admission import Admission
-from holdfast.proxy.throttle.orphans import OrphanedStatements
-from holdfast.proxy.throttle.throttle import Throttle
+from holdfast.proxy.admission.throttle import Throttle
+from holdfast.proxy.pool.orphans import OrphanedStatements
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_higher_weight_has_priority_at_once_after_a_long_outage(
 def test_ramp_does_not_advance_while_held_clients_log_in(
     monkeypatch: pytest.MonkeyPatch, is_logging_in: bool, step: int
 ) -> None:
-    monkeypatch.setattr("holdfast.proxy.throttle.admission._now_ms", lambda: 1500.0)
+    monkeypatch.setattr("holdfast.proxy.admission.admission._now_ms", lambda: 1500.0)
     admission = Admission()
     admission.is_server_unavailable = lambda: is_logging_in
     admission.ramp = start_ramp(200, start_percent=10, window_ms=60_000, now_ms=0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 
 from holdfast.core.model.node_health import UNKNOWN_LOAD, ServerLoad
-from holdfast.proxy.throttle.admission import Admission
+from holdfast.proxy.admission.admission import Admission
 
 
 async def test_new_ramp_does_not_show_the_load_of_the_former_primary() -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from holdfast.core.model.quarantine import QuarantineState
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admission.limiter import Permit
-from holdfast.proxy.throttle.quarantine import QuarantinePermit
+from holdfast.proxy.admission.quarantine import QuarantinePermit
 from tests.support.proxy.session_harness import SessionHarness
 from tests.unit.proxy.test_fast_path import Event, sessions, steps
 

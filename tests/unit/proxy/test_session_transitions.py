@@ -15,8 +15,8 @@ from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.admin.session import AdminConsole, ConsoleSession
+from holdfast.proxy.admission.quarantine import QuarantinePermit
 from holdfast.proxy.session.decisions import Wait
-from holdfast.proxy.throttle.quarantine import QuarantinePermit
 from tests.support.proxy.session_harness import SessionHarness
 from tests.unit.proxy.test_commit_tracking import executed, parsed
 

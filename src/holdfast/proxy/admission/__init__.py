@@ -1,4 +1,4 @@
-"""Admission control logic: concurrency limits, quotas, ramp-up after a failover, circuit breakers and quarantine.
+"""Overload protection: throttling, concurrency limits, quotas, the ramp after a failover, and query quarantine.
 
-This package performs no I/O. Callers supply the time and any randomness.
+The modules that decide are pure, and are listed in an import contract. Their callers supply the time.
 """

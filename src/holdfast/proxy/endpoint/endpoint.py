@@ -21,7 +21,10 @@ from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.replication import get_replication_mode
 from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.limiter import Permit
+from holdfast.proxy.admission.quarantine import Quarantine
+from holdfast.proxy.admission.throttle import Throttle
 from holdfast.proxy.endpoint.auth_query import AuthQueryRunner, abort_on_reroute
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
@@ -52,6 +55,7 @@ from holdfast.proxy.pool.counters import EndpointCounters
 from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
+from holdfast.proxy.pool.orphans import OrphanedStatements
 from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter
 from holdfast.proxy.pool.reclaim import ConnectionReclaimer
 from holdfast.proxy.pool.registry import PoolManager, make_pool_key
@@ -76,10 +80,6 @@ from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.reads.standbys import ReadReplicaSet
 from holdfast.proxy.routing.route_cache import LeaseDeadline, RouteCache
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.proxy.throttle.admission import Admission
-from holdfast.proxy.throttle.orphans import OrphanedStatements
-from holdfast.proxy.throttle.quarantine import Quarantine
-from holdfast.proxy.throttle.throttle import Throttle
 from holdfast.system.progress import timeout_unless
 
 log = structlog.get_logger(__name__)

@@ -8,7 +8,7 @@ import itertools
 import time
 from typing import Final
 
-from holdfast.proxy.throttle.admission import RecordEvent
+from holdfast.proxy.admission.admission import RecordEvent
 
 LOGIN_STEPS_PER_ITERATION: Final = 1
 """Login steps per event loop iteration. Each takes up to a millisecond."""

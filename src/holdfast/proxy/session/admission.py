@@ -8,14 +8,14 @@ from functools import partial
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.core.sql.traffic_class_hint import parse_traffic_class
+from holdfast.proxy.admission.admission import AdmissionFuture
+from holdfast.proxy.admission.quarantine import QuarantinePermit
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.protocol.request import EXECUTING_MESSAGES, Request
 from holdfast.proxy.protocol.response_queue import ResponseState
 from holdfast.proxy.protocol.responses import ResponseTracker
 from holdfast.proxy.session.decisions import Decision, Reject, Wait
 from holdfast.proxy.session.throttling import SessionThrottling, ThrottleHost
-from holdfast.proxy.throttle.admission import AdmissionFuture
-from holdfast.proxy.throttle.quarantine import QuarantinePermit
 
 _DEADLOCK_FIELD = b"\0C40P01\0"
 

@@ -15,13 +15,13 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.config.traffic_classes import classify_session
 from holdfast.core.model.cluster_state import EpochPhase
 from holdfast.core.sql.fingerprint import fingerprint
+from holdfast.proxy.admission.admission import RecordEvent
 from holdfast.proxy.admission.deadlines import DeadlineViolation, SessionWait, check_deadline
 from holdfast.proxy.errors import build_idle_timeout_error, build_statement_timeout_error
 from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.commit_tracking import is_committing
 from holdfast.proxy.session.fatal_errors import may_commit
 from holdfast.proxy.session.session import Session
-from holdfast.proxy.throttle.admission import RecordEvent
 
 
 class SessionTimeoutEnforcer:

@@ -5,7 +5,7 @@ cimport cython
 from holdfast.proxy.admission.limiter cimport Permit
 from holdfast.proxy.endpoint.token_source cimport TokenSource
 from holdfast.proxy.net cimport syscalls
-from holdfast.proxy.throttle.admission_base cimport AdmissionBase, SessionUsage, StatementCounter
+from holdfast.proxy.admission.admission_base cimport AdmissionBase, SessionUsage, StatementCounter
 from holdfast.proxy.routing.route_cache cimport RouteCache, OptionalFeature
 from holdfast.proxy.pool.server_connection_base cimport ServerConnectionBase
 from holdfast.proxy.pool.pool cimport Pool, PoolWaiter

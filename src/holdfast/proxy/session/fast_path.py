@@ -17,6 +17,8 @@ from holdfast.core.pgwire import headers
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS
+from holdfast.proxy.admission.admission import AdmissionFuture
+from holdfast.proxy.admission.admission_base import AdmissionBase, SessionUsage, StatementCounter
 from holdfast.proxy.endpoint.commit_verifier import SLOW_COMMIT_S, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import hold_in_pool_queue, release_hold
@@ -37,8 +39,6 @@ from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.session.base import SessionBase
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.phase import FAST_BATCH_PHASES, Phase
-from holdfast.proxy.throttle.admission import AdmissionFuture
-from holdfast.proxy.throttle.admission_base import AdmissionBase, SessionUsage, StatementCounter
 
 _IDLE = m.IDLE  # module-level copies become C variables when compiled
 _HIDES_WARNINGS = HIDES_WARNINGS

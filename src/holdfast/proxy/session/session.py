@@ -33,6 +33,7 @@ from holdfast.core.sql.exclusive_database_access import find_exclusive_database
 from holdfast.core.sql.lexer import TransactionControl
 from holdfast.core.sql.script import classify_controls
 from holdfast.core.sql.session_effects import PinReason
+from holdfast.proxy.admission.admission import AdmissionFuture
 from holdfast.proxy.admission.deadlines import SessionWait
 from holdfast.proxy.endpoint.commit_verifier import UNCONFIRMED_REASON, CommitRequirement
 from holdfast.proxy.endpoint.endpoint import Endpoint, EndpointKind
@@ -95,7 +96,6 @@ from holdfast.proxy.session.state_check import StateCheck
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.throttling import DEADLOCK_ERROR, SessionThrottling, ThrottleCancellation
 from holdfast.proxy.session.transaction_replay import TransactionReplay
-from holdfast.proxy.throttle.admission import AdmissionFuture
 
 log = structlog.get_logger(__name__)
 

@@ -19,6 +19,7 @@ from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.core.sql.space_usage import adds_data
 from holdfast.proxy.admission.query_limit import ThrottlePermit
+from holdfast.proxy.admission.throttle import PRIMARY, Prediction, get_server_name
 from holdfast.proxy.errors import build_writes_rejected_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import Writes
@@ -30,7 +31,6 @@ from holdfast.proxy.session.decisions import Decision, Reject, Restart, Wait
 from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.restart import list_batch_statements, plan_move, plan_requeue
 from holdfast.proxy.session.view import SessionView
-from holdfast.proxy.throttle.throttle import PRIMARY, Prediction, get_server_name
 
 _ENDS_STATEMENT: Final = frozenset((m.COMMAND_COMPLETE, m.PORTAL_SUSPENDED, m.ERROR, m.READY_FOR_QUERY))
 _WITHHELD_BYTES_MAX: Final = 32 << 20

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from holdfast.core.pgwire.frames import FrameDecoder
 from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.admission_base import SessionUsage
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.holds import ServerRequester
@@ -23,7 +24,6 @@ from holdfast.proxy.reads.standbys import RoutedWork
 from holdfast.proxy.session.attempt import Attempt
 from holdfast.proxy.session.client_connection import ClientConnection
 from holdfast.proxy.session.phase import Phase
-from holdfast.proxy.throttle.admission_base import SessionUsage
 
 
 class SessionView(ServerRequester, Protocol):

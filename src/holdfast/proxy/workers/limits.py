@@ -13,12 +13,12 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple, cast
 
 from holdfast.core.config.timeouts import WorkerTimeouts
+from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.quota import Tenant
 from holdfast.proxy.net.channel import Channel
 from holdfast.proxy.pool.registry import set_pool_share
 from holdfast.proxy.run import Proxy
-from holdfast.proxy.throttle.admission import Admission
 from holdfast.proxy.workers.shares import LimitUsage
 
 _PEAK_PERIOD_S: Final = 1.0

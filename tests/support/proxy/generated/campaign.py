@@ -18,8 +18,8 @@ import structlog
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.query_limit import ThrottlePermit
 from holdfast.proxy.client import ProxyClient
+from holdfast.proxy.pool.orphans import _OrphanedStatement
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.throttle.orphans import _OrphanedStatement
 from holdfast.system.security.http_client import create_session
 from holdfast_lab.sim.loop import SimulatedLoop
 from tests.support.proxy.generated.network import Link, Network
@@ -85,8 +85,8 @@ class Campaign:
             "holdfast.proxy.net.syscalls.send": lambda descriptor, data: self._network.links[descriptor].write(data),
             "holdfast.proxy.net.syscalls.receive": lambda descriptor: self._network.links[descriptor].read(),
             "holdfast.proxy.pool.server_connection._open_socket": lambda to: self._scenario.servers.connect(to.node),
-            "holdfast.proxy.throttle.server_load._fetch_activity": lambda *_: self._scenario.agent.sample_activity(),
-            "holdfast.proxy.throttle.server_load._poll_load": lambda *_: asyncio.sleep(0),
+            "holdfast.proxy.admission.server_load._fetch_activity": lambda *_: self._scenario.agent.sample_activity(),
+            "holdfast.proxy.admission.server_load._poll_load": lambda *_: asyncio.sleep(0),
             "holdfast.system.cpu_wait._read_scheduler_times": lambda pid: None,
             "asyncio.open_connection": self._open_cancel_stream,
             "secrets.token_bytes": random.randbytes,

@@ -14,7 +14,7 @@ from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry, KeyDeleted, KeyPut, WatchResync
 from holdfast.dcs.interface import WatchEvent as StoreChange
-from holdfast.proxy.throttle.quarantine import Quarantine, QuarantineChange
+from holdfast.proxy.admission.quarantine import Quarantine, QuarantineChange
 
 log = structlog.get_logger(__name__)
 

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.pgwire import messages as m
+from holdfast.proxy.admission.admission_base import SHARED_BUCKET, UNLIMITED, SessionUsage, StatementCounter
 from holdfast.proxy.admission.query_cost import EXPENSIVE_MS, MODERATE_MS
-from holdfast.proxy.throttle.admission_base import SHARED_BUCKET, UNLIMITED, SessionUsage, StatementCounter
 
 _OBSERVATIONS_MIN: Final = 3
 _EXTENSIONS_MAX: Final = 4

@@ -20,6 +20,7 @@ from holdfast.core.model.proxy_status import AdmissionStatus, RampStatus
 from holdfast.core.model.ramp import RampAction
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
+from holdfast.proxy.admission.admission_base import AdmissionBase
 from holdfast.proxy.admission.limiter import ConcurrencyLimiter, Permit
 from holdfast.proxy.admission.ramp import (
     MIN_CONCURRENCY,
@@ -34,7 +35,6 @@ from holdfast.proxy.admission.rejection import AdmissionRejection
 from holdfast.proxy.admission.sustained_conditions import QueuePressure
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_setting
-from holdfast.proxy.throttle.admission_base import AdmissionBase
 
 POLL_INTERVAL_S = 0.1
 """Interval between updates while statements are queued or a ramp is active."""

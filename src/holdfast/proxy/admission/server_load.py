@@ -16,9 +16,9 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.errors import HoldfastError, IncompatibleVersionError
 from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
+from holdfast.proxy.admission.admission import Admission
+from holdfast.proxy.admission.throttle import PRIMARY, Throttle
 from holdfast.proxy.routing.router import Routing
-from holdfast.proxy.throttle.admission import Admission
-from holdfast.proxy.throttle.throttle import PRIMARY, Throttle
 from holdfast.system.cpu_wait import limit_attempt
 from holdfast.system.security.http_client import create_session
 

@@ -11,11 +11,11 @@ from typing import Protocol
 
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.pgwire.frames import FrameDecoder
+from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
 from holdfast.proxy.protocol.responses import STREAMABLE
-from holdfast.proxy.throttle.admission import Admission
 
 
 class OrphanEndCallback(Protocol):

@@ -24,11 +24,11 @@ from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
 from holdfast.core.pgwire import messages as m
 from holdfast.core.quarantine_rules import add_crash, is_expired, pass_probation
 from holdfast.core.sql.fingerprint import READ_BYTES_MAX, fingerprint, has_data_statement
+from holdfast.proxy.admission.admission import Admission, AdmissionFuture
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.probation import Probation
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import ServerTarget
-from holdfast.proxy.throttle.admission import Admission, AdmissionFuture
 
 EXPIRY_INTERVAL_S = 1.0
 LOST_STATEMENTS_MAX = 20_000

@@ -25,6 +25,9 @@ from holdfast.core.model.proxy_status import PortThrottleStatus, ThrottleLimitSt
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport, ThrottleRule
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import Fingerprint, fingerprint, has_data_statement
+from holdfast.proxy.admission.admission import SQLSTATE_QUEUE_FULL, SQLSTATE_QUEUE_TIMEOUT, Admission
+from holdfast.proxy.admission.admission_base import HASH_BUCKETS, SHARED_BUCKET, SessionUsage
+from holdfast.proxy.admission.bursts import BurstLimiter, Waiter
 from holdfast.proxy.admission.limiter import ClassQueue, Permit
 from holdfast.proxy.admission.query_cost import (
     EXPENSIVE_MS,
@@ -38,6 +41,7 @@ from holdfast.proxy.admission.query_cost import (
 )
 from holdfast.proxy.admission.query_limit import UNNEEDED_MS, QueryLimit, ThrottlePermit
 from holdfast.proxy.admission.rejection import RETRY_MAX_MS, compute_retry_ms
+from holdfast.proxy.admission.requeue import LogIn, RunningExecution, cancel_excess
 from holdfast.proxy.admission.service_level import (
     MIN_BUDGET_SHARE,
     QUIET_SHARE,
@@ -45,12 +49,8 @@ from holdfast.proxy.admission.service_level import (
     ServiceMonitor,
     adjust_budget,
 )
+from holdfast.proxy.pool.orphans import OrphanedStatements
 from holdfast.proxy.pool.server_connection import ServerConnection
-from holdfast.proxy.throttle.admission import SQLSTATE_QUEUE_FULL, SQLSTATE_QUEUE_TIMEOUT, Admission
-from holdfast.proxy.throttle.admission_base import HASH_BUCKETS, SHARED_BUCKET, SessionUsage
-from holdfast.proxy.throttle.bursts import BurstLimiter, Waiter
-from holdfast.proxy.throttle.orphans import OrphanedStatements
-from holdfast.proxy.throttle.requeue import LogIn, RunningExecution, cancel_excess
 from holdfast.system.tasks import cancel_and_wait
 
 LIMITS_MAX: Final = 64
