@@ -1,11 +1,11 @@
-"""Benchmark of the CPU time and memory of an idle cluster with TLS, by component.
+"""Benchmark of the CPU time and memory of a cluster that is idle or lightly used, by component. It needs root.
 
-    python bench/idle.py [--baseline CHECKOUT | --hosts] [--seconds 60] [--output FILE]
+    python bench/idle.py [--baseline CHECKOUT] [--seconds 40] [--output FILE]
 
-Runs `holdfast up --tls` (three nodes, one etcd member, one proxy, default settings) without clients. CPU time includes
-processes that end during the measurement, such as the backends of probes. The cluster of --baseline runs at the same
-time, so that other load on the machine affects both alike; the exit status is 1 if the ratio exceeds the target.
---hosts measures the output of `holdfast init` (etcd and a proxy on each node) on the test bed, and needs root.
+Runs the output of `holdfast init --vip` on three hosts of the test bed, first without clients and then with pgbench's
+TPC-B at 20 transactions a second through the virtual address. A component includes all descendants of its service,
+also those that end during the measurement. The cluster of --baseline runs afterwards, in the environment that its
+launcher has created; the exit status is 1 if a ratio exceeds its target.
 """
 
 from __future__ import annotations
@@ -17,170 +17,185 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import psutil
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from rich.console import Console
 from rich.table import Table
 
-from holdfast_lab.drill.hosts import namespaces
-from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
-from holdfast_lab.sandbox.servers import find_etcd
+if TYPE_CHECKING or find_spec("holdfast_lab"):
+    from holdfast_lab.drill.hosts import namespaces
+    from holdfast_lab.drill.hosts.cluster import HostCluster, host_cluster
+else:  # a baseline from before the lab became a distribution
+    from holdfast.lab.drill.hosts import namespaces
+    from holdfast.lab.drill.hosts.cluster import HostCluster, host_cluster
 
-TARGET_RATIO = 0.3
-COMPONENTS = ("agents", "PostgreSQL", "etcd", "proxies")
-CHECKOUT = Path(__file__).resolve().parents[1]
+RATE_TPS = 20
+CLIENTS = 4
+IDLE = "CPU when idle, % of a core"
+LIGHT = f"CPU at {RATE_TPS} transactions a second, % of a core"
+MEMORY = "Memory (proportional set size), MB"
+TARGET_RATIOS = {IDLE: 0.4, LIGHT: 0.4, MEMORY: 0.7}
+UNITS = {"agents": "holdfast-agent", "etcd": "holdfast-etcd", "proxies": "holdfast-proxy", "vip": "holdfast-vip"}
+POSTGRESQL = "PostgreSQL"
+TOTAL = "all but PostgreSQL"
 MB = 1 << 20
 SETTLE_S = 15.0
 """Time for the work that follows the start of a cluster to end."""
+WARM_UP_S = 5
 
 Processes = Mapping[psutil.Process, str]
 """The main process of each service, with its component."""
-
-
-@dataclass(frozen=True, slots=True)
-class IdleCost:
-    """Resource use of one cluster."""
-
-    cpu_percent: dict[str, float]
-    """Percent of one core, by component and as "total"."""
-    agent_rss_mb: float
-    """Largest resident set size of an agent. A megabyte is 2^20 bytes, as in PostgreSQL."""
+Figures = dict[str, float]
+"""One measure, by component."""
 
 
 def report_progress(message: str) -> None:
     print(f"  {message}", file=sys.stderr)
 
 
-@contextlib.contextmanager
-def run_local_cluster(checkout: Path) -> Iterator[Processes]:
-    """Run a cluster with the code of ``checkout``, through its commands, because its modules may differ from ours."""
-    with tempfile.TemporaryDirectory(prefix="holdfast-idle-") as temporary:
-        os.chmod(temporary, 0o755)  # PostgreSQL may run as another user
-        directory = Path(temporary, "cluster")
-        etcd = find_etcd(Path(temporary, "programs"), None)
-        sources = os.pathsep.join(str(checkout / path) for path in ("src", "lab/src"))
-        environment = {**os.environ, "PYTHONPATH": sources, "HOLDFAST_ETCD": etcd.path}
-
-        def run(*arguments: str) -> None:
-            command = [sys.executable, "-m", "holdfast.cli", *arguments, "--dir", str(directory)]
-            done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-            if done.returncode != 0:
-                raise SystemExit(f"`holdfast {arguments[0]}` of {checkout} failed: {done.stdout}{done.stderr}")
-
-        report_progress(f"starting the cluster of {checkout}")
-        try:
-            run("up", "--tls")
-            yield find_local_processes(directory)
-            run("status")  # a cluster that has failed would be cheap
-        finally:
-            if directory.exists():
-                run("down")
-
-
-def find_local_processes(directory: Path) -> Processes:
-    processes = {}
-    for pid_file in directory.rglob("postmaster.pid"):
-        processes[psutil.Process(int(pid_file.read_text().split()[0]))] = "PostgreSQL"
-    for process in psutil.process_iter(["cmdline"]):
-        command = process.info["cmdline"] or []
-        if any(str(directory) in argument for argument in command):
-            words = {Path(command[0]).name, *command}
-            for word, component in (("agent", "agents"), ("etcd", "etcd"), ("proxy", "proxies")):
-                if word in words:
-                    processes[process] = component
-    if missing := set(COMPONENTS) - set(processes.values()):
-        raise SystemExit(f"could not find the processes of {', '.join(missing)} in {directory}")
-    return processes
-
-
-def read_tree_cpu_s(process: psutil.Process, services: Processes) -> float:
-    """Return the CPU time of a process and of its running and ended descendants, except other services."""
-    times = process.cpu_times()
-    cpu_s = times.user + times.system + times.children_user + times.children_system
-    for child in process.children():
-        if child not in services:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                cpu_s += read_tree_cpu_s(child, services)
-    return cpu_s
-
-
-async def measure(services: Processes, seconds: float) -> IdleCost:
-    await asyncio.sleep(SETTLE_S)
-    before = {process: (time.monotonic(), read_tree_cpu_s(process, services)) for process in services}
-    await asyncio.sleep(seconds)
-    percent = dict.fromkeys(COMPONENTS, 0.0)
-    for process, (started_s, cpu_s) in before.items():
-        elapsed_s = time.monotonic() - started_s
-        percent[services[process]] += 100 * (read_tree_cpu_s(process, services) - cpu_s) / elapsed_s
-    rss_bytes = max(process.memory_info().rss for process in services if services[process] == "agents")
-    return IdleCost({**percent, "total": sum(percent.values())}, rss_bytes / MB)
-
-
-async def measure_checkouts(checkouts: Mapping[str, Path], seconds: float) -> dict[str, IdleCost]:
-    with contextlib.ExitStack() as stack:
-        clusters = [stack.enter_context(run_local_cluster(checkout)) for checkout in checkouts.values()]
-        costs = await asyncio.gather(*(measure(services, seconds) for services in clusters))
-    return dict(zip(checkouts, costs, strict=True))
-
-
 def find_host_processes(cluster: HostCluster) -> Processes:
-    finders = cluster.agent, cluster.postmaster, cluster.dcs_member, cluster.proxy
     services = {}
-    for component, find in zip(COMPONENTS, finders, strict=True):
-        for node in cluster.nodes:
-            if (handle := find(node)) is None:
+    for node in cluster.nodes:
+        handles = {component: cluster.hosts[node].find_service(unit) for component, unit in UNITS.items()}
+        if cluster.vip is None:
+            del handles["vip"]
+        for component, handle in {**handles, POSTGRESQL: cluster.postmaster(node)}.items():
+            if handle is None:
                 raise SystemExit(f"could not find the process of {component} on {node}")
             services[psutil.Process(handle.pid)] = component
     return services
 
 
-async def measure_hosts(seconds: float) -> dict[str, IdleCost]:
-    async with host_cluster(progress=report_progress) as cluster:
-        return {"current": await measure(find_host_processes(cluster), seconds)}
+def list_tree(process: psutil.Process, services: Processes) -> Iterator[psutil.Process]:
+    """Yield a process and its descendants, except other services."""
+    yield process
+    with contextlib.suppress(psutil.NoSuchProcess):
+        for child in process.children():
+            if child not in services:
+                yield from list_tree(child, services)
 
 
-def print_results(costs: Mapping[str, IdleCost], ratios: Mapping[str, float]) -> None:
-    table = Table("% of a core", *costs, *(["ratio"] if ratios else []), title="Idle cluster with TLS")
-    for name in (*COMPONENTS, "total"):
-        figures = [f"{cost.cpu_percent[name]:.1f}" for cost in costs.values()]
-        table.add_row(name, *figures, *([f"{ratios[name]:.2f}"] if ratios else []))
-    if ratios:
-        table.add_row("target", "", "", f"{TARGET_RATIO:.2f}")
-    table.add_section()
-    table.add_row("RSS of an agent, MB", *(f"{cost.agent_rss_mb:.0f}" for cost in costs.values()))
-    Console().print(table)
+def read_tree_cpu_s(service: psutil.Process, services: Processes) -> float:
+    """Return the CPU time of a service and of its running and ended descendants."""
+    cpu_s = 0.0
+    for process in list_tree(service, services):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            times = process.cpu_times()
+            cpu_s += times.user + times.system + times.children_user + times.children_system
+    return cpu_s
+
+
+def add_total(figures: Figures) -> Figures:
+    return {**figures, TOTAL: sum(figures.values()) - figures[POSTGRESQL]}
+
+
+async def measure_cpu_percent(services: Processes, seconds: float) -> Figures:
+    before = {process: (time.monotonic(), read_tree_cpu_s(process, services)) for process in services}
+    await asyncio.sleep(seconds)
+    percent = dict.fromkeys(services.values(), 0.0)
+    for process, (started_s, cpu_s) in before.items():
+        elapsed_s = time.monotonic() - started_s
+        percent[services[process]] += 100 * (read_tree_cpu_s(process, services) - cpu_s) / elapsed_s
+    return add_total(percent)
+
+
+async def measure_settled_percent(services: Processes, seconds: float) -> Figures:
+    """Return the CPU time after `SETTLE_S`, with a "total" that includes PostgreSQL."""
+    await asyncio.sleep(SETTLE_S)
+    percent = await measure_cpu_percent(services, seconds)
+    percent["total"] = percent.pop(TOTAL) + percent[POSTGRESQL]
+    return percent
+
+
+def measure_memory_mb(services: Processes) -> Figures:
+    memory_mb = dict.fromkeys(services.values(), 0.0)
+    for service, component in services.items():
+        for process in list_tree(service, services):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                memory_mb[component] += process.memory_full_info().pss / MB
+    return add_total(memory_mb)
+
+
+async def run_pgbench(cluster: HostCluster, *options: str) -> None:
+    parameters = conninfo_to_dict(cluster.write_dsns[0])
+    environment = {**os.environ, "PGPASSWORD": str(parameters.pop("password"))}
+    command = [str(cluster.bed.postgresql.bin_dir / "pgbench"), *options, make_conninfo("", **parameters)]
+    done = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
+    if done.returncode != 0:
+        raise SystemExit(f"pgbench failed: {done.stderr}")
+
+
+async def measure_hosts(seconds: int) -> dict[str, Figures]:
+    async with host_cluster(progress=report_progress, with_vip=True) as cluster:
+        await run_pgbench(cluster, "--initialize")
+        services = find_host_processes(cluster)
+        await asyncio.sleep(SETTLE_S)
+        report_progress("measuring without clients")
+        results = {IDLE: await measure_cpu_percent(services, seconds)}
+        options = "--no-vacuum", f"--client={CLIENTS}", f"--rate={RATE_TPS}", f"--time={seconds + 2 * WARM_UP_S}"
+        traffic = asyncio.create_task(run_pgbench(cluster, *options))
+        await asyncio.sleep(WARM_UP_S)
+        report_progress("measuring with clients")
+        results[LIGHT] = await measure_cpu_percent(services, seconds)
+        results[MEMORY] = measure_memory_mb(services)
+        await traffic
+        # A cluster that has failed would be cheap.
+        if find_host_processes(cluster) != services or not await cluster.wait_until_healthy(SETTLE_S):
+            raise SystemExit("the cluster did not stay healthy")
+        return results
+
+
+def measure_with(python: str, seconds: int) -> dict[str, Figures]:
+    """Measure the Holdfast that the interpreter ``python`` imports."""
+    command = [python, __file__, "--json", f"--seconds={seconds}"]
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+    if done.returncode != 0:
+        raise SystemExit(f"the measurement with {python} failed")
+    return dict(json.loads(done.stdout))
+
+
+def print_results(current: Mapping[str, Figures], baseline: Mapping[str, Figures]) -> None:
+    for measure, figures in current.items():
+        table = Table(measure, "current", *(["baseline", "ratio"] if baseline else []))
+        for component, value in figures.items():
+            row = [component, f"{value:.1f}"]
+            if baseline:
+                previous = baseline[measure][component]
+                row += [f"{previous:.1f}", f"{value / previous:.2f}"]
+            table.add_row(*row)
+        if baseline:
+            table.add_row("target", "", "", f"{TARGET_RATIOS[measure]:.2f}")
+        Console().print(table)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    layout = parser.add_mutually_exclusive_group()
-    layout.add_argument("--baseline", type=Path, metavar="CHECKOUT", help="also measure this checkout of Holdfast")
-    layout.add_argument("--hosts", action="store_true", help="measure the output of `holdfast init` on the test bed")
-    parser.add_argument("--seconds", type=float, default=60.0, help="duration of the measurement [60]")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--baseline", type=Path, metavar="CHECKOUT", help="also measure this checkout of Holdfast")
+    mode.add_argument("--json", action="store_true", help="print the figures of this environment as JSON")
+    parser.add_argument("--seconds", type=int, default=40, help="duration of each measurement [40]")
     parser.add_argument("--output", type=Path, help="write the results to this file as JSON")
     options = parser.parse_args()
-    checkouts = {"current": CHECKOUT}
-    if options.baseline:
-        if not (options.baseline / "src/holdfast").is_dir():
-            parser.error(f"--baseline: {options.baseline} is not a checkout of Holdfast")
-        checkouts["baseline"] = options.baseline.resolve()
-    if options.hosts:
+    if options.json:
         namespaces.enter_namespace([sys.executable, *sys.argv])
-        costs = asyncio.run(measure_hosts(options.seconds))
-    else:
-        costs = asyncio.run(measure_checkouts(checkouts, options.seconds))
-    baseline = costs["baseline"].cpu_percent if options.baseline else {}
-    ratios = {name: costs["current"].cpu_percent[name] / percent for name, percent in baseline.items()}
-    print_results(costs, ratios)
+        print(json.dumps(asyncio.run(measure_hosts(options.seconds))))
+        return
+    interpreters = sorted(options.baseline.resolve().glob(".venv-holdfast/*/bin/python")) if options.baseline else []
+    if options.baseline and not interpreters:
+        parser.error(f"--baseline: {options.baseline} has no environment: run `./holdfast version` there")
+    current = measure_with(sys.executable, options.seconds)
+    baseline = measure_with(str(interpreters[0]), options.seconds) if interpreters else {}
+    ratios = {measure: current[measure][TOTAL] / figures[TOTAL] for measure, figures in baseline.items()}
+    print_results(current, baseline)
     if options.output:
-        results = {name: asdict(cost) for name, cost in costs.items()}
-        options.output.write_text(json.dumps({**results, "ratios": ratios}, indent=2))
-    sys.exit(ratios.get("total", 0) > TARGET_RATIO)
+        options.output.write_text(json.dumps({"current": current, "baseline": baseline, "ratios": ratios}, indent=2))
+    sys.exit(any(ratio > TARGET_RATIOS[measure] for measure, ratio in ratios.items()))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ import os
 import signal
 import sys
 
-from idle import find_host_processes, measure, report_progress
+from idle import find_host_processes, measure_settled_percent, report_progress
 
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.cluster import host_cluster
@@ -51,11 +51,11 @@ async def measure_rehearsals(seconds: float) -> dict[str, float]:
         await cluster.install()
         await asyncio.sleep(STARTUP_S)
         services = find_host_processes(cluster)
-        fast = (await measure(services, seconds)).cpu_percent
+        fast = await measure_settled_percent(services, seconds)
         for process, component in services.items():
             if component in ("agents", "proxies"):
                 process.send_signal(signal.SIGRTMIN)
-        normal = (await measure(services, seconds)).cpu_percent
+        normal = await measure_settled_percent(services, seconds)
         report_progress(
             f"whole cluster: {fast['total']:.1f} % of a core, and {normal['total']:.1f} % at the normal rate"
         )

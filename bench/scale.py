@@ -25,7 +25,7 @@ from typing import NamedTuple
 import psutil
 import psycopg
 from failover import LOAD
-from idle import find_host_processes, measure, report_progress
+from idle import find_host_processes, measure_settled_percent, report_progress
 from rejoin import DIVERGE_S, find_rejoin_method
 
 from holdfast.core.config.timeouts import FINDINGS_INTERVAL_S
@@ -198,7 +198,7 @@ async def measure_idle(cluster: HostCluster, seconds: float) -> dict[str, float]
 
     if not await wait_until(has_collector, 2 * FINDINGS_INTERVAL_S, interval_s=1):
         raise HoldfastError(f"no agent has started {COLLECTOR_MODULE}")
-    return (await measure(services, seconds)).cpu_percent
+    return await measure_settled_percent(services, seconds)
 
 
 async def measure_cluster(cluster: HostCluster, options: argparse.Namespace) -> Figures:
