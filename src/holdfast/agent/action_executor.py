@@ -39,8 +39,10 @@ from holdfast.dcs.interface import ABSENT_REVISION, Dcs
 from holdfast.ha import actions as a
 from holdfast.ha.observation import Observation
 from holdfast.ha.switchover import is_switching_away
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -318,14 +320,16 @@ class ActionExecutor(Coordinator):
             self.progress = f"writing the shutdown checkpoint for {(monotonic_ms() - started_ms) // 1000} s"
 
         async def work() -> None:
-            deadline_ms = monotonic_ms() + self._timeouts.switchover_drain_timeout_ms
+            poll_s = self._timeouts.busy_loop_interval_ms / 1000
+            wait = Wait.fixed(self._timeouts.switchover_drain_timeout_ms / 1000, poll_s=poll_s)
             quiet_from_ms = 0
-            while (now_ms := monotonic_ms()) < deadline_ms:
+            while not wait.has_expired():
+                now_ms = monotonic_ms()
                 if self._is_remote_hold_pending():  # statements from the other region are invisible while in transit
                     quiet_from_ms = now_ms + self._timeouts.remote_hold_margin_ms
                 elif now_ms >= quiet_from_ms and await self._server.count_active_transactions() == 0:
                     break
-                await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
+                await wait.pause()
             await self._server.terminate_logical_walsenders()
             await self._server.stop_writing(self._timeouts.switchover_stop_timeout_ms, report)
             self._event_log.record("postgres.stopped", o.promised_epoch, rule, immediate=False)
@@ -501,13 +505,12 @@ class ActionExecutor(Coordinator):
         """Record the proxies that were lost since ``since_ms``, once every other one has applied ``epoch``."""
         cache = self._dcs_cache
         delay_s = self._timeouts.event_flush_delay_ms / 1000
-        while any(applied < epoch for applied in cache.proxy_epochs.values()):  # noqa: ASYNC110
-            await asyncio.sleep(delay_s)
+        await Wait(None, poll_s=delay_s).until(lambda: all(applied >= epoch for applied in cache.proxy_epochs.values()))
         # If the time of the last contact was unknown, it is that of the election, which follows the detection.
         lost = cache.proxy_tracker.list_lost(since_ms - 2 * self._timeouts.unreachable_timeout_ms)
         if not lost:
             return
-        await asyncio.sleep(delay_s)  # clients connect first
+        await schedule.delay(delay_s)  # clients connect first
         committed_ms = await self._server.read_last_replayed_commit_ms()
         for proxy in lost:
             self._event_log.record(
@@ -516,7 +519,7 @@ class ActionExecutor(Coordinator):
 
     async def _delete_election_records(self, epochs: range) -> None:
         """Delete the participant records of past epochs, after a delay so that clients resume first."""
-        await asyncio.sleep(self._timeouts.max_event_flush_delay_ms / 1000)
+        await schedule.delay(self._timeouts.max_event_flush_delay_ms / 1000)
         for epoch in epochs:
             try:
                 await self._dcs.delete_prefix(self._keys.participants(epoch))

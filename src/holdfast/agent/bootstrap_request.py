@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably
 from holdfast.system.threads import run_in_thread
+from holdfast.system.waiting import Wait
 
 REQUEST_FILE = "bootstrap"
-_POLL_INTERVAL_S = 1
 
 
 class BootstrapRequest:
@@ -22,8 +21,7 @@ class BootstrapRequest:
         self.exists = path_exists(self._path)
 
     async def remove_when(self, cluster_exists: Callable[[], bool]) -> None:
-        while self.exists:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            if cluster_exists():
-                await run_in_thread(remove_durably, self._path)
-                self.exists = False
+        if self.exists:
+            await Wait(None).until(cluster_exists)
+            await run_in_thread(remove_durably, self._path)
+            self.exists = False

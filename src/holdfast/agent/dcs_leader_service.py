@@ -6,7 +6,6 @@ because a new leader restarts all leases. Safety does not depend on the placemen
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import aclosing
 
 import structlog
@@ -16,6 +15,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.etcd_facts import EtcdMember, EtcdRaftStatus
 from holdfast.dcs.etcd_members import EtcdMembers
 from holdfast.ha.dcs_members import rank_leaders
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -36,8 +36,7 @@ class DcsLeaderService:
         if not self._settings.managed:
             return
         async with aclosing(EtcdMembers(self._settings, self._settings.endpoints[:1])) as local:
-            while True:
-                await asyncio.sleep(self._agent.settings.timeouts.dcs_leader_check_interval_ms / 1000)
+            async for _ in schedule.every(self._agent.settings.timeouts.dcs_leader_check_interval_ms / 1000):
                 try:
                     await self.check(local)
                 except HoldfastError as error:

@@ -16,8 +16,9 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.dcs.interface import Dcs
 from holdfast.dcs.local_member import LocalMember, find_local_member, find_process
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -36,13 +37,12 @@ class DcsMemberWatchdog:
         if not self._settings.dcs.managed:
             return
         async with create_session(self._settings.tls, aiohttp.ClientTimeout()) as session:
-            while True:
+            async for _ in schedule.every(DCS_MEMBER_CHECK_INTERVAL_S, immediately=True):
                 try:
                     if local := await asyncio.to_thread(find_local_member, self._settings.dcs):
                         await self._check(session, local)
                 except (HoldfastError, aiohttp.ClientError, OSError, psutil.Error) as error:
                     log.debug("dcs.member_not_checked", reason=str(error))
-                await asyncio.sleep(DCS_MEMBER_CHECK_INTERVAL_S)
 
     async def _check(self, session: aiohttp.ClientSession, local: LocalMember) -> None:
         if await self._is_responsive(session, local):
@@ -58,7 +58,7 @@ class DcsMemberWatchdog:
     async def _is_responsive(self, session: aiohttp.ClientSession, local: LocalMember) -> bool:
         """Request a page that needs neither a quorum nor the disk. Any error but a timeout is raised."""
         with contextlib.suppress(TimeoutError):
-            async with CpuAwareTimeout(HUNG_PROCESS_S, self._list_threads):
+            async with Wait(HUNG_PROCESS_S, self._list_threads):
                 while True:
                     # Several attempts, because asyncio limits a TLS handshake, and one connection can be lost.
                     with contextlib.suppress(TimeoutError):

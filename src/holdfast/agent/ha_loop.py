@@ -63,9 +63,10 @@ from holdfast.ha.restart_order import is_standby_ready
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.switchover import is_switchover_worth_retrying
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
-from holdfast.system import pacing, systemd
+from holdfast.system import pacing, schedule, systemd
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.services import OptionalServices
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -267,9 +268,9 @@ class Agent:
         if o.cluster_state.phase is EpochPhase.STANDBY:
             return
         await self._start_shutdown_switchover()
-        async with asyncio.timeout(switchover_timeout_ms(o) / 1000):
-            while self._is_switching_over() and not self.policy.paused:  # noqa: ASYNC110
-                await asyncio.sleep(interval_s)
+        wait = Wait.fixed(switchover_timeout_ms(o) / 1000, poll_s=interval_s)
+        if not await wait.until(lambda: not self._is_switching_over() or self.policy.paused):
+            raise TimeoutError
 
     def _is_switching_over(self) -> bool:
         state = self._dcs_cache.cluster_state
@@ -277,23 +278,24 @@ class Agent:
 
     async def _start_shutdown_switchover(self) -> None:
         """Request a switchover, and repeat that while the agents may be changing to another member of etcd."""
-        deadline_ms = monotonic_ms() + self._timeouts.shutdown_dcs_timeout_ms
+        wait = Wait(self._timeouts.shutdown_dcs_timeout_ms / 1000, poll_s=self._timeouts.min_retry_delay_ms / 1000)
         while self.serves_writes() and not self._is_switching_over():
             previous = self._last_observation
             self._wake.set()  # the standbys may just have stopped, as when a whole cluster is shut down
-            while (o := self._last_observation) is previous or o is None:  # noqa: ASYNC110 - the loop signals nothing
-                await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
+            iteration = Wait(None, poll_s=self._timeouts.busy_loop_interval_ms / 1000)
+            while (o := self._last_observation) is previous or o is None:
+                await iteration.pause()
             started = False
             message = "etcd is unavailable"
             if self._dcs_cache.connected:
                 started, message = await self.control.switchover(
                     None, self.control.select_shutdown_target, force=True, lose_slots=True
                 )
-            if started or monotonic_ms() >= deadline_ms or not is_switchover_worth_retrying(o):
+            if started or wait.has_expired() or not is_switchover_worth_retrying(o):
                 log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
                 return
             self._peers.poll_all()
-            await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
+            await wait.pause()
 
     async def _shut_down(self) -> None:
         await self._executor.cancel_job()
@@ -682,7 +684,7 @@ class Agent:
         timer = asyncio.get_running_loop().call_later(tick_ms / 1000, self._wake.set)
         try:
             if self._wake.is_set():
-                await asyncio.sleep(0)  # yield to other tasks
+                await schedule.yield_now()  # yield to other tasks
             await self._wake.wait()
         finally:
             timer.cancel()

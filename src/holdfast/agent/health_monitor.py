@@ -20,7 +20,7 @@ from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.node_health import ActivityStats, HeartbeatStats, HostResources, NodeHealth, ServerLoad
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.slowdown import SlowdownEstimator
-from holdfast.system import pacing
+from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -275,7 +275,7 @@ class HealthMonitor:
                 self._local_commit.reset()
                 self._quorum_commit.reset()
             if self._has_heartbeats:
-                await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+                await schedule.delay(self._timeouts.heartbeat_interval_ms / 1000)
             else:
                 await pacing.pause(self._timeouts.heartbeat_interval_ms)
 

@@ -15,9 +15,10 @@ import aiohttp
 import structlog
 
 from holdfast.core.config.settings import HookSettings, WebhookSettings
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.event_log import EventLog
+from holdfast.system import schedule
 from holdfast.system.commands import run_command
 
 log = structlog.get_logger(__name__)
@@ -109,7 +110,7 @@ class RoleChangeHooks:
         command = self.settings.on_role_change
         if not command:
             return
-        timeout = RetryTimeout(self.settings.timeout_s, _MAX_TIMEOUT_FACTOR)
+        timeout = Backoff(self.settings.timeout_s, _MAX_TIMEOUT_FACTOR)
         for _ in range(self.settings.max_attempts):
             outcome = await run_command(command, change.to_env(), timeout.current_s, self._kill_ms)
             self._record_result(change, command[0], outcome.ok, outcome.message)
@@ -119,7 +120,7 @@ class RoleChangeHooks:
 
     async def _post(self, webhook: WebhookSettings, change: RoleChange) -> None:
         message = ""
-        delay_s = self.settings.retry_delay_s
+        backoff = Backoff(self.settings.retry_delay_s, 2**self.settings.max_attempts)
         for attempt in range(1, self.settings.max_attempts + 1):
             try:
                 message = await self._post_once(webhook, change)
@@ -132,8 +133,7 @@ class RoleChangeHooks:
                 self._record_result(change, webhook.url, True, f"{message} on attempt {attempt}")
                 return
             if attempt < self.settings.max_attempts:
-                await asyncio.sleep(delay_s)
-                delay_s *= 2
+                await schedule.back_off(backoff)
         self._record_result(change, webhook.url, False, f"delivery failed: {message}")
 
     async def _post_once(self, webhook: WebhookSettings, change: RoleChange) -> str:

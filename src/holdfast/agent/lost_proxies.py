@@ -5,7 +5,6 @@ docs/internals/decisions/2027-01-01-lost-proxies.md gives the reasons.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -24,6 +23,7 @@ from holdfast.core.model.errors import ConfigurationError, PostgresError
 from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends, derive_process_id
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -77,8 +77,7 @@ class LostProxyService:
             self._proxies[process_id] = _ReportedProxy(report.pids, address, is_local, time.time())
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(LOST_PROXY_CHECK_INTERVAL_S)
+        async for _ in schedule.every(LOST_PROXY_CHECK_INTERVAL_S):
             await self.check(LOST_PROXY_CHECK_INTERVAL_S)
 
     async def check(self, elapsed_s: float) -> None:

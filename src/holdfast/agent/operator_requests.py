@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 import time
@@ -56,7 +55,9 @@ from holdfast.ha.switchover import (
     select_rehearsed_target,
     select_switchover_target,
 )
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.waiting import Wait
 
 NOT_READY_MESSAGE = "the agent is still starting: try again"
 CONCURRENT_CHANGE_MESSAGE = "the cluster state changed during the request: check `holdfast status` and try again"
@@ -260,7 +261,7 @@ class ClusterControl:
         """Shorten the outage: write dirty buffers, and announce the switchover so that proxies close idle sessions."""
         await self._server.checkpoint()
         await self._dcs.put(self._keys.announced_switchover, str(epoch).encode())
-        await asyncio.sleep(self._timeouts.switchover_notice_ms / 1000)
+        await schedule.delay(self._timeouts.switchover_notice_ms / 1000)
         # Each checkpoint leaves the buffers that clients dirtied while it ran, so repeat it while it gets much shorter.
         previous_ms = math.inf
         while True:
@@ -365,6 +366,7 @@ class ClusterControl:
         """Return an observation in which the region has all WAL that is archived now. Raises `HoldfastError`."""
         assert state.region is not None
         started_ms = monotonic_ms()
+        wait = Wait.fixed(RegionCommandTimeouts.archive_timeout_ms / 1000)  # the requester has a timeout too
         while (o := self._last_observation()) is not None and o.cluster_state == state and o.state_problem is None:
             is_relay = o.node == state.relay
             # Another node's copy of the relay's report understates the age of the check, so it never counts.
@@ -374,7 +376,7 @@ class ClusterControl:
             if (blocker := region_requests.find_archive_blocker(state, reports | {o.node: own}, elapsed_ms)) is None:
                 return o
             error = None if own.archive_fallback is None else own.archive_fallback.error
-            if error or not is_relay or elapsed_ms >= RegionCommandTimeouts.archive_timeout_ms:
+            if error or not is_relay or wait.has_expired():
                 reason = (error or blocker) if is_relay else "only the relay can tell"
                 raise HoldfastError(
                     f"{region_requests.describe_archive_refusal(state.cluster, state.region.peer, reason)}. "
@@ -382,17 +384,16 @@ class ClusterControl:
                 )
             if dry_run:
                 return o
-            await asyncio.sleep(RegionCommandTimeouts.poll_interval_ms / 1000)
+            await wait.pause()
         raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
 
     async def _wait_for_candidate(self, o: Observation, state: ClusterState) -> Observation:
         """Return an observation in which the candidate has the WAL that the relay has in ``o``, or raise."""
         position = region_requests.find_relay_position(o, state)  # read once, because the relay may still stream
-        deadline_ms = monotonic_ms() + RegionCommandTimeouts.candidate_timeout_ms
+        wait = Wait.fixed(RegionCommandTimeouts.candidate_timeout_ms / 1000)
         while (blocker := region_requests.find_candidate_blocker(o, state, position)) is not None:
-            if monotonic_ms() >= deadline_ms:
+            if not await wait.pause():
                 raise HoldfastError(f"could not promote the region: {blocker}")
-            await asyncio.sleep(RegionCommandTimeouts.poll_interval_ms / 1000)
             latest = self._last_observation()
             if latest is None or latest.cluster_state != state or latest.state_problem is not None:
                 raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)

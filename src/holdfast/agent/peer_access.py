@@ -20,9 +20,9 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.ha.observation import Observation
 from holdfast.postgres.instance import Instance
 from holdfast.system import pacing
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.resolver import address_cache
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -98,7 +98,7 @@ class PeerAccessService:
         with contextlib.suppress(ValueError):
             return [str(ip_address(host)).partition("%")[0]]
         try:
-            async with CpuAwareTimeout(self._timeouts.dcs_request_timeout_ms / 1000):
+            async with Wait(self._timeouts.dcs_request_timeout_ms / 1000):
                 found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:
             self._log_limit.write(log.warning, "peers.unresolved", host=host, reason=str(error) or "timeout")

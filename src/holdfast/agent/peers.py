@@ -18,7 +18,7 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.failure_detection import SERVING_RULE
 from holdfast.ha.health_evidence import SqlProbeState
 from holdfast.ha.observation import PeerState
-from holdfast.system import pacing
+from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
 
 
@@ -75,7 +75,7 @@ class PeerMonitor:
             others = [n for n, p in self.states.items() if p.report and p.report.status is not ServerStatus.PRIMARY]
             self._poll_except(others if is_optional and pacing.is_idle() else ())
             interval_ms = self._timeouts.loop_interval_ms if self.fast_polling else self._timeouts.heartbeat_interval_ms
-            await asyncio.sleep(interval_ms / 1000)
+            await schedule.delay(interval_ms / 1000)
 
     async def request_lease_grants(self, voters: Collection[str], leader: Member, epoch: int) -> bool:
         """Return whether every other voter grants this leader a lease."""

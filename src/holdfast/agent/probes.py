@@ -17,23 +17,20 @@ from holdfast.core.config.settings import TlsSettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.core.model.cluster_state import BARRIER_NAME, Member, NodeRecord
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.event import HlcTimestamp
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH, RegionReport
 from holdfast.core.model.requester import CLOCK_HEADER
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.core.model.server_view import Upstream
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
 from holdfast.postgres.tls import build_verification_options
-from holdfast.system.cpu_wait import (
-    CpuAwareTimeout,
-    limit_attempt,
-)
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.security.http_client import create_session
 from holdfast.system.security.tokens import Tokens
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -92,7 +89,7 @@ class HttpPeerClient:
         self._tls = tls
         self._on_peer_clock = on_peer_clock
         self._log_limit = LogRateLimiter(lines=1)
-        self._retry_timeouts: dict[str, RetryTimeout] = {}
+        self._retry_timeouts: dict[str, Backoff] = {}
         self._session: aiohttp.ClientSession | None = None
 
     async def fetch_report(self, api_url: str) -> NodeReport:
@@ -138,7 +135,7 @@ class HttpPeerClient:
     async def fetch_region(self, api_url: str, tag: str) -> RegionReport:
         """Return a report from the other region; see `RegionClient`."""
         wait_ms = 2 * self._timeouts.heartbeat_interval_ms if tag else 0
-        limit = CpuAwareTimeout((wait_ms + self._timeouts.agent_statement_timeout_ms) / 1000)
+        limit = Wait((wait_ms + self._timeouts.agent_statement_timeout_ms) / 1000)
         url = build_api_url(api_url, REGION_PATH)
         try:
             async with limit, self._get_session().get(url, params={"tag": tag}) as response:
@@ -160,9 +157,9 @@ class HttpPeerClient:
         except aiohttp.ClientError as error:
             raise OSError(str(error)) from error
 
-    def _limit(self, url: str, timeout_ms: int) -> contextlib.AbstractAsyncContextManager[None]:
+    def _limit(self, url: str, timeout_ms: int) -> contextlib.AbstractAsyncContextManager[object]:
         """Return the timeout of a request. A timeout closes the connection, so the retry also needs a TLS handshake."""
-        return limit_attempt(self._retry_timeouts.setdefault(url, RetryTimeout(timeout_ms / 1000)))
+        return Wait(self._retry_timeouts.setdefault(url, Backoff(timeout_ms / 1000)))
 
     def _update_clock(self, response: aiohttp.ClientResponse) -> None:
         if (header := response.headers.get(CLOCK_HEADER)) is not None:

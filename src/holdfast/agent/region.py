@@ -21,6 +21,7 @@ from holdfast.core.model.region_health import RegionHealth
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.observation import Observation
 from holdfast.ha.region import acts_for_relay, find_promotion_blocker
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.tasks import cancel_and_wait
@@ -133,7 +134,7 @@ class RegionMonitor:
             while True:
                 report = await self._poll(url, self._dcs_cache.cluster_state, report)
                 if report is None:
-                    await asyncio.sleep(self._timeouts.heartbeat_interval_ms / 1000)
+                    await schedule.delay(self._timeouts.heartbeat_interval_ms / 1000)
         finally:
             self._forget(url)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
@@ -14,6 +13,7 @@ from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.restart_order import find_restart_blocker, select_own_node
 from holdfast.postgres.instance import Instance
+from holdfast.system import schedule
 
 
 class RestartHandler:
@@ -43,7 +43,7 @@ class RestartHandler:
             return await self._agent.control.switchover(None, select_own_node)
         self._draining_pid = pid = self._instance.postmaster_pid
         try:  # the proxies move their read sessions meanwhile
-            await asyncio.sleep(self._instance.timeouts.switchover_drain_timeout_ms / 1000)
+            await schedule.delay(self._instance.timeouts.switchover_drain_timeout_ms / 1000)
         finally:
             self._draining_pid = None
         o = self._agent.observation or o

@@ -92,7 +92,7 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import find_server_processes
 from holdfast.postgres.rejoin import Seed
 from holdfast.postgres.server import Server
-from holdfast.system import pacing, systemd
+from holdfast.system import pacing, schedule, systemd
 from holdfast.system.files import remove_durably, revoke_group_access
 from holdfast.system.security.tokens import Tokens
 from holdfast.system.storage.encryption import Encryptor
@@ -505,7 +505,7 @@ async def _require_finished_adoption(settings: NodeSettings, dcs: Dcs) -> None:
                 entry = await dcs.get(DcsKeys(settings.cluster.name).cluster_state)
             except DcsUnavailableError as error:
                 log.warning("dcs.unresponsive", reason=str(error))
-                await asyncio.sleep(settings.timeouts.min_retry_delay_ms / 1000)
+                await schedule.back_off(settings.timeouts.min_retry_delay_ms / 1000)
                 continue
             if entry is None:
                 raise ConfigurationError(

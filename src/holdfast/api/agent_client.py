@@ -38,8 +38,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.outcome import OutcomeResult
 from holdfast.core.model.proxy_status import ProxyStatus
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.system.cpu_wait import CpuAwareTimeout
-from holdfast.system.progress import WaitCondition, timeout_unless
+from holdfast.system.waiting import Wait, WaitCondition
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession, ClientWebSocketResponse
@@ -271,8 +270,8 @@ class AgentClient:
         default_s = self.session.timeout.total if self.is_alive is None else COMMAND_REQUEST_TIMEOUT_S
         timeout_s = default_s if timeout_ms is None else timeout_ms / 1000
         if self.is_alive is None or not timeout_s:
-            return CpuAwareTimeout(timeout_s or None)
-        return timeout_unless(self.is_alive, timeout_s, self.wait_limit_s)
+            return Wait(timeout_s or None)
+        return Wait(timeout_s, is_alive=self.is_alive, alive_limit_s=self.wait_limit_s)
 
     def _build_url(self, path: str) -> str:
         return build_api_url(self.url, path)

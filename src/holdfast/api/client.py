@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import math
 import os
-import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -40,9 +39,8 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.core.model.topology import ClusterTopology, ProxyRecord
 from holdfast.ha.durability import compute_num_sync
 from holdfast.ha.zones import ZoneRule
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.files import read_secret
-from holdfast.system.progress import timeout_unless
+from holdfast.system.waiting import Wait
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
@@ -151,7 +149,7 @@ class ClusterClient:
     async def limit_dcs_wait(self) -> AsyncIterator[None]:
         """Raise `DcsUnavailableError` early if the block is slow and the agents cannot reach the DCS either."""
         try:
-            async with timeout_unless(self._may_dcs_respond, COMMAND_REQUEST_TIMEOUT_S):
+            async with Wait(COMMAND_REQUEST_TIMEOUT_S, is_alive=self._may_dcs_respond):
                 yield
         except TimeoutError:
             raise DcsUnavailableError(f"etcd does not respond at {', '.join(self.settings.dcs.endpoints)}") from None
@@ -168,7 +166,7 @@ class ClusterClient:
         keys = {address.api_url: self._keys.node(name) for name, address in self.topology.addresses.items()}
         proxies = {proxy.api_url: proxy.process_name for proxy in self.topology.proxies}
         with contextlib.suppress(HoldfastError, TimeoutError):
-            async with CpuAwareTimeout(COMMAND_REQUEST_TIMEOUT_S):
+            async with Wait(COMMAND_REQUEST_TIMEOUT_S):
                 if url in keys:
                     return await self.dcs().get(keys[url]) is not None
                 if url in proxies:
@@ -331,11 +329,8 @@ class ClusterClient:
     async def wait_until_serving(self, progress: Callable[[str], None]) -> None:
         """Wait until the cluster `has_started`. Raises `HoldfastError` on timeout."""
         progress("waiting for a primary")
-        deadline = time.monotonic() + self.timeouts.local_start_timeout_ms / 1000
-        while not await self.has_started():
-            if time.monotonic() > deadline:
-                raise HoldfastError(f"timed out waiting for a primary; {self.format_log_hint()}")
-            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
+        if not await Wait(self.timeouts.local_start_timeout_ms / 1000).until(self.has_started):
+            raise HoldfastError(f"timed out waiting for a primary; {self.format_log_hint()}")
 
     async def wait_until_healthy(self, deadline_s: float) -> bool:
         """Wait until a primary serves and every other node is a streaming, non-isolated quorum member.
@@ -343,14 +338,13 @@ class ClusterClient:
         In a standby region, every node must stream and serve reads. Returns False if that does not happen within
         ``deadline_s`` seconds.
         """
-        deadline = time.monotonic() + deadline_s
+        wait = Wait.fixed(deadline_s, poll_s=self.timeouts.local_poll_interval_ms / 1000)
         while True:
             with contextlib.suppress(DcsUnavailableError):
                 if await self._is_healthy():
                     return True
-            if time.monotonic() >= deadline:
+            if not await wait.pause():
                 return False
-            await asyncio.sleep(self.timeouts.local_poll_interval_ms / 1000)
 
     async def _is_healthy(self) -> bool:
         cluster_state = await self.read_cluster_state()

@@ -7,7 +7,6 @@ rollback.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -17,6 +16,7 @@ from holdfast.core.model.cluster_move import ClusterMove, MoveReport
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.topology import ProxyRecord
+from holdfast.system.waiting import Wait
 
 
 async def read_move(cluster: ClusterClient) -> ClusterMove | None:
@@ -113,12 +113,11 @@ async def _read_reports(source: ClusterClient) -> dict[str, MoveReport]:
 
 
 async def _wait_for_proxies(source: ClusterClient, find_problem: Callable[[MoveReport], str]) -> list[str]:
-    deadline_s = time.monotonic() + ProxyTimeouts.move_timeout_ms / 1000
+    wait = Wait(ProxyTimeouts.move_timeout_ms / 1000, poll_s=ProxyTimeouts.drain_poll_interval_ms / 1000)
     while True:
         reports, processes = await asyncio.gather(_read_reports(source), _list_processes(source))
         names = [process.process_name for process in processes if process.home_cluster is None]
         found = {name: find_problem(reports[name]) if name in reports else "does not respond" for name in names}
         problems = [f"proxy {name} {problem}" for name, problem in found.items() if problem]
-        if not problems or time.monotonic() > deadline_s:
+        if not problems or not await wait.pause():
             return problems
-        await asyncio.sleep(ProxyTimeouts.move_poll_interval_ms / 1000)

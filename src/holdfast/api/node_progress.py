@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 
 from holdfast.api.client import ClusterClient
-from holdfast.system.progress import timeout_unless
+from holdfast.system.waiting import Wait
 
 
-def timeout_when_stalled(cluster: ClusterClient, *nodes: str) -> AbstractAsyncContextManager[None]:
+def timeout_when_stalled(cluster: ClusterClient, *nodes: str) -> AbstractAsyncContextManager[object]:
     """Raise `TimeoutError` after ``local_start_timeout_ms``, or later while the reports of ``nodes`` show progress."""
     previous: object = None
 
@@ -21,4 +21,4 @@ def timeout_when_stalled(cluster: ClusterClient, *nodes: str) -> AbstractAsyncCo
         return has_changed
 
     # The first of two periods ends with the first sample, so a short wait causes no request.
-    return timeout_unless(has_advanced, cluster.timeouts.local_start_timeout_ms / 2 / 1000)
+    return Wait(cluster.timeouts.local_start_timeout_ms / 2 / 1000, is_alive=has_advanced)

@@ -37,7 +37,7 @@ from holdfast.ha.observation import Observation
 from holdfast.postgres.archive_slots import SESSION, RetentionSlot
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.retention import ARCHIVE_COMMAND_SLOT, ARCHIVE_SLOT, SECOND_ARCHIVE_SLOT
-from holdfast.system import pacing
+from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.files import make_directory
@@ -241,7 +241,7 @@ class Archiver:
         return self._agent.epoch
 
     async def _pause(self, epoch: int, began_ms: int) -> None:
-        await asyncio.sleep(self._timeouts.loop_interval_ms / 1000)
+        await schedule.delay(self._timeouts.loop_interval_ms / 1000)
         if self._agent.epoch != epoch or not self._instance.running:  # one slow poll must not fail a backup
             raise NotPrimaryError(f"{self._instance.node} is no longer the primary: run the command again")
         error, since_ms = self._errors.get("archive", (None, 0))

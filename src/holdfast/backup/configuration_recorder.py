@@ -26,7 +26,7 @@ from holdfast.core.model.retention import NO_RETENTION_SETTING, RetentionSetting
 from holdfast.postgres.config_files import ConfigReader, ServerFiles
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.operator_files import has_access
-from holdfast.system import pacing
+from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
 
@@ -82,7 +82,7 @@ class ConfigurationRecorder:
                 raise NotPrimaryError(f"{self._instance.node} is no longer the primary: run the command again")
             with contextlib.suppress(DcsUnavailableError):
                 return await self._sample(is_required=True)
-            await asyncio.sleep(CONFIGURATION_POLL_INTERVAL_S)
+            await schedule.back_off(CONFIGURATION_POLL_INTERVAL_S)
 
     async def _sample(self, *, is_required: bool) -> None:
         async with self._sampling:

@@ -30,9 +30,11 @@ from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.poll import ServerPoll, find_wal_position, poll_server
 from holdfast.postgres.wal.timelines import find_timeline_at, install_history, read_newest_history
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 _PURPOSE: Final = "archive fallback"
 _BATCH_SEGMENTS: Final = 8
@@ -99,7 +101,7 @@ class ArchiveFallback:
                     self._checked_ms = started_ms
             if not has_more:
                 self._failures.clear()
-            await asyncio.sleep(0 if has_more else 2 * self._timeouts.heartbeat_interval_ms / 1000)
+            await schedule.delay(0 if has_more else 2 * self._timeouts.heartbeat_interval_ms / 1000)
 
     def _find_region(self) -> Region | None:
         """Return the description of the regions if this node is the running relay."""
@@ -268,8 +270,9 @@ class ArchiveFallback:
         waits = 0
         previous = await self._poll()
         terminated: set[int] = set()
+        wait = Wait(None, poll_s=FALLBACK_POLL_INTERVAL_S)
         while waits < _FINAL_WAITS and self._find_region() is not None:
-            await asyncio.sleep(FALLBACK_POLL_INTERVAL_S)
+            await wait.pause()
             poll = await self._poll()
             if poll.walreceiver_status == "streaming" and poll.has_received_wal:
                 return

@@ -31,6 +31,7 @@ from holdfast.core.model.errors import (
 )
 from holdfast.core.model.json_record import get_adapter
 from holdfast.dcs.interface import DcsLease
+from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
@@ -116,7 +117,7 @@ class JobRunner:
                 del self._jobs[finished]
             self._jobs[job.id] = job
             self._tasks[job.id] = asyncio.create_task(self._supervise(job, request, holder))
-            await asyncio.sleep(0)  # a task that is cancelled before its first step would not release the lock
+            await schedule.yield_now()  # a task that is cancelled before its first step would not release the lock
         return job
 
     async def _acquire_with_retry(self, job: JobStatus) -> DcsLease | JobStatus:
@@ -179,7 +180,7 @@ class JobRunner:
     async def _renew_lock(self, job: JobStatus, lease: DcsLease) -> None:
         """Keep the lock. A job continues while the DCS is unavailable, and ends if another has taken its place."""
         while True:
-            await asyncio.sleep(JOB_LEASE_S / 3)
+            await schedule.delay(JOB_LEASE_S / 3)
             with contextlib.suppress(DcsUnavailableError):
                 if await self._agent.dcs.keep_alive(lease):
                     continue

@@ -19,9 +19,9 @@ from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.postgres.programs import run_executable
 from holdfast.system.commands import get_operator_environment
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.files import read_secret
 from holdfast.system.storage.encryption import Readable, Writable, import_pyrage
+from holdfast.system.waiting import Wait
 
 _KEY_COMMAND_TIMEOUT_S = 60
 _PBKDF2_ITERATIONS = 600_000
@@ -37,7 +37,7 @@ async def read_passphrase(settings: BackupSettings) -> str | None:
     elif settings.key_command:
         setting = "backup.key_command"
         try:
-            async with CpuAwareTimeout(_KEY_COMMAND_TIMEOUT_S):
+            async with Wait(_KEY_COMMAND_TIMEOUT_S):
                 result = await run_executable(settings.key_command, None, variables=get_operator_environment())
         except TimeoutError:
             raise BackupError(f"{setting} timed out after {_KEY_COMMAND_TIMEOUT_S} s: check the key service") from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -32,7 +31,6 @@ from holdfast.backup.types import (
 from holdfast.core.config.timeouts import (
     BACKUP_LISTING_TIMEOUT_MS,
     DUMP_CATCH_UP_TIMEOUT_S,
-    JOB_POLL_INTERVAL_S,
     JOB_REQUEST_TIMEOUT_MS,
 )
 from holdfast.core.model.archive import ArchiveState
@@ -48,6 +46,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
 MAX_RESTORE_POINT_BYTES = 63
@@ -69,8 +68,9 @@ async def run_job(
             raise AgentUnavailableError(f"could not use the agent of {node}: {error}. See `holdfast status`") from error
         if (job.kind, job.parameters) != (kind, parameters):
             progress(f"waiting for the {job.kind} on {job.node} (`holdfast backup cancel` ends it)", None)
-            while job in await list_jobs(cluster):  # noqa: ASYNC110 (the job is on another host)
-                await asyncio.sleep(JOB_POLL_INTERVAL_S)
+            wait = Wait(None)
+            while job in await list_jobs(cluster):
+                await wait.pause()
             continue
         last = await _follow_job(cluster, job, progress)
         if last is None and job.node != node:  # only the lock of a failed node was left
@@ -89,6 +89,7 @@ async def run_job(
 async def _follow_job(cluster: ClusterClient, job: JobStatus, progress: JobProgress) -> JobStatus | None:
     """Return the last status that the job's agent has reported, once the job has ended or has lost its lock."""
     last = None
+    wait = Wait(None)  # the job's lock is the sign of life
     while last is None or not last.is_finished:
         try:
             previous = last
@@ -105,7 +106,8 @@ async def _follow_job(cluster: ClusterClient, job: JobStatus, progress: JobProgr
                         "See `holdfast status`, and run the command again"
                     ) from error
                 break
-        await asyncio.sleep(0 if last and last.is_finished else JOB_POLL_INTERVAL_S)
+        if last is None or not last.is_finished:
+            await wait.pause()
     return last
 
 
@@ -177,13 +179,14 @@ async def _has_all_rows(cluster: ClusterClient, standby: str, databases: Sequenc
         progress("using the primary, because standbys lack the rows of unlogged tables", None)
         return False
     with suppress(TimeoutError, AgentUnavailableError):
-        async with asyncio.timeout(DUMP_CATCH_UP_TIMEOUT_S):
+        async with Wait.fixed(DUMP_CATCH_UP_TIMEOUT_S) as wait:
             position = await primary.get("/replication", QuorumProgress.model_validate_json, JOB_REQUEST_TIMEOUT_MS)
             while True:
                 report = await cluster.agent_client(standby).fetch_report(JOB_REQUEST_TIMEOUT_MS)
                 if (report.replay_lsn or 0) >= position.flush_lsn:
                     return True
-                await asyncio.sleep(JOB_POLL_INTERVAL_S)
+                if not await wait.pause():
+                    break
     progress(f"using the primary, because {standby} has not replayed all commits", None)
     return False
 

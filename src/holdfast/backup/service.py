@@ -54,6 +54,7 @@ from holdfast.core.model.findings import Finding
 from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import get_free_bytes
+from holdfast.system import schedule
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.priority import low_priority
 from holdfast.system.tasks import cancel_and_wait
@@ -201,7 +202,7 @@ class BackupService:
                 self._summary = change(self._summary)
                 await self._agent.dcs.put(self._key, self._summary.to_json())
                 return
-            await asyncio.sleep(self._agent.settings.timeouts.min_retry_delay_ms / 1000)
+            await schedule.back_off(self._agent.settings.timeouts.min_retry_delay_ms / 1000)
 
     async def _refresh_summary(self, repository: Repository, **changes: Any) -> None:
         listing = await catalog.read_listing(repository)

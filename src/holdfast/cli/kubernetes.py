@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import tempfile
-import time
 from contextlib import aclosing
 from pathlib import Path
 
@@ -51,17 +50,22 @@ def prepare() -> None:
 def apply(ctx: click.Context) -> None:
     """Update the volumes, the members and the pods, and run `holdfast apply`."""
     from holdfast.api.agent_client import AgentUnavailableError
+    from holdfast.system.waiting import Wait
 
     # On a saturated host, any request can time out. A repetition resumes where the last attempt stopped.
     transient = DcsUnavailableError, AgentUnavailableError
-    while True:
+
+    def try_apply() -> bool:
         try:
-            return _apply_release(ctx)
+            _apply_release(ctx)
         except HoldfastError as error:
             if not (isinstance(error, transient) or isinstance(error.__cause__, transient)):
                 raise
             echo(f"waiting for the cluster ({error})", err=True)
-        time.sleep(KubernetesTimeouts.poll_interval_s)
+            return False
+        return True
+
+    Wait(None, poll_s=KubernetesTimeouts.poll_interval_s).until_sync(try_apply)
 
 
 def _apply_release(ctx: click.Context) -> None:

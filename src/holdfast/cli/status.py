@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from collections.abc import Iterator
@@ -25,6 +24,7 @@ from holdfast.core.model.findings import Severity
 from holdfast.core.model.quoting import escape_for_terminal
 from holdfast.core.model.region_health import RegionRole
 from holdfast.health.checks.types import HealthReport
+from holdfast.system import schedule
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -64,12 +64,12 @@ async def _watch(cluster: ClusterClient, as_json: bool) -> None:
     if as_json or not console.is_terminal:
         while True:
             _show(*await _collect(cluster), as_json)
-            await asyncio.sleep(interval_s)
+            await schedule.delay(interval_s)
             await cluster.discover()
     with Live(console=console, auto_refresh=False) as live:
         while True:
             live.update(_render_status(*await _collect(cluster)), refresh=True)
-            await asyncio.sleep(interval_s)
+            await schedule.delay(interval_s)
             await cluster.discover()
 
 

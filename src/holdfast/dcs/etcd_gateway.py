@@ -25,12 +25,12 @@ from aiohttp.connector import Connection
 
 from holdfast.core.config.settings import DcsSettings
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.etcd_facts import EtcdMember
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.etcd_users import PASSWORD_SETTINGS, PROXY, list_setup_requests
 from holdfast.dcs.etcd_version import is_supported, parse_version, survives_kill
-from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system import schedule
 from holdfast.system.resolver import learn_address
 from holdfast.system.security.file_cache import FileCache
 from holdfast.system.security.http_client import refuse_proxy
@@ -41,6 +41,7 @@ from holdfast.system.security.tls import (
     describe_certificate_defect,
 )
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 JsonObject = dict[str, Any]
 
@@ -142,10 +143,10 @@ class EtcdGateway:
         self._session: aiohttp.ClientSession | None = None
         self._versions: dict[str, str] = {}
         self._last_response_at: dict[str, float] = {}
-        self._request_timeouts: defaultdict[str, RetryTimeout] = defaultdict(
-            lambda: RetryTimeout(timeouts.dcs_request_timeout_ms / 1000, max_factor=4)
+        self._request_timeouts: defaultdict[str, Backoff] = defaultdict(
+            lambda: Backoff(timeouts.dcs_request_timeout_ms / 1000, max_factor=4)
         )
-        self._hedge_delay = RetryTimeout(timeouts.dcs_hedge_delay_ms / 1000)
+        self._hedge_delay = Backoff(timeouts.dcs_hedge_delay_ms / 1000)
         """Longer while responses are slow, because each abandoned request costs both sides another TLS handshake."""
         self._token: str | None = None
         self._login_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
@@ -213,13 +214,13 @@ class EtcdGateway:
         raise self._summarize_errors(list(failures.values()))
 
     async def _call_again(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:
-        await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
+        await schedule.back_off(self._timeouts.dcs_retry_interval_ms / 1000)
         return await self._call_endpoint(endpoint, path, body)
 
     async def _call_endpoint(self, endpoint: str, path: str, body: JsonObject) -> EtcdResponse:
         started_s = asyncio.get_running_loop().time()
         try:
-            async with limit_attempt(self._request_timeouts[endpoint]):
+            async with Wait(self._request_timeouts[endpoint]):
                 payload = await self._post_authenticated(endpoint, path, body)
         except (TimeoutError, aiohttp.ClientError, OSError, _EndpointError) as error:
             raise self._classify(endpoint, error) from error
@@ -274,7 +275,7 @@ class EtcdGateway:
 
     async def _refresh_endpoints(self) -> None:
         while not self.closed:
-            await asyncio.sleep(self._timeouts.dcs_member_refresh_interval_ms / 1000)
+            await schedule.delay(self._timeouts.dcs_member_refresh_interval_ms / 1000)
             try:
                 members = await self.list_members()
             except (HoldfastError, EtcdRejectedError):
@@ -313,7 +314,7 @@ class EtcdGateway:
         """Return a member's metrics in the Prometheus text format; raise `DcsUnavailableError`."""
         try:
             async with (
-                limit_attempt(self._request_timeouts[endpoint]),
+                Wait(self._request_timeouts[endpoint]),
                 self._get_session().get(f"{endpoint}/metrics") as response,
             ):
                 return await response.text(errors="replace")
@@ -332,7 +333,7 @@ class EtcdGateway:
         headers = {**_build_headers(self._token), "Connection": "close", "Content-Type": "application/json"}
         unlimited = aiohttp.ClientTimeout(total=None)
         try:
-            async with limit_attempt(self._request_timeouts[endpoint]):
+            async with Wait(self._request_timeouts[endpoint]):
                 response = await self._get_session().post(
                     endpoint + path, data=outgoing, headers=headers, timeout=unlimited
                 )

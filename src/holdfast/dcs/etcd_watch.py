@@ -11,8 +11,8 @@ from enum import Enum, auto
 import structlog
 
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import DcsUnavailableError
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.etcd_gateway import (
     OUT_OF_RANGE,
     EtcdGateway,
@@ -31,8 +31,8 @@ from holdfast.dcs.interface import (
     WatchEvent,
     WatchResync,
 )
-from holdfast.system import systemd
-from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system import schedule, systemd
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 
@@ -78,7 +78,7 @@ class EtcdWatch:
         self._gateway = gateway
         self._prefix = prefix
         self._timeout_s = timeouts.dcs_watch_timeout_ms / 1000
-        self._silence_timeout = RetryTimeout(self._timeout_s, max_factor=4)
+        self._silence_timeout = Backoff(self._timeout_s, max_factor=4)
         self._retry_s = timeouts.dcs_retry_interval_ms / 1000
         self._checkpoint: WatchCheckpoint | None = None
         self._target = CatchUpTarget(0)
@@ -110,7 +110,7 @@ class EtcdWatch:
                     _log.warning("dcs.watch_broken", prefix=self._prefix, reason=str(error))
                     yield WatchDisconnected(str(error))
                 if previous_state is not _WatchState.LIVE:
-                    await asyncio.sleep(self._retry_s)
+                    await schedule.back_off(self._retry_s)
 
     def _report_waiting(self, reason: str) -> None:
         now_s = asyncio.get_running_loop().time()
@@ -177,7 +177,7 @@ class EtcdWatch:
         pause_s = self._timeout_s / 3 if self._state is _WatchState.LIVE else self._retry_s
         allowed_s = self._silence_timeout.current_s
         try:
-            async with limit_attempt(self._silence_timeout):
+            async with Wait(self._silence_timeout):
                 while (message := await stream.receive(pause_s)) is None:
                     stream.send({"progress_request": {}})
         except TimeoutError:

@@ -12,6 +12,7 @@ from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.dcs.interface import Dcs
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -68,7 +69,7 @@ class EventLog:
                 try:
                     await self._dcs.append_event(event)
                 except DcsUnavailableError:
-                    await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
+                    await schedule.back_off(self._timeouts.min_retry_delay_ms / 1000)
                     continue
                 if self._pending and self._pending[0] is event:
                     self._pending.popleft()

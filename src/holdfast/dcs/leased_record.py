@@ -10,6 +10,7 @@ import structlog
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.dcs.interface import Dcs, DcsLease, LeaseExpiredError
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -67,7 +68,7 @@ class LeasedRecord:
                 await self._sync()
             except DcsUnavailableError as error:
                 log.debug("record.publish_failed", error=str(error))
-                await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
+                await schedule.back_off(self._timeouts.min_retry_delay_ms / 1000)
 
     async def withdraw(self) -> None:
         """Remove the record at shutdown."""

@@ -30,6 +30,7 @@ from holdfast.system.commands import run_command
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 ENVIRONMENT_FILE = Path("/etc/holdfast/etcd.env")
 UNIT = "holdfast-etcd"
@@ -112,12 +113,11 @@ async def restart_as_only_member(local: LocalMember) -> None:
     timeout_s = CommandTimeouts().local_start_timeout_ms / 1000
     try:
         write_durably(request, _read_boot_id(), None, 0o644)
-        async with asyncio.timeout(timeout_s):
+        async with Wait(timeout_s):
             result = await run_command(("systemctl", "restart", UNIT), {}, timeout_s, Timeouts().kill_timeout_ms)
             if not result.ok:
                 raise HostEnvironmentError(f"could not restart {UNIT} ({result.message}): run the command as root")
-            while path_exists(request):  # noqa: ASYNC110 - another process removes it
-                await asyncio.sleep(Timeouts.dcs_retry_interval_ms / 1000)
+            await Wait(None).until(lambda: not path_exists(request))  # the new process removes it
     except OSError as error:
         reason = error.strerror or "timed out"
         raise HostEnvironmentError(f"could not restart etcd ({reason}): see `journalctl -u {UNIT}`") from error
@@ -206,8 +206,9 @@ async def _wait_for_change(
     publisher = asyncio.create_task(offer.run())
     try:
         async with aclosing(EtcdMembers(settings)) as client:
+            wait = Wait(None, poll_s=Timeouts.dcs_member_refresh_interval_ms / 1000)
             while True:
-                await asyncio.sleep(Timeouts.dcs_member_refresh_interval_ms / 1000)
+                await wait.pause()
                 with suppress(DcsUnavailableError):
                     members = await client.list()
                     if set(members) != set(known):

@@ -1,7 +1,8 @@
 """Longer timeouts while a node is short of CPU time (docs/concepts/failure-detection.md, "CPU starvation").
 
 A process that waits for a CPU during nine tenths of the time has a slowdown of 10. Each agent reports its slowdown, and
-the timeouts that declare something failed are multiplied by it.
+the timeouts that declare something failed are multiplied by it. This is the rule of a `Deadline` in the form that the
+HA rules need: they keep no state, and judge processes on other hosts.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.deadline import compute_slowdown
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.ha.observation import PeerState
 
@@ -58,7 +60,7 @@ class SlowdownEstimator:
         while period_s - self._samples[0][0] >= _WINDOW_S:
             period_s -= self._samples.popleft()[0]
         waiting_share = sum(waited for _, waited in self._samples) / max(period_s, _WINDOW_S)
-        measured = 1 / max(1 - waiting_share, 1 / MAX_SLOWDOWN)
+        measured = compute_slowdown(waiting_share, MAX_SLOWDOWN)
         self._estimate = max(measured, self._estimate * 0.5 ** (elapsed_s / _HALF_LIFE_S))
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import time
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +18,7 @@ from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.postgres.config import SLOT_PREFIX
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.quorum_lsn import PROGRESS_COLUMNS, SESSION, build_progress, bypasses_quorum
+from holdfast.system.waiting import Wait
 
 # A member streams through its own slot (see get_slot_name), which only one connection can hold.
 IMPOSTORS_QUERY: Final = f"""
@@ -45,7 +45,7 @@ _NAMES_CHANGED: Final = re.compile(
 _BACKLOG_BYTES: Final = 8 * 1024 * 1024
 """Limit on the part of a log file that is read. The entry that a proxy asks about is milliseconds old."""
 _MAX_PREFIXES: Final = 100_000
-_COLLECTOR_POLLS: Final = 50
+_COLLECTOR_TIMEOUT_S: Final = 0.05
 _COLLECTOR_POLL_S: Final = 0.001
 
 
@@ -171,8 +171,6 @@ class CommitWaitMonitor:
                         self._collector = child
         if self._collector is None:
             return False
-        for _ in range(_COLLECTOR_POLLS):
-            if self._collector.status() == psutil.STATUS_SLEEPING:
-                return True
-            time.sleep(_COLLECTOR_POLL_S)
-        return False
+        collector = self._collector
+        wait = Wait(_COLLECTOR_TIMEOUT_S, lambda: [collector.pid], max_factor=8, poll_s=_COLLECTOR_POLL_S)
+        return bool(wait.until_sync(lambda: collector.status() == psutil.STATUS_SLEEPING))

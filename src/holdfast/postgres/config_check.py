@@ -28,11 +28,12 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.programs import ProgramResult, run_program
 from holdfast.postgres.session import NotAcceptingError
 from holdfast.system.cgroups import read_memory_budget
-from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.file_status import is_regular_file, path_exists
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
+from holdfast.system.waiting import Wait
 
 AUTO_CONF_FILE: Final = "postgresql.auto.conf"
 _PREFIX: Final = "config-check-"
@@ -70,9 +71,7 @@ async def check_configuration(instance: Instance, writer: ConfigWriter, installa
     try:
         directory = await run_in_thread(_create_directory, instance, writer)
         try:
-            async with CpuAwareTimeout(
-                instance.timeouts.config_check_timeout_ms / 1000, lambda: list_process_tree(os.getpid())
-            ):
+            async with Wait(instance.timeouts.config_check_timeout_ms / 1000, lambda: list_process_tree(os.getpid())):
                 await _check_capacity(instance, installation, directory)
                 await _start_postmaster(instance, installation, directory, writer)
                 if extra := await run_in_thread(_find_unchecked_values, directory, writer):

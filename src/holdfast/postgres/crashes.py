@@ -29,11 +29,12 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.process import Postmaster, read_child_titles
 from holdfast.postgres.startup_errors import ServerLogCursor
 from holdfast.postgres.wal.control_file import read_control
-from holdfast.system import pacing
+from holdfast.system import pacing, schedule
 from holdfast.system.cgroups import read_memory_budget
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.file_status import path_exists
 from holdfast.system.procfs import read_counters, read_kernel_file
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 
@@ -79,14 +80,13 @@ class CrashMonitor:
     async def wait_for_evidence(self) -> BackendEvidence | None:
         """Wait until the running postmaster, or the next one, exits. Return the responsible backend, if any."""
         instance = self._instance
-        while not instance.running:  # noqa: ASYNC110 - the instance has no event for a start
-            await asyncio.sleep(POLL_S)
+        await Wait(None, poll_s=POLL_S).until(lambda: instance.running)
         postmaster = instance.require_postmaster()
         log = instance.log_cursor
         by_memory = await self._sample_until_exit(postmaster)
         if postmaster.exited_cleanly or postmaster is self._killed:
             return None
-        await asyncio.sleep(LOG_FLUSH_S)
+        await schedule.delay(LOG_FLUSH_S)
         return combine_evidence(find_crashed_backend(await self._read_log(log), postmaster.pid), by_memory)
 
     async def _read_log(self, mark: ServerLogCursor | None) -> str:
@@ -116,7 +116,7 @@ class CrashMonitor:
             if pacer is not None and pacer.is_idle and not is_changing:
                 cancelled.wait(IDLE_POLL_S)
             else:
-                time.sleep(POLL_S)
+                cancelled.wait(POLL_S)
 
         exit_watch = asyncio.create_task(postmaster.exited.wait())
         exit_watch.add_done_callback(lambda _: cancelled.set())

@@ -57,11 +57,12 @@ from holdfast.postgres.wal.min_recovery_point import clear_outdated_recovery_poi
 from holdfast.postgres.wal.retention import CheckpointTracker
 from holdfast.postgres.wal.shutdown_checkpoint import read_clean_shutdown
 from holdfast.postgres.wal.timelines import list_timelines, remove_histories_above
+from holdfast.system import schedule
 from holdfast.system.account import resolve_os_user
-from holdfast.system.cpu_wait import CpuAwareDeadline
 from holdfast.system.disk import DiskExecutor, DiskTimeoutError
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
+from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
 
@@ -256,14 +257,13 @@ class Instance:
         killed: list[int] = []
 
         async def watch() -> None:
-            while True:
+            async for _ in schedule.every(self.timeouts.loop_interval_ms / 1000, immediately=True):
                 with contextlib.suppress(PostgresError, OSError):
                     pid_file = await self.disk.call("exclusion", partial(PidFile.read, self.layout.data_dir), None)
                     if pid_file and (postmaster := Postmaster.find(self.layout.data_dir, asyncio.Event())):
                         _log.warning("killing a postmaster on a data directory under repair", pid=postmaster.pid)
                         killed.append(postmaster.pid)
                         await self.kill_processes(self.layout.data_dir, postmaster)
-                await asyncio.sleep(self.timeouts.loop_interval_ms / 1000)
 
         watcher = asyncio.create_task(watch())
         try:
@@ -401,16 +401,15 @@ class Instance:
             except OSError as error:
                 raise PostgresError(f"cannot write PostgreSQL's settings: {error}") from error
             postmaster.signal(signal.SIGHUP)
-            deadline = CpuAwareDeadline(deadline_ms / 1000, self.list_responding_pids)
+            wait = Wait(deadline_ms / 1000, self.list_responding_pids, poll_s=_POLL_S)
             while True:
                 # The postmaster reloads before it signals its children, so new sessions have these values too.
                 loaded_at, *actual = (await session.fetch(_RELOAD_STATE_QUERY, deadline_ms=deadline_ms))[0]
                 if loaded_at != previous_loaded_at and tuple(actual) == expected:
                     self.is_config_applied = True
                     return
-                if deadline.has_passed():
+                if not await wait.pause():
                     raise PostgresError(f"PostgreSQL did not reload its configuration within {deadline_ms} ms")
-                await asyncio.sleep(_POLL_S)
 
     async def reload_hba(self) -> None:
         """Write `pg_hba.conf` and wait until it applies to new sessions. Raises `PostgresError`."""
@@ -426,16 +425,15 @@ class Instance:
             deadline_ms = self.timeouts.reload_timeout_ms
             previous_loaded_at = await self._read_conf_load_time()
             postmaster.signal(signal.SIGHUP)
-            deadline = CpuAwareDeadline(deadline_ms / 1000, self.list_responding_pids)
+            wait = Wait(deadline_ms / 1000, self.list_responding_pids, poll_s=_POLL_S)
             # The postmaster accepts the next connection only after it has completed the reload.
             while (loaded_at := await self._read_conf_load_time()) == previous_loaded_at:
                 if loaded_at is None:
                     raise AgentAuthenticationError(
                         "agent authentication failed: check the server log and pg_ident.conf"
                     )
-                if deadline.has_passed():
+                if not await wait.pause():
                     raise PostgresError(f"PostgreSQL did not reload pg_hba.conf within {deadline_ms} ms")
-                await asyncio.sleep(_POLL_S)
             self._hba_reload_pending = False
 
     async def allow_peers(self, addresses: Sequence[str]) -> None:
@@ -737,8 +735,8 @@ class Instance:
         """Wait until the postmaster listens, so that an unusable port or directory is reported immediately."""
         postmaster = self.postmaster
         assert postmaster is not None
-        deadline = asyncio.get_running_loop().time() + self.timeouts.postmaster_listen_timeout_ms / 1000
-        while asyncio.get_running_loop().time() < deadline:
+        wait = Wait.fixed(self.timeouts.postmaster_listen_timeout_ms / 1000, poll_s=_POLL_S)
+        while not wait.has_expired():
             if not postmaster.is_alive():
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(5):
@@ -751,5 +749,5 @@ class Instance:
             pid_file = await asyncio.to_thread(PidFile.read, self.layout.data_dir)
             if pid_file is not None and pid_file.pid == postmaster.pid and pid_file.status in _STARTED_STATUSES:
                 return
-            await asyncio.sleep(_POLL_S)
+            await wait.pause()
         _log.warning("postmaster is slow to open its sockets", pid=postmaster.pid, node=self.node)

@@ -24,6 +24,7 @@ from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_atomically
+from holdfast.system.waiting import Wait
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
@@ -95,9 +96,10 @@ class IsolatedServer:
 
     async def wait_until_ready(self) -> None:
         """Wait until recovery has ended or, with ``hot_standby``, is consistent. Raises `PostgresError` if it exits."""
+        wait = Wait(None, poll_s=_POLL_S)
         while (pid_file := PidFile.read(self.data_dir)) is None or pid_file.status != "ready":
             self.require_alive()
-            await asyncio.sleep(_POLL_S)
+            await wait.pause()
 
     def build_dsn(self, database: str = "postgres") -> str:
         """Return a superuser's connection string, which needs no password."""

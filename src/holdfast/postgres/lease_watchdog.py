@@ -26,7 +26,8 @@ from pathlib import Path
 import psutil
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 _POLL_S = 0.02
 _CREDENTIALS = struct.Struct("3i")
@@ -83,17 +84,17 @@ class LeaseWatchdog:
 
     async def _deliver(self, request: bytes, timeout_ms: int) -> None:
         try:
-            async with CpuAwareTimeout(timeout_ms / 1000):
+            async with Wait(timeout_ms / 1000):
                 while await self._request(request) is None:
                     self._spawn()
-                    await asyncio.sleep(_POLL_S)
+                    await schedule.back_off(_POLL_S)
         except TimeoutError as error:
             raise PostgresError(f"the lease watchdog did not respond within {timeout_ms} ms") from error
 
     async def disarm(self, timeout_ms: int) -> None:
         """Stop the watchdog, if it is running."""
         with contextlib.suppress(TimeoutError):
-            async with CpuAwareTimeout(timeout_ms / 1000):
+            async with Wait(timeout_ms / 1000):
                 await self._request(_DISARM)
         if self._process is not None:
             self._process.poll()
@@ -101,7 +102,7 @@ class LeaseWatchdog:
     async def read_deadline(self, pid: int, timeout_ms: int) -> KillDeadline | None:
         """Return the deadline set for this postmaster, possibly by a previous agent process, or None."""
         with contextlib.suppress(TimeoutError):
-            async with CpuAwareTimeout(timeout_ms / 1000):
+            async with Wait(timeout_ms / 1000):
                 response = await self._request(_STATUS)
                 deadline = None if response is None else KillDeadline.parse(response)
                 return deadline if deadline is not None and deadline.pid == pid else None

@@ -16,7 +16,7 @@ from holdfast.core.pgwire.scram import MECHANISM, ScramClient, derive_keys
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import APPLICATION_NAME
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.waiting import Wait
 
 _HEADER: Final = struct.Struct("!cI")
 _AUTHENTICATION_OK: Final = 0
@@ -66,7 +66,7 @@ async def try_login(instance: Instance, database: str) -> LoginError | None:
         parameters["event_triggers"] = "off"
     try:
         # A backend that waits for a lock outlives its client, so frequent retries would use up the connection slots.
-        async with CpuAwareTimeout(instance.timeouts.test_login_timeout_ms / 1000):
+        async with Wait(instance.timeouts.test_login_timeout_ms / 1000):
             reader, writer = await asyncio.open_unix_connection(instance.configuration.socket)
             try:
                 writer.write(messages.startup_message(parameters))

@@ -22,10 +22,11 @@ from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.programs import build_user_arguments
 from holdfast.system import linux
 from holdfast.system.account import OsUser
-from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.disk import BOOT_ID, DiskExecutor, DiskTimeoutError
 from holdfast.system.priority import apply_priority
 from holdfast.system.procfs import read_counters, read_kernel_file, read_process_state
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 
@@ -193,7 +194,7 @@ class Postmaster:
     async def _wait_for_shutdown(self, deadline_ms: int) -> bool:
         """Return whether the postmaster exited in time, not counting the time that the server waits for a CPU."""
         with contextlib.suppress(TimeoutError):
-            async with CpuAwareTimeout(deadline_ms / 1000, partial(list_process_tree, self.pid)):
+            async with Wait(deadline_ms / 1000, partial(list_process_tree, self.pid)):
                 await self.exited.wait()
         return self.exited.is_set()
 
@@ -243,8 +244,7 @@ class Postmaster:
         self.exited.set()
 
     async def _poll(self) -> None:
-        while self.is_alive():  # noqa: ASYNC110 - there is no event where pidfd is missing
-            await asyncio.sleep(_POLL_WITHOUT_PIDFD_S)
+        await Wait(None, poll_s=_POLL_WITHOUT_PIDFD_S).until(lambda: not self.is_alive())
         self._poller = None
         self._on_exit()
 
@@ -256,7 +256,7 @@ async def kill_server_processes(
 
     Raises `PostgresError` if a process survives, for example in uninterruptible sleep on stalled storage.
     """
-    deadline = time.monotonic() + deadline_ms / 1000
+    wait = Wait.fixed(deadline_ms / 1000, poll_s=_POLL_S)
     while True:
         processes: set[psutil.Process] = set()
         if postmaster is not None and postmaster.is_alive():
@@ -273,7 +273,7 @@ async def kill_server_processes(
         if not processes:
             break
         _kill(processes)
-        await _wait_for_exit(processes, deadline, postmaster)
+        await _wait_for_exit(processes, wait, postmaster)
     if postmaster is not None:
         await postmaster.exited.wait()
 
@@ -284,15 +284,14 @@ def _kill(processes: Iterable[psutil.Process]) -> None:
             process.kill()
 
 
-async def _wait_for_exit(processes: Iterable[psutil.Process], deadline: float, postmaster: Postmaster | None) -> None:
+async def _wait_for_exit(processes: Iterable[psutil.Process], wait: Wait, postmaster: Postmaster | None) -> None:
     waiting = list(processes)
     while waiting := [p for p in waiting if _is_alive(p)]:
         if postmaster is not None:
             postmaster.is_alive()  # reaps it
-        if time.monotonic() > deadline:
+        if not await wait.pause():
             pids = ", ".join(str(p.pid) for p in waiting)
             raise PostgresError(f"processes {pids} did not exit after SIGKILL: the storage may be unresponsive")
-        await asyncio.sleep(_POLL_S)
 
 
 def remove_stale_lock_file(path: Path) -> None:

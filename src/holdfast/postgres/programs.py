@@ -16,20 +16,21 @@ from typing import Any
 import structlog
 
 from holdfast.core.config.timeouts import PROGRAM_IDLE_TIMEOUT_S
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import HostEnvironmentError, PostgresError
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.system.account import OsUser
 from holdfast.system.priority import apply_priority
-from holdfast.system.progress import timeout_when_idle
+from holdfast.system.progress import ProgramActivity
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 _MAX_STDERR_LINES = 400
 _SEPARATOR = re.compile(rb"[\r\n]")
 _MAX_IDLE_FACTOR = 64
 _IDLE_TIMEOUTS = {
-    name: RetryTimeout(PROGRAM_IDLE_TIMEOUT_S, _MAX_IDLE_FACTOR)
+    name: Backoff(PROGRAM_IDLE_TIMEOUT_S, _MAX_IDLE_FACTOR)
     for name in ("initdb", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump", "postgres")
 }
 """The programs that a node needs to join. Others, such as pg_dump, may wait for a statement of any duration."""
@@ -131,15 +132,13 @@ async def require_progress(program: str, pid: int) -> AsyncIterator[None]:
         return
     allowed_s = timeout.current_s
     try:
-        async with timeout_when_idle(pid, allowed_s):
+        async with Wait(timeout, progress=ProgramActivity(pid).sample):
             yield
     except TimeoutError:
-        timeout.record_timeout(allowed_s)
         raise PostgresError(
             f"{name} was stopped: it made no progress for {allowed_s:g} s. "
             "If this recurs, check the storage, and the server and network from which it reads"
         ) from None
-    timeout.record_response(0)
 
 
 async def _read_all(stream: asyncio.StreamReader | None) -> bytes:

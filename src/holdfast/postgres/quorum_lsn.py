@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Mapping
 from typing import Final
 
@@ -11,6 +9,7 @@ from holdfast.core.model.cluster_state import Quorum
 from holdfast.core.model.replication_progress import QuorumProgress
 from holdfast.postgres.config import BARRIER, REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
+from holdfast.system.waiting import Wait
 
 SESSION: Final = "commit waits"
 PROGRESS_COLUMNS: Final = f"""
@@ -21,8 +20,7 @@ pg_walfile_name(pg_current_wal_flush_lsn()), (pg_current_wal_flush_lsn() - '0/0'
 current_setting('synchronous_standby_names')
 """
 """The arguments of `build_progress` that come from the server."""
-_MIN_POLL_S: Final = 0.0005
-_POLL_FRACTION: Final = 0.25
+_POLL_RANGE_S: Final = (0.0005, 0.1)
 """Pause between two samples, relative to the time already waited."""
 
 
@@ -37,10 +35,9 @@ async def wait_for_quorum(instance: Instance, timeout_ms: int) -> QuorumProgress
 
     Return the first flush LSN with the last quorum LSN. Raises `PostgresError`, also on a standby.
     """
-    began_s = time.monotonic()
+    wait = Wait.fixed(timeout_ms / 1000, poll_s=_POLL_RANGE_S)
     first = last = await sample_quorum_progress(instance)
-    while last.quorum_lsn < first.flush_lsn and (waited_s := time.monotonic() - began_s) < timeout_ms / 1000:
-        await asyncio.sleep(max(_MIN_POLL_S, waited_s * _POLL_FRACTION))
+    while last.quorum_lsn < first.flush_lsn and await wait.pause():
         last = await sample_quorum_progress(instance)
         if last.epoch != first.epoch:
             return last

@@ -52,6 +52,7 @@ from holdfast.system.file_status import path_exists
 from holdfast.system.files import open_atomically, remove_durably, write_durably
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.threads import run_in_thread
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 
@@ -278,8 +279,9 @@ async def _fetch_missing_wal(instance: Instance, source: Upstream, conninfo: str
     segment_bytes = control.segment_bytes
     async with _connect_to_source(instance, source, conninfo) as connection:
         # The minimum recovery point is the source's insert LSN.
-        while (state := await _query_source(connection, source)).flush_lsn < control.min_recovery_lsn:  # noqa: ASYNC110
-            await asyncio.sleep(instance.timeouts.busy_loop_interval_ms / 1000)
+        wait = Wait(None, poll_s=instance.timeouts.busy_loop_interval_ms / 1000)
+        while (state := await _query_source(connection, source)).flush_lsn < control.min_recovery_lsn:
+            await wait.pause()
         if state.timeline != timeline:
             raise PostgresError(f"{source.node} changed its timeline during the rewind: a clone is needed")
         for first in range(start - start % segment_bytes, state.flush_lsn, segment_bytes):

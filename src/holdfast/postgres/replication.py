@@ -32,7 +32,7 @@ from holdfast.postgres.unexpected_promotion import clear_record
 from holdfast.postgres.wal.retention import ARCHIVE_SLOT, REWIND_SLOT
 from holdfast.postgres.wal.spare_segments import remove_spare_segments
 from holdfast.postgres.wal.timelines import find_unreached_timeline, read_history, write_placeholders
-from holdfast.system.cpu_wait import CpuAwareDeadline
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 _POLL_S = 0.003
@@ -127,17 +127,17 @@ async def _record_last_receive_time(instance: Instance) -> None:
         instance.receive_tracker.record_last_message(asyncio.get_running_loop().time() - age_s, Lsn.parse(written))
 
 
-def _start_deadline(instance: Instance, timeout_s: float) -> CpuAwareDeadline:
-    """Return a deadline for the WAL receiver or the startup process."""
+def _start_wait(instance: Instance, timeout_s: float) -> Wait:
+    """Begin to wait for the WAL receiver or the startup process."""
     postmaster_pid = instance.require_postmaster().pid
-    return CpuAwareDeadline(timeout_s, lambda: list_recovery_processes(postmaster_pid))
+    return Wait(timeout_s, lambda: list_recovery_processes(postmaster_pid), poll_s=_POLL_S)
 
 
 async def _wait_until_no_walreceiver(instance: Instance) -> None:
     clock = asyncio.get_running_loop().time
     started = clock()
     grace_s = instance.timeouts.walreceiver_exit_timeout_ms / 1000
-    deadline = _start_deadline(instance, grace_s + instance.timeouts.agent_statement_timeout_ms / 1000)
+    wait = _start_wait(instance, grace_s + instance.timeouts.agent_statement_timeout_ms / 1000)
     untitled: set[int] | None = None
     terminated: set[int] = set()
     while True:
@@ -156,13 +156,12 @@ async def _wait_until_no_walreceiver(instance: Instance) -> None:
                 _log.info("terminating a walreceiver that survived the reload", pid=pid, node=instance.node)
                 _terminate(pid)
                 terminated.add(pid)
-        if deadline.has_passed():
+        if not await wait.pause():
             raise PostgresError(f"could not detach the standby: walreceiver {sorted(receivers)} ignored SIGTERM")
-        await asyncio.sleep(_POLL_S)
 
 
 async def _wait_for_wal_end(instance: Instance) -> WalPosition:
-    deadline = _start_deadline(instance, instance.timeouts.election_timeout_ms / 1000)
+    wait = _start_wait(instance, instance.timeouts.election_timeout_ms / 1000)
     while True:
         poll = await poll_server(instance.get_session("poll"), instance.timeouts.agent_statement_timeout_ms)
         _require_standby(poll)
@@ -174,9 +173,8 @@ async def _wait_for_wal_end(instance: Instance) -> WalPosition:
         if instance.is_wal_end_known:
             position, _ = await find_wal_position(poll, instance, "end of wal")
             return position
-        if deadline.has_passed():
+        if not await wait.pause():
             raise PostgresError("could not determine end of WAL: standby is still replaying local WAL")
-        await asyncio.sleep(_POLL_S)
 
 
 async def _resolve_recovery_conflict(instance: Instance, poll: ServerPoll) -> None:
@@ -250,12 +248,12 @@ async def promote(instance: Instance, epoch: int) -> None:
 
 async def _watch_promotion(instance: Instance) -> None:
     """Poll rapidly for a short time, because clients are waiting for the promotion."""
-    deadline = asyncio.get_running_loop().time() + _PROMOTION_WATCH_S
-    while asyncio.get_running_loop().time() < deadline:
+
+    async def is_promoted() -> bool:
         ((standby,),) = await instance.get_session("work").fetch("SELECT pg_is_in_recovery()")
-        if not standby:
-            return
-        await asyncio.sleep(_POLL_S)
+        return not standby
+
+    await Wait.fixed(_PROMOTION_WATCH_S, poll_s=_POLL_S).until(is_promoted)
 
 
 async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
@@ -263,13 +261,13 @@ async def set_quorum(instance: Instance, quorum: Quorum | None) -> None:
     names = BARRIER if quorum is None else str(quorum) if quorum.num_sync else ""
     await instance.update_config(synchronous_names=names)
     sync_members = quorum.members if quorum is not None and quorum.num_sync else frozenset()
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + instance.timeouts.quorum_reload_wait_ms / 1000
-    while clock() < deadline:  # each walsender reloads separately; a stuck one confirms nothing anyway
+
+    async def have_reloaded() -> bool:
         poll = await poll_server(instance.get_session("work"), instance.timeouts.agent_statement_timeout_ms)
-        if all(r.is_sync_candidate == (r.member in sync_members) for r in poll.replicas if r.state == "streaming"):
-            return
-        await asyncio.sleep(_POLL_S)
+        return all(r.is_sync_candidate == (r.member in sync_members) for r in poll.replicas if r.state == "streaming")
+
+    # Each walsender reloads separately; a stuck one confirms nothing anyway.
+    await Wait.fixed(instance.timeouts.quorum_reload_wait_ms / 1000, poll_s=_POLL_S).until(have_reloaded)
 
 
 async def write_epoch_record(instance: Instance, epoch: int) -> Lsn:

@@ -50,11 +50,12 @@ from holdfast.postgres.process import (
 from holdfast.postgres.role_repair import RoleManager
 from holdfast.postgres.session import AgentAuthenticationError, NoResponseError, NotAcceptingError
 from holdfast.postgres.unexpected_promotion import record_foreign_wal
-from holdfast.system.cpu_wait import CpuAwareTimeout, CpuWaitMeter
+from holdfast.system.cpu_wait import CpuWaitMeter
 from holdfast.system.disk import read_completed_writes, read_disk_space, read_pressure, write_probe
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably
 from holdfast.system.procfs import read_process_state
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 _UNREACHABLE_REASON = "the agent cannot connect through postgres.socket_dir or postgres.port"
@@ -268,7 +269,7 @@ class Server:
             return stopped if await instance.inspect_data_dir() else ABSENT_SERVER
         try:
             # The limit keeps an iteration of the HA loop below the default of fencing.watchdog_timeout_s.
-            async with CpuAwareTimeout(deadline_ms / 1000 + 0.1, instance.list_responding_pids, max_factor=10):
+            async with Wait(deadline_ms / 1000 + 0.1, instance.list_responding_pids, max_factor=10):
                 if await instance.is_unreachable():
                     return ServerView(ServerStatus.UNRESPONSIVE, restart_reason=_UNREACHABLE_REASON)
                 return await self._poll_running(deadline_ms)

@@ -20,7 +20,8 @@ from psycopg.conninfo import make_conninfo
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.session_options import ALLOW_DDL, TRANSACTION_TIMEOUT_MAJOR, build_options
-from holdfast.system.cpu_wait import CpuAwareTimeout, PidSource
+from holdfast.system.cpu_wait import PidSource
+from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
@@ -223,7 +224,7 @@ class SuperuserSession:
         if deadline_ms == DEFAULT_DEADLINE:
             deadline_ms = self._deadline_ms
         try:
-            async with CpuAwareTimeout(None if deadline_ms is None else deadline_ms / 1000, self.list_pids):
+            async with Wait(None if deadline_ms is None else deadline_ms / 1000, self.list_pids):
                 return await self._fetch(query, parameters, as_superuser)
         except TimeoutError:
             raise NoResponseError(f"PostgreSQL did not answer within {deadline_ms} ms") from None

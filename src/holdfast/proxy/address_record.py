@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 from collections.abc import Iterable, Sized
 from dataclasses import replace
@@ -19,6 +18,7 @@ from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
 from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.system import schedule
 
 _CLIENT_COUNT_TOLERANCE_RATIO = 0.05
 
@@ -65,6 +65,5 @@ class AddressPublisher:
 
     async def count_clients(self, sessions: Sized) -> None:
         """Keep the count current until cancelled. A proxy that fails cannot report it afterwards."""
-        while True:
-            await asyncio.sleep(PROXY_CLIENT_COUNT_INTERVAL_S)
+        async for _ in schedule.every(PROXY_CLIENT_COUNT_INTERVAL_S):
             self.publish_client_count(len(sessions))

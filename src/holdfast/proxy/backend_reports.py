@@ -16,6 +16,7 @@ from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends
 from holdfast.proxy.pool.server_connection import open_backends
 from holdfast.proxy.routing.router import Routing
+from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
@@ -42,7 +43,7 @@ async def report_backends(get_cluster: Callable[[], tuple[Routing, str]]) -> Non
                     if pids and routing.agent_token.headers and _is_due(sent.get(url), pids):
                         sent[url] = _SentReport(pids)
                         requests.create_task(_send(session, routing, url, secret, sent[url]))
-                await asyncio.sleep(BACKEND_REPORT_DELAY_S)
+                await schedule.delay(BACKEND_REPORT_DELAY_S)
 
 
 def _is_due(last: _SentReport | None, pids: frozenset[int]) -> bool:

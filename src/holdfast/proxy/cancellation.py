@@ -28,8 +28,9 @@ from holdfast.proxy.protocol.connection_loss import classify_connection_loss
 from holdfast.proxy.protocol.response_queue import ResponseQueue, ResponseState
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.session import Session
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -83,7 +84,7 @@ class BackendWaitSampler:
         url = build_api_url(target.api_url, BACKEND_WAITS_PATH)
         try:
             async with (
-                CpuAwareTimeout(ProxyTimeouts.cancel_sample_timeout_ms / 1000),
+                Wait(ProxyTimeouts.cancel_sample_timeout_ms / 1000),
                 self._http_session.get(url, headers=token.headers) as response,
             ):
                 token.record_response(response.status)
@@ -161,7 +162,7 @@ class Cancellation:
             decision = decide_cancel(samples)
             if decision is not None:
                 return decision
-            await asyncio.sleep(ProxyTimeouts.cancel_sample_interval_ms / 1000)
+            await schedule.delay(ProxyTimeouts.cancel_sample_interval_ms / 1000)
         return False
 
     async def _sample_as_client(self) -> BackendWait | None:

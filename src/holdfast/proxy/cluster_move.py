@@ -37,6 +37,8 @@ from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.status import ProxyStatusSource
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -269,13 +271,14 @@ class ClusterMover:
         """After a change of the active proxy, move each client as soon as it is between transactions."""
         while True:
             await self._has_moved.wait()
+            wait = Wait(None, poll_s=ProxyTimeouts.drain_poll_interval_ms / 1000)
             while clients := [client for client in self._home.clients if client.context is not self.active]:
                 clients.sort(key=lambda client: client.session is not None and client.session.waiting_since_s is None)
                 for index, client in enumerate(clients, 1):
                     self._move_client(client)
                     if index % MOVE_BATCH_SIZE == 0:
-                        await asyncio.sleep(0)
-                await asyncio.sleep(ProxyTimeouts.move_poll_interval_ms / 1000)
+                        await schedule.yield_now()
+                await wait.pause()
             for proxy in filter(None, (self._home, self.guest)):
                 for endpoint in proxy.endpoints.values() if proxy is not self.active else ():
                     endpoint.pools.close()

@@ -12,6 +12,8 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from holdfast.system import schedule
+
 COLLECT_INTERVAL_S: Final = 60.0
 MAX_COLLECT_INTERVAL_S: Final = 600.0
 """The interval after which a collection runs even under load."""
@@ -39,7 +41,7 @@ async def collect_garbage_when_idle(
     blocks = sys.getallocatedblocks()
     try:
         while True:
-            await asyncio.sleep(pause_s)
+            await schedule.delay(pause_s)
             pause_s = poll_interval_s
             if (
                 is_quiet()

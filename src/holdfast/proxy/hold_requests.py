@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -18,6 +17,7 @@ from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.active_holds import matches_session
 from holdfast.proxy.session.session import Session
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -107,15 +107,15 @@ class HoldExecutor:
 
     async def _drain(self, key: str, request: HoldRequest) -> list[str]:
         """Wait for the open transactions, and describe those that remain."""
-        deadline = time.monotonic() + request.drain_timeout_ms / 1000
+        wait = Wait.fixed(request.drain_timeout_ms / 1000, poll_s=_TIMEOUTS.hold_poll_interval_ms / 1000)
         sessions = [s for s in self._sessions if s.endpoint is self._endpoint and matches_session(request, s.login)]
         while True:
             sessions = [session for session in sessions if session.has_open_transaction()]
             orphans = [s for s in self._endpoint.orphans.list_servers() if request.database in (None, s.database)]
-            if not (sessions or orphans) or time.monotonic() >= deadline or key not in self._holds.requests:
+            if not (sessions or orphans) or wait.has_expired() or key not in self._holds.requests:
                 disconnected = [f"a disconnected client (backend {server.process_id})" for server in orphans]
                 return [*map(_describe_session, sessions), *disconnected]
-            await asyncio.sleep(_TIMEOUTS.hold_poll_interval_ms / 1000)
+            await wait.pause()
 
     async def _wait_for_standbys(self) -> None:
         """Wait until the standbys that serve reads have replayed the WAL that the primary has now."""

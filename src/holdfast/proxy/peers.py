@@ -31,11 +31,12 @@ from holdfast.core.model.proxy_peers import (
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import DcsEntry, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.proxy.group import WorkerGroup
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import schedule
 from holdfast.system.http_server import HttpRoute
 from holdfast.system.security.tls import get_client_context, get_proxy_api_name
 from holdfast.system.security.tokens import Tokens
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -178,7 +179,7 @@ class ProxyPeers:
                 reply = await self._call(peer, request, ProxyTimeouts.peer_request_timeout_ms)
                 for position, lookup in enumerate(batch):
                     lookup.record_answer(peer, position in reply.found)
-                await asyncio.sleep(len(self._list_peers()) * ProxyTimeouts.peer_lookup_interval_ms / 1000)
+                await schedule.delay(len(self._list_peers()) * ProxyTimeouts.peer_lookup_interval_ms / 1000)
         finally:
             peer.queue.clear()
             peer.is_looking_up = False
@@ -196,7 +197,7 @@ class ProxyPeers:
     async def _call(self, peer: _Peer, request: PeerRequest, timeout_ms: int) -> PeerReply:
         """Return the reply, or an empty one after a failure."""
         try:
-            async with CpuAwareTimeout(timeout_ms / 1000):
+            async with Wait(timeout_ms / 1000):
                 try:
                     reply = await self._send(peer, request)
                 except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):

@@ -96,7 +96,7 @@ from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver
 from holdfast.proxy.status import render_proxy_metrics
-from holdfast.system import systemd, virtual_address
+from holdfast.system import schedule, systemd, virtual_address
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import PendingConnections, read_file_limit
@@ -105,6 +105,7 @@ from holdfast.system.security.tokens import Tokens
 from holdfast.system.services import OptionalServices, Service
 from holdfast.system.sockets import LISTEN_BACKLOG
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -394,15 +395,15 @@ class Proxy:
         """Stop accepting, and close each client between two transactions, for at most `proxy.shutdown_timeout_s`."""
         self.ports.close_client_ports()
         log.info("proxy.draining", clients=len(self.clients), timeout_s=self.settings.proxy.shutdown_timeout_s)
-        deadline_s = time.monotonic() + self.settings.proxy.shutdown_timeout_s
+        wait = Wait.fixed(self.settings.proxy.shutdown_timeout_s, poll_s=ProxyTimeouts.drain_poll_interval_ms / 1000)
         for proxy in filter(None, (self, cast("Proxy | None", self.mover.guest))):
             proxy.databases.holds.is_draining = True  # otherwise a busy client might never be between transactions
             for session in list(proxy._sessions.values()):
                 session.apply_holds()
-        while self.clients and time.monotonic() < deadline_s:
+        while self.clients and not wait.has_expired():
             for client in list(self.clients):
                 client.close_for_shutdown(is_overdue=False)
-            await asyncio.sleep(ProxyTimeouts.drain_poll_interval_ms / 1000)
+            await wait.pause()
         if self.clients:
             log.warning("proxy.drain_timed_out", clients=len(self.clients), fix="raise proxy.shutdown_timeout_s")
 
@@ -600,12 +601,12 @@ class Proxy:
         sessions = [session for session in self._sessions.values() if session.endpoint.kind is EndpointKind.WRITE]
         for session in sessions:
             session.mark_unused()
-        await asyncio.sleep(ProxyTimeouts.switchover_idle_threshold_ms / 1000)
+        await schedule.delay(ProxyTimeouts.switchover_idle_threshold_ms / 1000)
         steps = max(1, ProxyTimeouts.release_window_ms // ProxyTimeouts.release_interval_ms)
         for step in range(steps):
             for session in sessions[step::steps]:
                 session.close_unused_server()
-            await asyncio.sleep(ProxyTimeouts.release_interval_ms / 1000)
+            await schedule.delay(ProxyTimeouts.release_interval_ms / 1000)
 
     def _record_impact(self, detail: dict[str, JsonValue]) -> None:
         self._event_log.record("clients.held", self.routing.epoch, None, timestamp=None, **detail)

@@ -9,8 +9,9 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.systemd import PROTOCOL_VARIABLES
+from holdfast.system.waiting import Wait
 
 _MAX_OUTPUT_BYTES = 4096
 LAUNCHER_SAFE_PATH = "holdfast"
@@ -47,7 +48,7 @@ async def run_command(command: Sequence[str], env: Mapping[str, str], timeout_s:
         return CommandResult(False, f"could not be run: {error.strerror or error}")
     output = bytearray()
     try:
-        async with CpuAwareTimeout(timeout_s, lambda: list_process_tree(process.pid)):
+        async with Wait(timeout_s, lambda: list_process_tree(process.pid)):
             await _read_output(process, output)
             status = await process.wait()
     except TimeoutError:

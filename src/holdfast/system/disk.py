@@ -18,8 +18,8 @@ import psutil
 
 from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.core.model.node_health import DiskSpace, ResourcePressure
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.procfs import read_kernel_file
+from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
 _PROBE_FILE = "storage-probe"
@@ -102,7 +102,7 @@ class DiskExecutor:
         thread_id = _DiskThread.submit(run)
         try:
             with contextlib.suppress(TimeoutError):
-                async with CpuAwareTimeout(None if deadline_ms is None else deadline_ms / 1000, lambda: [thread_id]):
+                async with Wait(None if deadline_ms is None else deadline_ms / 1000, lambda: [thread_id]):
                     await asyncio.wait({future})
         except asyncio.CancelledError:
             future.add_done_callback(_discard_result)

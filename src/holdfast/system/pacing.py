@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 
 
@@ -90,7 +91,7 @@ async def pause(interval_ms: int, idle_interval_ms: int = Timeouts.idle_check_in
         if is_idle():
             return
         interval_ms -= monotonic_ms() - started_ms
-    await asyncio.sleep(interval_ms / 1000)
+    await schedule.delay(interval_ms / 1000)
 
 
 async def tick(interval_ms: int) -> None:

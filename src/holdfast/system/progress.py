@@ -1,78 +1,29 @@
-"""Timeouts that distinguish a slow operation from one that has stopped."""
+"""The sign of progress of a program that prints nothing during long phases."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import math
-from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
-from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.procfs import read_counters, read_kernel_file
 
-_SAMPLES_PER_TIMEOUT = 20
 
-WaitCondition = Callable[[], bool | Awaitable[bool]]
-"""Function that returns whether a response can still be expected. It must not raise."""
+class ProgramActivity:
+    """The work of a process and its descendants. Waiting for a CPU or a disk counts as work."""
 
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._usage: dict[int, _Usage] = {}
+        self._active_samples = 0
 
-@contextlib.asynccontextmanager
-async def timeout_unless(
-    should_wait: WaitCondition, timeout_s: float, limit_s: float = math.inf
-) -> AsyncIterator[None]:
-    """Raise `TimeoutError` after ``timeout_s``, unless ``should_wait`` then grants the same time again.
-
-    The block gets at most `MAX_TIMEOUT_PERIODS` such periods, and no new one once they add up to ``limit_s``.
-    Unlike a retry, this keeps the work that a slow peer has already done, and is safe for a request that must not
-    be repeated.
-    """
-
-    async def expire() -> None:
-        try:
-            for period in range(1, MAX_TIMEOUT_PERIODS + 1):
-                with contextlib.suppress(TimeoutError):
-                    async with CpuAwareTimeout(timeout_s):
-                        await asyncio.Event().wait()
-                if period * timeout_s >= limit_s:
-                    return
-                answer = should_wait()
-                if not isinstance(answer, bool):
-                    answer = await answer
-                if not answer:
-                    return
-        finally:
-            if not task.cancelling():
-                scope.reschedule(0)
-
-    async with asyncio.timeout(None) as scope:
-        task = asyncio.create_task(expire())
-        try:
-            yield
-        finally:
-            task.cancel()
-
-
-@contextlib.asynccontextmanager
-async def timeout_when_idle(pid: int, timeout_s: float) -> AsyncIterator[None]:
-    """Raise `TimeoutError` once a program has neither worked nor waited for a CPU or a disk for ``timeout_s``."""
-
-    async def watch() -> None:
-        previous: dict[int, _Usage] = {}
-        while True:
-            await asyncio.sleep(timeout_s / _SAMPLES_PER_TIMEOUT)
-            current = _read_usage(pid)
-            if any(usage.has_advanced(previous.get(member)) for member, usage in current.items()):
-                previous = current
-                timeout.restart()
-
-    async with CpuAwareTimeout(timeout_s) as timeout:
-        task = asyncio.create_task(watch())
-        try:
-            yield
-        finally:
-            task.cancel()
+    def sample(self) -> int:
+        """Return a number that has grown if the program has worked since the previous call."""
+        current = _read_usage(self._pid)
+        if any(usage.has_advanced(self._usage.get(pid)) for pid, usage in current.items()):
+            self._usage = current
+            self._active_samples += 1
+        return self._active_samples
 
 
 @dataclass(frozen=True, slots=True)

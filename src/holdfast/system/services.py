@@ -12,7 +12,9 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 
 from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -45,15 +47,15 @@ class OptionalServices:
         """
         name = name or str(getattr(service, "func", service).__qualname__).removesuffix(".run")
         clock = asyncio.get_running_loop().time
-        delay_ms = self._timeouts.min_retry_delay_ms
+        min_ms = self._timeouts.min_retry_delay_ms
+        backoff = Backoff(min_ms / 1000, self._timeouts.max_retry_delay_ms / min_ms)
         while True:
             started_s = clock()
             if await self.run_once(service, name):
                 return
             if clock() - started_s >= self._stable_s:
-                delay_ms = self._timeouts.min_retry_delay_ms
-            await asyncio.sleep(delay_ms / 1000)
-            delay_ms = min(2 * delay_ms, self._timeouts.max_retry_delay_ms)
+                backoff.reset()
+            await schedule.back_off(backoff)
 
     async def run_once(self, service: Service, name: str) -> bool:
         """Run ``service`` and return whether it ended without an exception. Only cancellation is propagated."""

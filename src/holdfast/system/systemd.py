@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import glob
 import os
 import socket
@@ -13,6 +12,7 @@ from pathlib import Path
 import structlog
 
 from holdfast.core.config.timeouts import HUNG_PROCESS_CHECK_INTERVAL_S, HUNG_PROCESS_S
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -84,9 +84,8 @@ def set_watchdog(timeout_s: int) -> None:
 async def feed_watchdog(is_paused: Callable[[], bool], set_timeout: Callable[[int], object] = set_watchdog) -> None:
     """Keep the watchdog from expiring while the event loop runs. It is disabled while paused, and on cancellation."""
     try:
-        while True:
+        async for _ in schedule.every(HUNG_PROCESS_CHECK_INTERVAL_S, immediately=True):
             set_timeout(0 if is_paused() else HUNG_PROCESS_S)
-            await asyncio.sleep(HUNG_PROCESS_CHECK_INTERVAL_S)
     finally:
         set_timeout(0)
 

@@ -12,7 +12,8 @@ import pytest
 from holdfast.agent.fencing.watchdog import Watchdog, WatchdogDevice
 from holdfast.core.config.settings import FencingSettings
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.system.cpu_wait import CpuAwareDeadline, CpuWaitMeter
+from holdfast.system.cpu_wait import CpuWaitMeter
+from holdfast.system.waiting import Wait
 
 
 class FakeDevice:
@@ -124,10 +125,10 @@ async def test_time_that_ha_loop_waits_for_a_cpu_is_no_stall(
         patch.setattr(CpuWaitMeter, "measure_wait_s", lambda _, elapsed_s: waiting_share * elapsed_s)
         watchdog.follow_cpu_waits()
         watchdog.on_iteration_done()
-        deadline = CpuAwareDeadline(600)
+        deadline = Wait(600)
         while now_s < 300:
             now_s += 1
-            assert not deadline.has_passed()
+            assert not deadline.has_expired()
             watchdog._update_device(watchdog._device)
     assert fifo.read() == bytes(fed_s)
     watchdog.close()

@@ -16,5 +16,5 @@ def test_apply_outlasts_an_unavailable_cluster_but_not_invalid_values(monkeypatc
     invalid = ConfigurationError("invalid")
     job = Mock(side_effect=[DcsUnavailableError("timed out"), AgentUnavailableError("timed out"), invalid])
     monkeypatch.setattr("holdfast.cli.kubernetes._apply_release", job)
-    monkeypatch.setattr("holdfast.cli.kubernetes.time", Mock())
+    monkeypatch.setattr("holdfast.system.waiting.WaitClock.block", Mock())
     assert CliRunner().invoke(apply).exception is invalid

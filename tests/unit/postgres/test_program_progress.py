@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.postgres import programs
 from holdfast.postgres.programs import run_executable
 from holdfast.system.procfs import read_process_state
@@ -16,8 +16,8 @@ WORK = "for i in $(seq 30); do echo $i; sleep 0.02; done"
 
 
 @pytest.fixture
-def timeout(monkeypatch: pytest.MonkeyPatch) -> RetryTimeout:
-    timeout = RetryTimeout(0.25)
+def timeout(monkeypatch: pytest.MonkeyPatch) -> Backoff:
+    timeout = Backoff(0.25)
     monkeypatch.setitem(programs._IDLE_TIMEOUTS, "sh", timeout)
     return timeout
 
@@ -26,7 +26,7 @@ def timeout(monkeypatch: pytest.MonkeyPatch) -> RetryTimeout:
     "script", ["sleep 600", f"(while :; do {WORK}; done) & kill -STOP $$"], ids=["idle", "stopped"]
 )
 async def test_stalled_program_is_killed_and_next_run_gets_more_time(
-    timeout: RetryTimeout, script: str, tmp_path: Path
+    timeout: Backoff, script: str, tmp_path: Path
 ) -> None:
     with pytest.raises(PostgresError, match="sh was stopped: it made no progress"):
         await run_executable(["sh", "-c", f"echo $$ > pid; {script}"], None, working_dir=tmp_path)

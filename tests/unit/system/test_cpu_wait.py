@@ -8,7 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.cpu_wait import list_process_tree
+from holdfast.system.waiting import Wait
 from tests.support.starvation import starve
 
 
@@ -21,7 +22,7 @@ def busy_pid() -> Iterator[int]:
 
 async def test_timeout_is_extended_while_the_process_waits_for_a_cpu(busy_pid: int) -> None:
     with starve(busy_pid):
-        async with CpuAwareTimeout(0.2, lambda: [busy_pid]):
+        async with Wait(0.2, lambda: [busy_pid]):
             await asyncio.sleep(0.6)
 
 
@@ -29,18 +30,18 @@ async def test_timeout_expires_if_the_process_is_stopped(busy_pid: int) -> None:
     os.kill(busy_pid, signal.SIGSTOP)
     os.waitpid(busy_pid, os.WUNTRACED)  # noqa: ASYNC222
     with starve(busy_pid), pytest.raises(TimeoutError):
-        async with CpuAwareTimeout(0.2, lambda: [busy_pid]):
+        async with Wait(0.2, lambda: [busy_pid]):
             await asyncio.sleep(2)
 
 
 async def test_timeout_expires_if_the_process_spins(busy_pid: int) -> None:
     with pytest.raises(TimeoutError):
-        async with CpuAwareTimeout(0.05, lambda: [busy_pid]):
+        async with Wait(0.05, lambda: [busy_pid]):
             await asyncio.sleep(10)
 
 
 async def test_restart_grants_the_whole_time_again() -> None:
-    async with CpuAwareTimeout(0.1) as timeout:
+    async with Wait(0.1) as timeout:
         for _ in range(10):
             await asyncio.sleep(0.02)
             timeout.restart()

@@ -14,7 +14,7 @@ import aiohttp
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.errors import HostEnvironmentError
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.waiting import Wait
 from holdfast_lab.sandbox.etcd_installation import (
     EtcdInstallation,
     build_environment,
@@ -138,7 +138,7 @@ class PrivateEtcd:
     async def wait_until_ready(self) -> None:
         """Wait until etcd is healthy. Raises `HostEnvironmentError` if it exits or times out."""
         try:
-            async with CpuAwareTimeout(self._timeouts.etcd_start_timeout_ms / 1000), aiohttp.ClientSession() as http:
+            async with Wait(self._timeouts.etcd_start_timeout_ms / 1000), aiohttp.ClientSession() as http:
                 while not await self._is_healthy(http):
                     if self._process is not None and self._process.returncode is not None:
                         raise HostEnvironmentError(
@@ -164,7 +164,7 @@ class PrivateEtcd:
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGCONT)  # a stopped process must be resumed to handle SIGTERM
         try:
-            async with CpuAwareTimeout(self._timeouts.etcd_stop_timeout_ms / 1000):
+            async with Wait(self._timeouts.etcd_stop_timeout_ms / 1000):
                 await process.wait()
         except TimeoutError as error:
             if not kill:

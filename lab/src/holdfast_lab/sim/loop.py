@@ -85,6 +85,9 @@ def _expire(future: asyncio.Future[Any]) -> None:
 class SimulatedLoop(asyncio.AbstractEventLoop):
     """Event loop for all simulated processes. It does not depend on real time, memory addresses or set order."""
 
+    is_simulated = True
+    """Tells `holdfast.system.waiting.WaitClock` not to consult the kernel."""
+
     def __init__(self) -> None:
         self._now = 0.0
         self._ready: deque[ScheduledCall] = deque()

@@ -13,9 +13,9 @@ from holdfast.core.config.settings import FencingSettings
 from holdfast.core.config.timeouts import MAX_FENCING_RETRY_DELAY_MS
 from holdfast.core.model.cluster_state import ClusterState, DeposedLeader
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.isolation import FencingRecord
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs
 from holdfast.ha.isolation import FencingAction, decide_fencing, has_stepped_down
@@ -29,7 +29,7 @@ log = structlog.get_logger(__name__)
 @dataclass(slots=True)
 class _FencingProgress:
     since_ms: int
-    timeout: RetryTimeout
+    timeout: Backoff
     retry_delay_ms: int
     due_ms: int = 0
     is_settled: bool = False
@@ -75,7 +75,7 @@ class FencingCommand:
         self._progress = {entry: known for entry, known in self._progress.items() if entry in deposed_leaders}
         for deposed in deposed_leaders:
             if deposed not in self._progress:
-                timeout = RetryTimeout(self.settings.command_timeout_s)
+                timeout = Backoff(self.settings.command_timeout_s)
                 self._progress[deposed] = _FencingProgress(o.now_ms, timeout, o.timeouts.max_retry_delay_ms)
             progress = self._progress[deposed]
             if progress.is_settled or deposed.node in self._tasks.values():

@@ -20,6 +20,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.dcs.interface import Dcs, DcsEntry
 from holdfast.ha.durability import lease_duration_ms, may_acquire_lease, may_have_granted_lease
 from holdfast.system.clock import monotonic_ms
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -140,12 +141,11 @@ class LeaseKeeper:
     async def prolong(self) -> bool:
         """Renew for `agent_restart_lease_ms` until `end_prolongation`; return False if a held lease stays short."""
         self._duration_ms = max(self._timeouts.leader_lease_ms, self._timeouts.agent_restart_lease_ms)
-        deadline_ms = monotonic_ms() + self._timeouts.leader_lease_ms
+        wait = Wait.fixed(self._timeouts.leader_lease_ms / 1000, poll_s=self._timeouts.busy_loop_interval_ms / 1000)
         self._wake.set()
         while (holder := self._desired_holder) is not None and self._remaining_ms(holder) < self._duration_ms // 2:
-            if monotonic_ms() > deadline_ms:
+            if not await wait.pause():
                 return False
-            await asyncio.sleep(self._timeouts.busy_loop_interval_ms / 1000)
         return True
 
     def end_prolongation(self) -> None:

@@ -8,9 +8,9 @@ import structlog
 
 from holdfast.core.config.settings import NodeSettings
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.isolation import NetworkFenceRecord
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.ha.isolation import NetworkFenceRequest, next_fence_request
@@ -30,7 +30,7 @@ class NetworkFencing:
         self._cluster = settings.cluster.name
         self._node = settings.node.name
         self._timeouts = settings.timeouts
-        self._timeout = RetryTimeout(settings.isolation.command_timeout_s)
+        self._timeout = Backoff(settings.isolation.command_timeout_s)
         self._dcs = dcs
         self._keys = DcsKeys(settings.cluster.name)
         self._event_log = event_log

@@ -19,6 +19,7 @@ import structlog
 from holdfast.core.config.settings import FencingSettings
 from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.cpu_wait import CpuWaitMeter, cpu_wait_listener
 from holdfast.system.disk import BOOT_ID
@@ -153,7 +154,7 @@ class Watchdog:
             state = self._boot_id + (_INHERITED_MARKER if self._last_iteration_ms is None else b"") if is_armed else b""
             if state != self._saved_state and (self._save_task is None or self._save_task.done()):
                 self._save_task = asyncio.create_task(asyncio.to_thread(self._save_state, state))  # the disk may hang
-            await asyncio.sleep(interval_s)
+            await schedule.delay(interval_s)
 
     def close(self) -> None:
         """Stop the timer. Call this only after the server has stopped."""

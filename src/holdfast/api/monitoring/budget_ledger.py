@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -25,6 +24,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError
 from holdfast.core.model.proxy_status import BudgetStatus
 from holdfast.dcs.interface import Dcs
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -79,8 +79,7 @@ class BudgetLedger:
 
     async def run(self) -> None:
         """Save the records until cancelled. An idle proxy does so rarely, only to show that it was running."""
-        while True:
-            await asyncio.sleep(BUDGET_SAVE_INTERVAL_S)
+        async for _ in schedule.every(BUDGET_SAVE_INTERVAL_S):
             await self.save(is_forced=abs(self._now_ms - self._saved_ms) >= 1000 * BUDGET_IDLE_SAVE_INTERVAL_S)
 
     async def close(self) -> None:

@@ -14,6 +14,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.dcs.interface import Dcs, DcsLease
+from holdfast.system.waiting import Wait
 
 _TIMEOUTS = ProcedureTimeouts()
 
@@ -92,8 +93,9 @@ async def _request_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: Dc
     timeout_s = (request.drain_timeout_ms + _TIMEOUTS.acknowledgement_timeout_ms) / 1000 + 3 * write_s
     records = (await dcs.list(keys.proxy_epochs)).entries
     expected = {entry.key.removeprefix(keys.proxy_epochs).partition("/")[0] for entry in records}
+    wait = Wait.fixed(started_at_s + timeout_s - time.monotonic(), poll_s=_TIMEOUTS.hold_poll_interval_ms / 1000)
     while True:
-        is_last = time.monotonic() - started_at_s > timeout_s
+        is_last = wait.has_expired()
         entries = (await dcs.list(prefix)).entries
         missing = expected - {entry.key.removeprefix(prefix) for entry in entries}
         if not missing and (time.monotonic() - started_at_s) * 1000 < request.max_duration_ms:
@@ -103,4 +105,4 @@ async def _request_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: Dc
                 f"could not hold the clients for {request.reason}: a proxy did not answer in time. "
                 "Check the proxies with `holdfast status`"
             )
-        await asyncio.sleep(_TIMEOUTS.hold_poll_interval_ms / 1000)
+        await wait.pause()

@@ -38,6 +38,8 @@ from holdfast.core.config.timeouts import ProcedureTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.dcs.interface import ABSENT_REVISION, DcsLease
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 _TIMEOUTS = ProcedureTimeouts()
 
@@ -215,14 +217,13 @@ class Procedure:
 
     async def update(self, **changes: Any) -> None:
         """Change fields of the record, durably. A short outage of the DCS only delays the call."""
-        deadline = time.monotonic() + _TIMEOUTS.dcs_outage_ms / 1000
+        wait = Wait(_TIMEOUTS.dcs_outage_ms / 1000)
         while True:
             try:
                 return await self._write(changes)
             except DcsUnavailableError:
-                if time.monotonic() > deadline:
+                if not await wait.pause():
                     raise
-                await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
 
     async def _try_update(self, **changes: Any) -> None:
         with contextlib.suppress(DcsUnavailableError):
@@ -288,16 +289,16 @@ class _Claim:
 
     async def acquire(self, progress: Progress) -> None:
         """Wait as long as the lease of a killed command can last, then raise `ProcedureConflictError`."""
-        deadline = time.monotonic() + _TIMEOUTS.lease_s * 1.5
+        wait = Wait(_TIMEOUTS.lease_s * 1.5)
         is_announced = False
         while (other := await self._try_acquire()) is not None:
             owner = f"{other.operator} (process {other.pid}) is running {other.title}"
-            if time.monotonic() > deadline:
+            if wait.has_expired():
                 raise ProcedureConflictError(f"cannot proceed: {owner}. Wait for that command, or interrupt it")
             if not is_announced:
                 is_announced = True
                 progress(f"checking whether {owner}")
-            await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
+            await wait.pause()
 
     async def _try_acquire(self) -> RunnerRecord | None:
         """Renew or write the claim, and return an older one that excludes it."""
@@ -316,7 +317,7 @@ class _Claim:
 
         async def renew() -> None:
             while True:
-                await asyncio.sleep(_TIMEOUTS.lease_s / 4)
+                await schedule.delay(_TIMEOUTS.lease_s / 4)
                 with contextlib.suppress(DcsUnavailableError):
                     if await self._try_acquire() is not None:
                         return interruption.reschedule(0)

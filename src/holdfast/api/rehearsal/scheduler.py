@@ -17,10 +17,10 @@ import structlog
 from holdfast.core.config.timeouts import RehearsalTimeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
-from holdfast.system import pacing
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import pacing, schedule
 from holdfast.system.security.file_cache import read_version
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -104,7 +104,7 @@ class RehearsalScheduler:
                     if progress.due_s <= _now_s() and (progress.task is None or progress.task.done()):
                         progress.task = group.create_task(_rehearse(progress))
                 if any(progress.failing_since_s < math.inf for progress in self._progress.values()):
-                    await asyncio.sleep(RehearsalTimeouts.retry_interval_ms / 1000)
+                    await schedule.delay(RehearsalTimeouts.retry_interval_ms / 1000)
                 else:
                     await pacing.tick(RehearsalTimeouts.plan_interval_ms)
 
@@ -143,7 +143,7 @@ async def _rehearse(progress: _Progress) -> None:
         progress.thorough_due_s = started_s + RehearsalTimeouts.thorough_interval_ms / 1000
     progress.due_s = started_s + RehearsalTimeouts.interval_ms / 1000
     try:
-        async with CpuAwareTimeout(RehearsalTimeouts.response_timeout_ms / 1000):
+        async with Wait(RehearsalTimeouts.response_timeout_ms / 1000):
             error = await _find_error(rehearsal, is_thorough)
     except TimeoutError:
         if rehearsal.address is not None:
@@ -204,7 +204,7 @@ def _describe_error(error: BaseException) -> str:
 async def _find_port_error(host: str, port: int) -> str | None:
     """Tell a blocked port from a slow process, for which the kernel still accepts connections."""
     try:
-        async with CpuAwareTimeout(RehearsalTimeouts.connect_timeout_ms / 1000):
+        async with Wait(RehearsalTimeouts.connect_timeout_ms / 1000):
             _, writer = await asyncio.open_connection(host, port)
     except OSError as error:
         return str(error) or "Connection timed out"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Protocol
 
@@ -39,9 +39,11 @@ from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.lsn import WalPosition, is_on_history
 from holdfast.postgres.isolated_server import IsolatedServer
 from holdfast.postgres.wal.control_file import ControlFile, read_control
+from holdfast.system import schedule
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import make_directory, write_durably
 from holdfast.system.threads import run_in_thread
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -118,17 +120,16 @@ class DelayedStandby:
                     except (HoldfastError, OSError) as error:
                         await self._handle_failure(error)
                         pause_s = self._retry_delay_s = min(2 * self._retry_delay_s, DELAYED_STANDBY_MAX_RETRY_DELAY_S)
-                await asyncio.sleep(pause_s)
+                await schedule.delay(pause_s)
         finally:
             await self._resources.aclose()
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[StoppedStandby | None]:
         """Stop the server for the duration of the block, and yield its directory, or None if it is not usable."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(REPLAY_STALL_TIMEOUT_S):
-                while self.report is not None and self.report.state in (_STARTING, _HELD):  # noqa: ASYNC110
-                    await asyncio.sleep(DELAYED_STANDBY_INTERVAL_S / 20)
+        await Wait(REPLAY_STALL_TIMEOUT_S).until(
+            lambda: self.report is None or self.report.state not in (_STARTING, _HELD)
+        )
         if self.report is None or not self.report.is_replaying:
             yield None
             return

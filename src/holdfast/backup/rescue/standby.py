@@ -6,7 +6,6 @@ import asyncio
 import os
 import shutil
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,11 +28,12 @@ from holdfast.postgres.session import SUPERUSER_SETTINGS
 from holdfast.postgres.stepwise_replay import ReplayState, StepwiseReplay, read_replay_state
 from holdfast.postgres.wal.control_file import compute_record_end, read_control, skip_page_header
 from holdfast.postgres.wal.timelines import format_history_name
+from holdfast.system import schedule
 from holdfast.system.account import OsUser
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import make_directory, write_atomically
 from holdfast.system.threads import run_in_thread
+from holdfast.system.waiting import Wait
 
 LOOKAHEAD_SEGMENTS = 16
 SESSION_SETTINGS = {**SUPERUSER_SETTINGS, "lock_timeout": "1s"}
@@ -119,7 +119,7 @@ class ArchiveStandby:
         self.server.require_alive()
         await run_in_thread(require_space, self.server.data_dir, self._reserve_bytes)
         try:
-            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self.server.list_pids):
+            async with Wait(ISOLATED_QUERY_TIMEOUT_S, self.server.list_pids):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
                 state = await read_replay_state(session)
         except (psycopg.OperationalError, TimeoutError):
@@ -133,8 +133,7 @@ class ArchiveStandby:
     async def replay_to(self, lsn: int, progress: StageCallback) -> None:
         """Replay all records before ``lsn``, at which a record begins or ends, and wait for connections."""
         first = self.provided_lsn
-        activity = object()
-        deadline_s = 0.0
+        wait = Wait(REPLAY_STALL_TIMEOUT_S, poll_s=_POLL_S)
         while True:
             state = await self.poll()
             if state is not None and skip_page_header(state.lsn, self._size) >= lsn:
@@ -142,17 +141,18 @@ class ArchiveStandby:
             assert self.server.postmaster is not None
             # Until the server accepts connections, only its process titles show that it advances.
             current = state or set(filter(_is_startup, read_child_titles(self.server.postmaster.pid).values()))
-            if current != activity:
-                activity = current
-                deadline_s = time.monotonic() + REPLAY_STALL_TIMEOUT_S
-            elif time.monotonic() > deadline_s:
+            wait.observe(current)
+            if wait.has_expired():
                 raise PostgresError(f"replay to {Lsn(lsn)} has made no progress for {REPLAY_STALL_TIMEOUT_S} s")
             ahead = LOOKAHEAD_SEGMENTS * self._size
             if self.provided_lsn < lsn and (state is None or self.provided_lsn < state.lsn + 4 * ahead):
                 progress("Replaying the catalog", (self.provided_lsn - first) / (lsn - first))
                 await self.wal.retain(range((self.provided_lsn - CACHED_BYTES) // self._size, sys.maxsize))
                 await self.provide(min(lsn, self.provided_lsn + ahead))
-            await asyncio.sleep(_POLL_S if state else 5 * _POLL_S)
+            if state is None:
+                await schedule.back_off(5 * _POLL_S)  # each refused connection costs a process
+            else:
+                await wait.pause()
 
     async def replay_record(self, lsn: Lsn, progress: StageCallback) -> None:
         """Replay up to the end of the record that begins at ``lsn``."""
@@ -164,7 +164,7 @@ class ArchiveStandby:
         """Shut down a server that accepts connections, so that its directory can be copied."""
         bulk_files: dict[int, set[int]] = {}
         with suppress(psycopg.Error, TimeoutError):  # unlisted files are copied
-            async with CpuAwareTimeout(ISOLATED_QUERY_TIMEOUT_S, self.server.list_pids):
+            async with Wait(ISOLATED_QUERY_TIMEOUT_S, self.server.list_pids):
                 session = await self.server.connect(settings=SESSION_SETTINGS)
                 cursor = await session.execute("SELECT oid, datname FROM pg_database WHERE datallowconn")
                 for oid, name in await cursor.fetchall():

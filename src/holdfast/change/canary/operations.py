@@ -26,7 +26,9 @@ from holdfast.core.config.timeouts import CanaryTimeouts, Timeouts
 from holdfast.core.model.cluster_config import NEW_BINARIES
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
+from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 _ABORT_COMMAND = "holdfast config canary abort"
 _RECORD = ProcedureRecord(ProcedureKind.CANARY, "", "the canary", "", _ABORT_COMMAND)
@@ -138,13 +140,14 @@ async def _end_trial(cluster: ClusterClient, procedure: Procedure) -> None:
 
 async def _request_rollback(cluster: ClusterClient, procedure: Procedure, node: str) -> None:
     reason = procedure.data.get("reason", "the command was interrupted")
+    wait = Wait(None)
     while node in cluster.nodes:
         with contextlib.suppress(AgentUnavailableError):
             status = await _send(cluster, node, TrialRequest(procedure.data["canary_id"], "roll_back", reason))
             if status.state == "ended":
                 await procedure.save(is_excluded=status.is_excluded)
                 return
-        await asyncio.sleep(CanaryTimeouts.poll_interval_ms / 1000)
+        await wait.pause()
 
 
 async def _restore(cluster: ClusterClient, procedure: Procedure) -> None:
@@ -186,8 +189,7 @@ class _Canary:
         ]
 
     async def renew_trial(self) -> None:
-        while True:
-            await asyncio.sleep(CanaryTimeouts.period_ms / 1000)
+        async for _ in schedule.every(CanaryTimeouts.period_ms / 1000):
             with contextlib.suppress(HoldfastError):
                 await _send(self._cluster, self._plan.node, TrialRequest(self.canary_id, "renew"))
 
@@ -295,7 +297,7 @@ class _Canary:
                 break
             self.traffic.set_share(0)
             await self._procedure.report("suspended until there is a primary with two readable standbys")
-            await asyncio.sleep(CanaryTimeouts.period_ms / 1000)
+            await schedule.back_off(CanaryTimeouts.period_ms / 1000)
         if assessment.result is not CanaryResult.PASSED:
             raise _NotPassedError(assessment)
         self.assessment = assessment

@@ -22,6 +22,7 @@ from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, 
 from holdfast.core.model.json_record import JsonRecord
 from holdfast.postgres.installation import Installation, inspect_bin_dir
 from holdfast.postgres.instance import Instance
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.file_status import path_exists
 from holdfast.system.files import remove_durably, write_durably
@@ -83,7 +84,7 @@ class TrialService:
     async def run(self) -> None:
         while True:
             await self._has_trial.wait()
-            await asyncio.sleep(CanaryTimeouts.poll_interval_ms / 1000)
+            await schedule.delay(CanaryTimeouts.poll_interval_ms / 1000)
             if monotonic_ms() > self._expires_ms:
                 self._stop("the command has stopped")
             try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from dataclasses import replace
 
@@ -13,6 +12,7 @@ from holdfast.core.config.timeouts import CanaryTimeouts, Timeouts
 from holdfast.core.model.canary import CanaryRoute
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.dcs.leased_record import LeasedRecord
+from holdfast.system import schedule
 
 
 class ReadTraffic:
@@ -30,7 +30,7 @@ class ReadTraffic:
 
     async def measure(self, stage: Stage) -> Period:
         """Wait for one period, and return the reads that the responding proxies have counted since the last call."""
-        await asyncio.sleep(CanaryTimeouts.period_ms / 1000)
+        await schedule.delay(CanaryTimeouts.period_ms / 1000)
         statements: dict[str, Histograms] = {}
         previous = self._counts
         self._counts = {}

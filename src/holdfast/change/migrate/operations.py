@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import re
 import shlex
@@ -49,10 +48,11 @@ from holdfast.change.migrate.types import (
     WaitError,
     compute_checksum,
 )
-from holdfast.core.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_RECONNECT_TIMEOUT_S
+from holdfast.core.config.timeouts import MIGRATION_RECONNECT_TIMEOUT_S
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.postgres.session import format_error
+from holdfast.system.waiting import Wait
 
 _LOGIN: Final = "SELECT datname, oid, current_user FROM pg_database WHERE datname = current_database()"
 _DEFAULTS: Final = """
@@ -312,14 +312,13 @@ class Migration:
                 self.session.report(f"reconnecting: {format_error(error)}")
 
     async def _reconnect(self) -> None:
-        deadline = time.monotonic() + MIGRATION_RECONNECT_TIMEOUT_S
+        wait = Wait(MIGRATION_RECONNECT_TIMEOUT_S)
         while True:
             try:
                 return await self.session.open()
             except psycopg.Error as error:
-                if time.monotonic() > deadline:
+                if not await wait.pause():
                     raise MigrationError(f"could not reconnect to the primary: {format_error(error)}") from error
-            await asyncio.sleep(MIGRATION_MAX_RETRY_DELAY_S / 4)
 
     async def _advance(self, count: int, *, restore_point: bool) -> None:
         """Run the transactions that are missing from the first ``count``."""

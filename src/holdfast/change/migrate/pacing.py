@@ -14,6 +14,8 @@ from holdfast.change.migrate.pacing_rules import MIN_BATCH_ROWS, choose_batch_ro
 from holdfast.change.migrate.session import MigrationSession
 from holdfast.core.config.timeouts import MIGRATION_REPORT_INTERVAL_S, MIGRATION_SAMPLE_INTERVAL_S
 from holdfast.core.model.server_view import ServerStatus
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +72,12 @@ class Pacer:
                 report(f"slowing down: the clients' p99 exceeds {p99_ms:g} ms")
             if sample.lag_bytes > limits.max_lag_bytes:
                 report(f"waiting: {sample.standby} has {sample.lag_bytes / 1024**2:.0f} MB of WAL to replay")
+            wait = Wait(None, poll_s=MIGRATION_SAMPLE_INTERVAL_S)
             while sample.lag_bytes > limits.max_lag_bytes:
-                await asyncio.sleep(MIGRATION_SAMPLE_INTERVAL_S)
+                await wait.pause()
                 sample = await sample_load(self._cluster)
             self._sampled_at = time.monotonic()
-        await asyncio.sleep(min(batch_s, MIGRATION_SAMPLE_INTERVAL_S) * self._ratio)
+        await schedule.delay(min(batch_s, MIGRATION_SAMPLE_INTERVAL_S) * self._ratio)
 
     def _measure_p99_ms(self, sample: LoadSample) -> float | None:
         """Return the p99 since the previous sample. The first sample gives the baseline."""

@@ -6,9 +6,7 @@ shows how far the database has come, even if an asynchronous failover has lost s
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-import time
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -22,6 +20,7 @@ from holdfast.core.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.json_record import get_adapter
 from holdfast.incident.outcome.operations import find_outcome
+from holdfast.system.waiting import Wait
 
 _KEPT_ENTRIES: Final = 32
 _TIMELINE: Final = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8) WHERE NOT pg_is_in_recovery()"
@@ -77,7 +76,7 @@ class MigrationProgress:
     async def lock(self) -> None:
         """Wait for the end of the migration's previous session, which may still commit. Raises `MigrationError`."""
         session = self._session
-        deadline = time.monotonic() + session.limits.lock_wait_s
+        wait = Wait.fixed(session.limits.lock_wait_s)
         holders = None
         # A statement that waits has a snapshot, for which a concurrent index build of that session would wait.
         while await session.fetch("SELECT pg_catalog.pg_try_advisory_lock(%s::bigint)", [self._lock_key]) == [(False,)]:
@@ -85,11 +84,11 @@ class MigrationProgress:
             holders = await session.read_catalog(_HOLDER, [self._lock_key])
             for (pid,) in holders:
                 cause = f"process {pid} of the interrupted command is still running"
-                if time.monotonic() > deadline:
+                if wait.has_expired():
                     raise MigrationError(f"cannot continue: {cause}. Wait, or end it with pg_terminate_backend")
                 if holders != previous:
                     session.report(f"waiting: {cause}")
-            await asyncio.sleep(MIGRATION_MAX_RETRY_DELAY_S / 10)
+            await wait.pause()
 
     async def recover(self) -> None:
         """Set `position` to what the database contains. Raises `MigrationError` if that is unknown."""
@@ -126,8 +125,8 @@ class MigrationProgress:
         if status == "committed" and entry.timeline == self._timeline:
             return True
         cause = "its status is no longer stored"
-        deadline = time.monotonic() + MIGRATION_RECONNECT_TIMEOUT_S
-        while status is not None and time.monotonic() < deadline:  # the new primary may have reused the ID
+        wait = Wait(MIGRATION_RECONNECT_TIMEOUT_S, poll_s=MIGRATION_MAX_RETRY_DELAY_S)
+        while status is not None and not wait.has_expired():  # the new primary may have reused the ID
             try:
                 result = await find_outcome(self._cluster, entry.xid, entry.timeline)
             except HoldfastError as error:
@@ -136,7 +135,7 @@ class MigrationProgress:
                 if result.is_present is not None and result.outcome != "in progress":
                     return result.is_present
                 cause = result.reason
-            await asyncio.sleep(MIGRATION_MAX_RETRY_DELAY_S)
+            await wait.pause()
         raise MigrationError(f"cannot continue: the outcome of transaction {entry.xid} is unknown: {cause}. {_HINT}")
 
     async def read_milestones(self, reached: Milestone) -> dict[str, int]:

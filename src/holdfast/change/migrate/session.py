@@ -22,6 +22,8 @@ from holdfast.core.config.timeouts import (
 )
 from holdfast.core.model.quoting import quote_literal
 from holdfast.postgres.session import ClosableConnection, format_error
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
 Row = tuple[Any, ...]
@@ -198,7 +200,7 @@ class MigrationSession:
 
         Raises `WaitError` after ``lock_wait_s``. If the connection is lost, the outcome is unknown.
         """
-        deadline = time.monotonic() + self.limits.lock_wait_s
+        wait = Wait.fixed(self.limits.lock_wait_s)
         delay_s = self.limits.lock_timeout_ms / 1000
         self.conflict_count = 0
         self._waits = []
@@ -224,14 +226,14 @@ class MigrationSession:
                 raise
             else:
                 return result
-            if self.conflict_count and time.monotonic() > deadline:
+            if self.conflict_count and wait.has_expired():
                 raise WaitError(
                     f"could not get a lock within {self.limits.lock_wait_s:g} s: {cause}. "
                     "End that transaction, or raise --lock-wait-s"
                 )
             self.conflict_count += 1
             delay_s = min(2 * delay_s, MIGRATION_MAX_RETRY_DELAY_S)
-            await asyncio.sleep(delay_s)
+            await schedule.back_off(delay_s)
 
     async def end(self, command: str) -> None:
         """Run COMMIT or ROLLBACK if a transaction is open."""

@@ -34,6 +34,7 @@ from holdfast.ha.region_requests import describe_archive_refusal, describe_slot_
 from holdfast.incident.forensics.lost.loss_proof import find_failed_analyses
 from holdfast.incident.forensics.lost.operations import drop_duplicate_reports, read_lost_reports
 from holdfast.system.commands import run_command
+from holdfast.system.waiting import Wait
 
 _TIMEOUTS = RegionCommandTimeouts()
 _TRANSIENT_REFUSALS = ("changed during the request", "too few nodes", "no promotable node", "the relay of region")
@@ -308,7 +309,7 @@ def _build_archive_refusal(name: str, peer: str, reason: str) -> HoldfastError:
 async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, progress: Progress) -> None:
     """Wait until the region has all WAL that is in the archive now. Raise if that stalls."""
     started_s = time.monotonic()
-    changed_s = started_s
+    wait = Wait(_TIMEOUTS.archive_timeout_ms / 1000, poll_s=_TIMEOUTS.poll_interval_ms / 1000)
     seen = set[tuple[str, int | None]]()
     previous = None
     while True:
@@ -321,11 +322,10 @@ async def _wait_for_archive(cluster: ClusterClient, own: RegionView, peer: str, 
         previous = blocker
         positions = {(name, report.replay_lsn) for name, report in view.reports.items()}
         if not (positions <= seen or view.is_streaming):  # a region that was not fenced can stream indefinitely
-            changed_s = time.monotonic()
+            wait.restart()
         seen |= positions
-        if time.monotonic() > changed_s + _TIMEOUTS.archive_timeout_ms / 1000:
+        if not await wait.pause():
             raise _build_archive_refusal(own.name, peer, blocker)
-        await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
 
 
 def _has_stopped(view: RegionView) -> bool:
@@ -426,15 +426,14 @@ async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest
     name = max(view.urls, key=lambda name: (needs_checkpoint or view.reports[name].dcs_connected, name == leader))
     agent = cluster.client_for(view.urls[name], cluster.auth_headers | build_requester_headers())
     timeout_ms = _TIMEOUTS.progress_timeout_ms if needs_checkpoint else _TIMEOUTS.request_timeout_ms
-    deadline_s = None
+    wait: Wait | None = None
     try:
         while True:
             reply = await agent.submit(REGION_PATH, json.loads(request.to_json()), timeout_ms)
-            deadline_s = deadline_s or time.monotonic() + _TIMEOUTS.refusal_timeout_ms / 1000
+            wait = wait or Wait(_TIMEOUTS.refusal_timeout_ms / 1000)
             is_transient = not reply.ok and any(part in reply.message for part in _TRANSIENT_REFUSALS)
-            if not is_transient or time.monotonic() > deadline_s:
+            if not is_transient or not await wait.pause():
                 break
-            await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
     except AgentUnavailableError as error:
         raise HoldfastError(f"{name} of {view.name} did not answer the request ({error}); {_STATUS_HINT}") from error
     if not reply.ok:
@@ -474,14 +473,13 @@ async def _wait(
 ) -> None:
     """Report each new line until there are none. Fail after ``timeout_ms`` without a new line or a running copy."""
     seen = set[str]()
-    changed_s = time.monotonic()
+    wait = Wait(timeout_ms / 1000, poll_s=_TIMEOUTS.poll_interval_ms / 1000)
     while lines := await describe():
         for line in lines:
             if line not in seen:
                 progress(line)
             if line not in seen or line.endswith("%"):
-                changed_s = time.monotonic()
+                wait.restart()
         seen.update(lines)
-        if time.monotonic() > changed_s + timeout_ms / 1000:
+        if not await wait.pause():
             raise HoldfastError(f"no progress for {timeout_ms // 1000} s ({'; '.join(lines)}); {_STATUS_HINT}")
-        await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)

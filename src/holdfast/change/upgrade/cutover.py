@@ -19,11 +19,12 @@ from holdfast.change.upgrade.queries import gather_all
 from holdfast.change.upgrade.replication import Link, format_names
 from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.cluster_move import ClusterMove
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.json_record import JsonRecord
-from holdfast.core.model.retry_timeout import RetryTimeout
-from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 _TIMEOUTS: Final = CutoverTimeouts()
 _WAIT_SHARE: Final = 6
@@ -150,7 +151,7 @@ class _Switch:
         self._dcs = upgrade.source.dcs()
         self._deadline_s = time.monotonic() + options.timeout_s
         self._wait_ms = max(1, options.max_stall_ms // _WAIT_SHARE)
-        self._settle_timeout = RetryTimeout(_TIMEOUTS.settle_timeout_ms / 1000)
+        self._settle_timeout = Backoff(_TIMEOUTS.settle_timeout_ms / 1000)
         self._held_ms: int | None = None
         self._large_objects: dict[str, str] | None = None
         """Their versions in the old cluster before the last full comparison; None if changes may be lost."""
@@ -170,7 +171,7 @@ class _Switch:
                         "`holdfast upgrade major status` shows which cluster is writable"
                     ) from error
                 upgrade.report(f"trying again: {reason}")
-                await asyncio.sleep(_TIMEOUTS.retry_interval_ms / 1000)
+                await schedule.back_off(_TIMEOUTS.retry_interval_ms / 1000)
         for problem in await wait_until_moved(upgrade.source, upgrade.target):
             upgrade.report(f"warning: {problem}; its clients cannot write until it does")
         await record_audit_event(upgrade.source, "upgrade.switched", active=self._new.name, held_ms=self._held_ms)
@@ -179,7 +180,7 @@ class _Switch:
     async def _attempt(self, link: Link) -> None:
         sides = link.publisher.settle, link.subscriber.settle
         source, target = sides if self._old is self._upgrade.source else reversed(sides)
-        async with limit_attempt(self._settle_timeout):
+        async with Wait(self._settle_timeout):
             move = await fence.settle(self._dcs, await _read_move(self._upgrade), source, target)
         if move.active == self._new.name:
             return
@@ -204,7 +205,7 @@ class _Switch:
         if move.active != self._new.name:
             raise _NotReadyError(f"the switch took more than {limit_ms} ms; raise --max-stall")
         self._held_ms = round((time.monotonic() - hold.started_at_s) * 1000)
-        async with limit_attempt(self._settle_timeout):
+        async with Wait(self._settle_timeout):
             await link.publisher.settle(move.generation, is_active=False)
 
     async def check(self) -> None:

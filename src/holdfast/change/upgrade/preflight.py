@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -29,6 +27,7 @@ from holdfast.postgres.installation import Installation, ensure_readable, find_d
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.volumes import is_empty
 from holdfast.system.file_status import path_exists
+from holdfast.system.waiting import Wait
 
 
 class UpgradeRefusedError(HoldfastError):
@@ -211,7 +210,7 @@ async def check_target(
     """Check that the target's processes wait for a cluster. With ``checks_proxies``, this calls `prepare_move`."""
     if target.name == source.name:
         return [Refusal(f"both clusters are named {source.name}", "create the target with `holdfast init --name`")]
-    deadline_s = time.monotonic() + UpgradeCopyTimeouts.agent_start_timeout_ms / 1000
+    wait = Wait(UpgradeCopyTimeouts.agent_start_timeout_ms / 1000)
     while True:
         try:
             if await target.read_cluster_state() is not None:
@@ -223,9 +222,8 @@ async def check_target(
             problems = [str(error)]
         if not problems:
             break
-        if time.monotonic() > deadline_s:
+        if not await wait.pause():
             return [Refusal(f"the target is not ready: {p}", "start its services on every host") for p in problems]
-        await asyncio.sleep(UpgradeCopyTimeouts.poll_interval_ms / 1000)
     refusals = []
     for name, report in reports.items():
         if report is not None and report.system_identifier is not None:

@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import itertools
 import json
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
@@ -28,6 +27,7 @@ from holdfast.postgres.inventory import read_database_inventory
 from holdfast.postgres.owner_login import create_login, read_table
 from holdfast.postgres.schema import EMPTY_COMMIT
 from holdfast.postgres.session import DATABASE, connect, format_error
+from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
 Rows = list[tuple[Any, ...]]
@@ -146,11 +146,10 @@ class _Session:
 
     async def wait_for(self, query: str, timeout_ms: float, *values: object) -> bool:
         """Return whether ``query`` returned a row within the timeout."""
-        began_s = time.monotonic()
+        wait = Wait.fixed(timeout_ms / 1000, poll_s=(0.001, 0.2))  # clients may be held meanwhile
         while not await self.fetch(query, *values):
-            if (waited_s := time.monotonic() - began_s) > timeout_ms / 1000:
+            if not await wait.pause():
                 return False
-            await asyncio.sleep(min(max(waited_s / 10, 0.001), 0.2))
         return True
 
     async def retry_locks(self, relation: str, attempt: Callable[[str], Awaitable[T]]) -> T:
@@ -158,17 +157,17 @@ class _Session:
 
         Clients queue behind a waiting lock request, so each wait is short.
         """
-        deadline_s = time.monotonic() + _TIMEOUTS.lock_wait_ms / 1000
+        wait = Wait(_TIMEOUTS.lock_wait_ms / 1000, poll_s=_TIMEOUTS.lock_retry_ms / 1000)
         while True:
             try:
                 return await attempt(f"SET LOCAL lock_timeout = {_TIMEOUTS.lock_timeout_ms}")
             except PostgresError as error:
                 if not isinstance(error.__cause__, psycopg.errors.LockNotAvailable | psycopg.errors.DeadlockDetected):
                     raise
-                if time.monotonic() > deadline_s:
+                if wait.has_expired():
                     raise await self.describe_blockers(relation) from error
             await self.fetch(_CANCEL_AUTOVACUUM, relation)
-            await asyncio.sleep(_TIMEOUTS.lock_retry_ms / 1000)
+            await wait.pause()
 
     async def alter(self, relation: str, statements: str) -> None:
         await self.retry_locks(relation, lambda set_timeout: self.fetch(f"{set_timeout}; {statements}"))

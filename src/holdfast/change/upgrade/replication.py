@@ -5,7 +5,6 @@ All are idempotent, and raise `HoldfastError`.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -29,6 +28,7 @@ from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.session import DATABASE
+from holdfast.system.waiting import Wait
 
 _TIMEOUTS: Final = CutoverTimeouts()
 _HBA_RULE: Final = f"host all {NAME} all scram-sha-256"
@@ -48,13 +48,12 @@ class Link:
 
 @asynccontextmanager
 async def open_primary(cluster: ClusterClient, databases: Sequence[str]) -> AsyncIterator[ReplicatedDatabases]:
-    deadline_s = time.monotonic() + _TIMEOUTS.primary_wait_ms / 1000
+    wait = Wait(_TIMEOUTS.primary_wait_ms / 1000)
     while (node := await cluster.find_serving_primary()) is None:
-        if time.monotonic() > deadline_s:
+        if not await wait.pause():
             raise AgentUnavailableError(
                 f"cluster {cluster.name} has no primary that responds: see its `holdfast status`"
             )
-        await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
     async with start_worker(cluster, node) as worker:
         yield await worker.open(ReplicatedDatabases, DATABASE, *databases)
 
@@ -124,13 +123,12 @@ async def subscribe(upgrade: Upgrade, lsn: Lsn) -> None:
         for is_synchronous in (False, True):
             await link.subscriber.set_synchronous(is_synchronous)
             await catch_up(upgrade, link, source)
-    deadline_s = time.monotonic() + _TIMEOUTS.slot_copy_wait_ms / 1000
+    wait = Wait(_TIMEOUTS.slot_copy_wait_ms / 1000)
     for cluster in (source, target):
         upgrade.report(f"waiting for the standbys of {cluster.name} to copy the slots")
         while problems := await list_slots_at_risk(upgrade, cluster):
-            if time.monotonic() > deadline_s:
+            if not await wait.pause():
                 break
-            await asyncio.sleep(_TIMEOUTS.poll_interval_ms / 1000)
         for problem in problems:
             upgrade.report(f"warning: {problem}, so a failover would stop the replication; see `holdfast status slots`")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 import structlog
@@ -15,11 +14,12 @@ from holdfast.cluster.cdc.queries import is_logical
 from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import HoldfastError
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.postgres.instance import Instance
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
-from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -38,14 +38,15 @@ class FenceService:
         self._name = agent.settings.cluster.name
         self._move: ClusterMove | None = None
         self._due_ms = 0
-        self._timeout = RetryTimeout(_TIMEOUTS.settle_timeout_ms / 1000)
+        self._timeout = Backoff(_TIMEOUTS.settle_timeout_ms / 1000)
         self._settled: ClusterMove | None = None
         """The record that this agent has applied to both clusters."""
 
     async def run(self) -> None:
         last_error = ""
-        while True:
-            await asyncio.sleep((_TIMEOUTS.poll_interval_ms if self._move else _TIMEOUTS.settle_interval_ms) / 1000)
+        async for _ in schedule.every(
+            lambda: (_TIMEOUTS.poll_interval_ms if self._move else _TIMEOUTS.settle_interval_ms) / 1000
+        ):
             try:
                 if self._agent.serves_writes() and is_logical(self._instance):
                     await self._poll()
@@ -65,7 +66,7 @@ class FenceService:
             self._due_ms = monotonic_ms() + move.switch_timeout_ms
         if monotonic_ms() >= self._due_ms:
             self._due_ms = monotonic_ms() + (0 if move.is_switching else _TIMEOUTS.settle_interval_ms)
-            async with limit_attempt(self._timeout):
+            async with Wait(self._timeout):
                 await self._apply(move)
 
     async def _apply(self, move: ClusterMove) -> None:

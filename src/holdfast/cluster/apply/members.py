@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -15,28 +13,29 @@ from holdfast.api.procedure.types import Progress
 from holdfast.cluster.apply.types import MemberChange
 from holdfast.cluster.ops.membership import NotAMemberError, change_node, plan_node_change
 from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
-from holdfast.core.config.timeouts import APPLY_POLL_INTERVAL_S, APPLY_READY_TIMEOUT_S
+from holdfast.core.config.timeouts import APPLY_READY_TIMEOUT_S
 from holdfast.core.model.cluster_state import ClusterState, NodeOperation
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.inventory import format_names
+from holdfast.system.waiting import Wait
 
 
 async def wait_until_accepted(check: Callable[[], Awaitable[object]], progress: Progress) -> None:
     """Repeat a check that fails while an agent starts or a standby catches up. Raises its last `HoldfastError`."""
-    deadline = time.monotonic() + APPLY_READY_TIMEOUT_S
+    wait = Wait(APPLY_READY_TIMEOUT_S)
     shown = None
     while True:
         try:
             await check()
         except HoldfastError as error:
-            if isinstance(error, ConfigurationError) or time.monotonic() > deadline:
+            if isinstance(error, ConfigurationError) or wait.has_expired():
                 raise
             if str(error) != shown:
                 shown = str(error)
                 progress(f"waiting: {shown}")
         else:
             return
-        await asyncio.sleep(APPLY_POLL_INTERVAL_S)
+        await wait.pause()
 
 
 def list_begun_changes(procedure: Procedure, state: ClusterState) -> list[MemberChange]:

@@ -24,6 +24,7 @@ from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 from holdfast.postgres.wal.retention import AGENT_SLOTS
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.tasks import cancel_and_wait
 
@@ -287,4 +288,4 @@ class StandbySlots:
         copy.confirmed_lsn = slot.confirmed_lsn
         if problem is None:
             copy.restart_allowed_ms = 0
-        await asyncio.sleep(min(_IDLE_FACTOR * (monotonic_ms() - started_ms), Timeouts.slot_report_timeout_ms) / 1000)
+        await schedule.delay(min(_IDLE_FACTOR * (monotonic_ms() - started_ms), Timeouts.slot_report_timeout_ms) / 1000)

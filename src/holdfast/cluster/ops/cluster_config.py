@@ -17,6 +17,7 @@ from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.hba import find_hba_warnings, has_secret
 from holdfast.dcs.interface import ABSENT_REVISION
+from holdfast.system.waiting import Wait
 
 NodeStatuses = Mapping[str, NodeConfigStatus | None]
 """Each node's status; None if its agent does not respond."""
@@ -174,13 +175,12 @@ async def _check_on_nodes(cluster: ClusterClient, config: ClusterConfig) -> tupl
 
 async def wait_until_applied(cluster: ClusterClient, config: ClusterConfig) -> NodeStatuses:
     """Wait until every running server has reloaded or rejected ``config``, or a timeout expires."""
-    deadline = time.monotonic() + Timeouts.config_check_timeout_ms / 1000
+    wait = Wait(Timeouts.config_check_timeout_ms / 1000)
     while True:
         statuses = await fetch_statuses(cluster)
         running = [status for status in statuses.values() if status is not None and status.started_at is not None]
-        if time.monotonic() > deadline or all(status.error or has_applied(status, config) for status in running):
+        if all(status.error or has_applied(status, config) for status in running) or not await wait.pause():
             return statuses
-        await asyncio.sleep(4 * cluster.timeouts.local_poll_interval_ms / 1000)
 
 
 def has_applied(status: NodeConfigStatus, config: ClusterConfig) -> bool:

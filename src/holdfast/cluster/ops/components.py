@@ -23,7 +23,7 @@ from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.proxy_hosts import read_proxy_hosts
 from holdfast.ha.components import ProxyFacts, find_proxy_host, list_components
 from holdfast.ha.failover_forecast import NodeReports
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system.waiting import Wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ async def _find_closed_addresses(responses: Sequence[ProxyResponse]) -> dict[str
 
     async def reaches_other_host(address: str) -> bool:
         try:
-            async with CpuAwareTimeout(CLIENT_PORT_TIMEOUT_S):
+            async with Wait(CLIENT_PORT_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(parse_hostname(address), address.rpartition(":")[2])
         except (OSError, UnicodeError) as error:
             errors[address] = f"Clients cannot connect to {address}: {str(error) or 'timed out'}."

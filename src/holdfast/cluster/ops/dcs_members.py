@@ -5,8 +5,6 @@ Each step is derived from the current members, so an interrupted command can be 
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -22,8 +20,7 @@ from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.etcd_facts import EtcdMember
 from holdfast.dcs.etcd_members import EtcdMembers, find_endpoints
 from holdfast.ha.dcs_members import MIN_MEMBERS, select_new_members
-
-_POLL_INTERVAL_S = Timeouts.dcs_member_poll_interval_ms / 1000
+from holdfast.system.waiting import Wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +52,7 @@ async def change_members(
     async with aclosing(EtcdMembers(cluster.settings.dcs)) as client:
         obsolete = await _find_obsolete_member(cluster, client, operation, node)
         step = "read the members of etcd"
-        started_at = time.monotonic()
+        wait = Wait(cluster.timeouts.local_start_timeout_ms / 1000)
         while True:
             reason = "that host's etcd service has not responded"
             try:
@@ -65,7 +62,7 @@ async def change_members(
                     break
                 if changes[0].description != step:
                     step = changes[0].description
-                    started_at = time.monotonic()
+                    wait.restart()
                     progress(step)
                 if changes[0].apply is not None:
                     await changes[0].apply()
@@ -73,12 +70,11 @@ async def change_members(
                     continue
             except DcsUnavailableError as error:  # etcd refuses changes for some seconds after the previous one
                 reason = str(error)
-            if time.monotonic() - started_at > cluster.timeouts.local_start_timeout_ms / 1000:
+            if not await wait.pause():
                 raise HoldfastError(
                     f"could not {step}: {reason}. Check `journalctl -u holdfast-etcd` on the hosts, remove hosts that "
                     "are lost, and run the command again"
                 )
-            await asyncio.sleep(_POLL_INTERVAL_S)
     urls = sorted(url for member in members for url in member.client_urls)
     progress(f"the members of etcd, for dcs.endpoints, are {', '.join(urls)}")
 
@@ -97,13 +93,13 @@ async def _find_obsolete_member(
         return member
     if member.is_learner or not member.client_urls:
         return None
-    deadline = time.monotonic() + Timeouts.manual_failover_grace_ms / 1000
+    wait = Wait(Timeouts.manual_failover_grace_ms / 1000)
     async with aclosing(EtcdMembers(cluster.settings.dcs, member.client_urls)) as own:
-        while time.monotonic() < deadline:
+        while not wait.has_expired():
             with suppress(DcsUnavailableError):
                 await own.list()
                 return None
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await wait.pause()
     return member
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
@@ -26,8 +25,8 @@ from holdfast.dcs.local_member import ENVIRONMENT_FILE, UNIT, LocalMember, find_
 from holdfast.ha import manual_failover as rules
 from holdfast.ha.manual_failover import FailoverPlan
 from holdfast.system.file_status import path_exists
+from holdfast.system.waiting import Wait
 
-_POLL_INTERVAL_S = Timeouts.dcs_member_poll_interval_ms / 1000
 _GRACE_S = Timeouts.manual_failover_grace_ms / 1000
 
 Progress = Callable[[str], None]
@@ -101,14 +100,13 @@ async def _refresh(cluster: ClusterClient, confirmed: FailoverProposal) -> Failo
 
 
 async def _wait_for_dcs(cluster: ClusterClient, timeout_s: float) -> bool:
-    deadline = time.monotonic() + timeout_s
+    wait = Wait(timeout_s)
     while True:
         with suppress(DcsUnavailableError):
             await cluster.dcs().get(DcsKeys(cluster.name).cluster_state)
             return True
-        if time.monotonic() >= deadline or not cluster.is_running():
+        if not cluster.is_running() or not await wait.pause():
             return False
-        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _fetch_reports(cluster: ClusterClient) -> rules.Reports:
@@ -117,12 +115,12 @@ async def _fetch_reports(cluster: ClusterClient) -> rules.Reports:
 
 async def _wait_for_agents(cluster: ClusterClient) -> None:
     """Give agents that are slow, or have only just reached etcd, the time to report their WAL."""
-    deadline = time.monotonic() + _GRACE_S
-    while time.monotonic() < deadline:
+
+    async def have_reported() -> bool:
         reports = await cluster.fetch_required_reports(*cluster.nodes)
-        if all(report is not None and report.position is not None for report in reports.values()):
-            return
-        await asyncio.sleep(_POLL_INTERVAL_S)
+        return all(report is not None and report.position is not None for report in reports.values())
+
+    await Wait(_GRACE_S).until(have_reported)
 
 
 async def _plan(cluster: ClusterClient, target: str | None, *, force: bool) -> FailoverProposal:
@@ -245,8 +243,8 @@ async def _open_epoch(cluster: ClusterClient, proposal: FailoverProposal, state:
 async def _wait_for_primary(cluster: ClusterClient, progress: Progress) -> ClusterState:
     """Wait for as long as the nodes make progress, which includes the replay of WAL."""
     last_seen = None
-    changed_at = time.monotonic()
-    while time.monotonic() - changed_at < cluster.timeouts.local_start_timeout_ms / 1000:
+    wait = Wait(cluster.timeouts.local_start_timeout_ms / 1000)
+    while not wait.has_expired():
         with suppress(DcsUnavailableError):
             state = await cluster.read_cluster_state()
             if state is not None:
@@ -257,17 +255,17 @@ async def _wait_for_primary(cluster: ClusterClient, progress: Progress) -> Clust
                 seen = (node, None if report is None else report.replay_lsn)
                 if seen != last_seen:
                     last_seen = seen
-                    changed_at = time.monotonic()
+                    wait.restart()
                     progress(f"waiting for a primary: epoch {state.epoch} is {state.phase.value}")
-        await asyncio.sleep(_POLL_INTERVAL_S)
+        await wait.pause()
     raise HoldfastError("no primary accepts writes yet: see `holdfast status`, and run the command again to wait")
 
 
 async def _wait_for_standby(cluster: ClusterClient, target: str | None) -> None:
     """Give ``target`` the time to catch up with a new primary. The switchover reports it if that is not enough."""
-    deadline = time.monotonic() + _GRACE_S
-    while time.monotonic() < deadline:
+    wait = Wait(_GRACE_S)
+    while not wait.has_expired():
         with suppress(HoldfastError):
             await dry_run_switchover(cluster, target)
             return
-        await asyncio.sleep(_POLL_INTERVAL_S)
+        await wait.pause()

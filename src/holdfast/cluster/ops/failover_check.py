@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
@@ -25,6 +23,7 @@ from holdfast.ha.failover_forecast import (
 from holdfast.ha.fault_tolerance import assess_tolerance
 from holdfast.ha.health_checks import CANNOT_VOTE, find_finding
 from holdfast.incident.failover_history import FailoverHistory, find_last_failover
+from holdfast.system.waiting import Wait
 
 
 async def read_forecast(cluster: ClusterClient) -> ClusterForecast:
@@ -45,9 +44,8 @@ async def forecast_failover(
     Agents that have only just lost etcd, as in an election of its leader, get ``reconnect_timeout_ms`` to return.
     """
     reports = await cluster.fetch_voter_reports()
-    deadline_s = time.monotonic() + reconnect_timeout_ms / 1000
-    while _is_any_reconnecting(reports) and time.monotonic() < deadline_s:
-        await asyncio.sleep(Timeouts.dcs_retry_interval_ms / 1000)
+    wait = Wait(reconnect_timeout_ms / 1000)
+    while _is_any_reconnecting(reports) and await wait.pause():
         reports = await cluster.fetch_voter_reports()
     cluster_state = await cluster.read_cluster_state()
     if cluster_state is None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 from http import HTTPStatus
@@ -21,8 +20,8 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.ha.membership import NO_AGENT_MESSAGE, RETRY_MESSAGE
 from holdfast.ha.repair_backoff import REPAIR_FAILING
 from holdfast.ha.state_table import GoalState
+from holdfast.system.waiting import Wait
 
-_POLL_INTERVAL_S = 0.2
 _QUORUM_WAIT_S = 5.0
 """Time for which a streaming node is expected to enter the quorum. The policy may keep it out."""
 
@@ -140,7 +139,7 @@ async def _submit(
     if operation is NodeOperation.REMOVE:
         body["if_exists"] = True  # `_check_name` has accepted the name, and the removal may be complete
     patience_ms = cluster.timeouts.local_start_timeout_ms if is_starting else 3 * Timeouts().promotion_timeout_ms
-    deadline = time.monotonic() + patience_ms / 1000
+    wait = Wait(patience_ms / 1000)
     while True:
         state = await cluster.read_cluster_state()
         reason = "no primary is serving: see `holdfast status`"
@@ -160,9 +159,8 @@ async def _submit(
                 reason = reply.message
                 if not (is_starting or reason == RETRY_MESSAGE or reply.status == HTTPStatus.SERVICE_UNAVAILABLE):
                     break
-        if time.monotonic() > deadline:
+        if not await wait.pause():
             break
-        await asyncio.sleep(_POLL_INTERVAL_S)
     raise HoldfastError(f"cannot {operation.value} {node}: {reason}")
 
 
@@ -185,6 +183,7 @@ class _NodeWatcher:
         self._node = node
         self._progress = progress
         self._last_message = ""
+        self._wait = Wait(None)
 
     def show(self, message: str) -> None:
         if message != self._last_message:
@@ -194,7 +193,7 @@ class _NodeWatcher:
     async def read_state(self) -> ClusterState:
         """Return the cluster state once there is a primary or a relay."""
         while True:
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            await self._wait.pause()
             try:
                 state = await self._cluster.read_cluster_state()
             except DcsUnavailableError:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -38,6 +37,7 @@ from holdfast.ha.restart_order import (
     plan_rolling_restart,
 )
 from holdfast.ha.sync_standbys import CATCH_UP_BYTES
+from holdfast.system.waiting import Wait
 
 ROLLING_RESTART: Final = ProcedureRecord(
     ProcedureKind.RESTART, "", "the rolling restart", "holdfast restart --rolling", "holdfast restart --rolling --abort"
@@ -355,10 +355,9 @@ async def _poll_while_progressing(cluster: ClusterClient, node: str, condition: 
 
 
 async def _poll(cluster: ClusterClient, condition: Callable[[], Awaitable[bool]], timeout_ms: float) -> bool:
-    deadline = time.monotonic() + timeout_ms / 1000
-    while time.monotonic() < deadline:
+    async def is_met() -> bool:
         with contextlib.suppress(AgentUnavailableError, DcsUnavailableError):
-            if await condition():
-                return True
-        await asyncio.sleep(4 * cluster.timeouts.local_poll_interval_ms / 1000)
-    return False
+            return await condition()
+        return False
+
+    return bool(await Wait(timeout_ms / 1000).until(is_met))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import re
 from datetime import datetime, timedelta, tzinfo
@@ -16,6 +15,7 @@ from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
+from holdfast.system.waiting import Wait
 
 _TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
 
@@ -129,6 +129,7 @@ async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterStat
 
 async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, target: str | None) -> str:
     started = False
+    wait = Wait(None, poll_s=cluster.timeouts.local_poll_interval_ms / 1000)
     while True:
         with contextlib.suppress(DcsUnavailableError):
             cluster_state = await cluster.read_cluster_state()
@@ -145,4 +146,4 @@ async def _wait_for_switchover(cluster: ClusterClient, before: ClusterState, tar
                     raise HoldfastError(
                         f"the switchover was aborted, and {leader.node} remains primary: see `holdfast incident events`"
                     )
-        await asyncio.sleep(cluster.timeouts.local_poll_interval_ms / 1000)
+        await wait.pause()

@@ -15,6 +15,8 @@ HTTP_KEEPALIVE_INTERVAL_S = 10
 """Silence after which the kernel probes a connection to an agent or proxy. The kernel there answers."""
 MAX_TIMEOUT_PERIODS = 16
 """Multiple of its timeout for which a request may wait for a process that is slow but alive."""
+POLL_RANGE_S = (0.05, 0.5)
+"""Bounds of the interval at which a wait polls its condition, unless clients are held meanwhile."""
 PROGRAM_IDLE_TIMEOUT_S = 60.0
 """Time without any work after which a program such as pg_rewind is stopped; doubled for its next run."""
 MAX_FENCING_RETRY_DELAY_MS = 300_000
@@ -136,7 +138,6 @@ STATISTICS_INTERVAL_S = 5
 """Interval at which an agent samples the server's statistics and the host for its metrics."""
 APPLY_READY_TIMEOUT_S = 120
 """Time for which `holdfast apply` waits for a primary, a new agent, or a standby that its next step needs."""
-APPLY_POLL_INTERVAL_S = 0.5
 APPLY_LOCK_TIMEOUT_S = 30
 """Limit on its waits for a lock, which any role can hold on its own catalog row."""
 
@@ -450,8 +451,6 @@ class Timeouts(Section):
     """Interval at which a process with ``dcs.managed`` reads etcd's member list."""
     dcs_leader_check_interval_ms: ClassVar[int] = 2000
     """Interval at which the primary's agent checks whether etcd's leader is on its host."""
-    dcs_member_poll_interval_ms: ClassVar[int] = 500
-    """Interval between checks while etcd's members are being changed."""
     manual_failover_grace_ms: ClassVar[int] = 10_000
     """Time for which an agent, an etcd member or etcd's quorum must be absent before a command proceeds without it."""
     dcs_retry_interval_ms: ClassVar[int] = 100
@@ -609,11 +608,11 @@ class ProxyTimeouts:
     interrupt_timeout_ms: ClassVar[int] = 30_000
     """Time for a saturated server to cancel a read that is to be queued again."""
     max_reconnect_delay_ms: ClassVar[int] = 200
+    reconnect_range_s: ClassVar[tuple[float, float]] = (min_reconnect_delay_ms / 1000, max_reconnect_delay_ms / 1000)
     server_probe_interval_ms: ClassVar[int] = 500
     """Interval between probes of failed servers that receive no client traffic."""
     move_timeout_ms: ClassVar[int] = 10_000
     """Time for every proxy to prepare or complete a move to another cluster."""
-    move_poll_interval_ms: ClassVar[int] = 10
     move_report_interval_ms: ClassVar[int] = 1000
     """Interval at which a proxy lists its pinned sessions, or retries its preparation, while a move is prepared."""
     client_login_timeout_ms: ClassVar[int] = 60_000

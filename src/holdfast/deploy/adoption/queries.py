@@ -34,6 +34,7 @@ from holdfast.postgres.role_repair import password_matches
 from holdfast.postgres.session import DATABASE, UNTRACKED, connect, format_error
 from holdfast.postgres.tls import build_verification_options
 from holdfast.postgres.wal.timelines import list_timelines, locate_lsn, read_history
+from holdfast.system.waiting import Wait
 
 PATRONI_FILE: Final = "patroni.dynamic.json"
 WAIT_TIMEOUT_S: Final = 60
@@ -287,9 +288,5 @@ def is_superuser_password(stored: str, password: str) -> bool:
 
 async def wait_until(condition: Callable[[], Awaitable[bool]], failure: str) -> None:
     """Poll ``condition``. Raises `HoldfastError` with the text ``failure`` after `WAIT_TIMEOUT_S`."""
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + WAIT_TIMEOUT_S
-    while not await condition():
-        if clock() > deadline:
-            raise HoldfastError(f"{failure}, then run the command again")
-        await asyncio.sleep(_POLL_S)
+    if not await Wait(WAIT_TIMEOUT_S, poll_s=_POLL_S).until(condition):
+        raise HoldfastError(f"{failure}, then run the command again")

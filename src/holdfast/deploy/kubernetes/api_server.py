@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-import time
 from collections.abc import Collection
 from http import HTTPStatus
 from pathlib import Path
@@ -16,6 +14,7 @@ from holdfast.core.config.timeouts import KubernetesTimeouts
 from holdfast.core.model.errors import HoldfastError, HostEnvironmentError
 from holdfast.deploy.kubernetes.types import Pod
 from holdfast.system.security.tls import create_verifying_context
+from holdfast.system.waiting import Wait
 
 Object = dict[str, Any]
 
@@ -107,7 +106,7 @@ class ApiServer:
         content_type: str = "application/json",
     ) -> Object:
         url = f"/{_GROUPS.get(path.partition('/')[0], 'api/v1')}/namespaces/{self._namespace}/{path}"
-        deadline = time.monotonic() + KubernetesTimeouts.api_outage_timeout_s
+        wait = Wait(KubernetesTimeouts.api_outage_timeout_s, poll_s=KubernetesTimeouts.poll_interval_s)
         while True:
             token = (_ACCOUNT / "token").read_text()  # the kubelet rotates it
             headers = {"Authorization": f"Bearer {token}", "Content-Type": content_type}
@@ -123,6 +122,5 @@ class ApiServer:
                 is_transient = response.status >= HTTPStatus.TOO_MANY_REQUESTS
             except (aiohttp.ClientError, TimeoutError) as error:
                 reason = str(error) or "timed out"
-            if not is_transient or time.monotonic() > deadline:
+            if not is_transient or not await wait.pause():
                 raise HoldfastError(f"the request {method} {path} failed: {reason}. Correct that, and run Helm again")
-            await asyncio.sleep(KubernetesTimeouts.poll_interval_s)

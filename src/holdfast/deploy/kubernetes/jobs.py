@@ -6,7 +6,6 @@ a restore or a clone takes as long as it takes; the next run of Helm ends a Job 
 
 from __future__ import annotations
 
-import asyncio
 import json
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping
@@ -29,6 +28,7 @@ from holdfast.deploy.kubernetes.api_server import ApiServer, Object
 from holdfast.deploy.kubernetes.credentials import SECRET_NAMES, Secrets, plan_secrets
 from holdfast.deploy.kubernetes.rules import choose_pod_to_replace, parse_quantity, plan_state
 from holdfast.deploy.kubernetes.types import MAX_NODES, Pod, Release, ReleaseState
+from holdfast.system.waiting import Wait
 
 
 def check_values(release: Release, files: Mapping[str, str]) -> None:
@@ -95,6 +95,7 @@ class ReleaseJobs:
     async def _wait(self, advance: Callable[[], Awaitable[str | None]]) -> None:
         """Call ``advance`` until it no longer returns something to wait for."""
         shown = None
+        wait = Wait(None, poll_s=KubernetesTimeouts.poll_interval_s)
         while True:
             try:
                 awaited = await advance()
@@ -105,7 +106,7 @@ class ReleaseJobs:
             if awaited != shown:
                 self.progress(f"waiting for {awaited}")
                 shown = awaited
-            await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
+            await wait.pause()
 
     async def _read_state(self) -> ReleaseState | None:
         name = f"{self.release.name}-state"
@@ -190,8 +191,9 @@ class ReleaseJobs:
     async def _read_pods(self, component: str = "db") -> list[Pod]:
         """Return a StatefulSet's pods, and delete an outdated one that does not run, since it may never start."""
         path = f"statefulsets/{self.release.name}-{component}"
-        while not _is_observed(stateful_set := await self.api.get(path)):  # noqa: ASYNC110
-            await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
+        wait = Wait(None)
+        while not _is_observed(stateful_set := await self.api.get(path)):
+            await wait.pause()
         revision = stateful_set["status"]["updateRevision"]
         pods = [await self.api.read_pod(name, revision) for name in self.release.list_members(component)]
         if pod := choose_pod_to_replace(pods, None):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from contextlib import aclosing
 from pathlib import Path
@@ -22,6 +21,7 @@ from holdfast.deploy.kubernetes.types import ETCD_MEMBERS, Release
 from holdfast.deploy.provision.rendering import render_etcd_environment
 from holdfast.deploy.provision.types import Host, Inventory
 from holdfast.postgres.layout import InstanceLayout
+from holdfast.system import schedule
 from holdfast.system.file_status import find_paths, path_exists
 from holdfast.system.files import make_directory
 
@@ -57,7 +57,7 @@ async def may_create_database(settings: NodeSettings, cluster: ClusterClient, pr
             return await cluster.read_cluster_state() is None  # the Job may not have recorded the creation yet
         except DcsUnavailableError as error:
             progress(f"waiting for etcd: {error}")
-            await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
+            await schedule.back_off(KubernetesTimeouts.poll_interval_s)
     return False
 
 
@@ -100,4 +100,4 @@ async def prepare_etcd(name: str, settings: DcsSettings, environment: Mapping[st
                     "Otherwise, see `holdfast manual admin/kubernetes#loss-of-etcd`."
                 )
                 log.warning("dcs.waiting", reason=str(error), hint=hint)
-                await asyncio.sleep(KubernetesTimeouts.poll_interval_s)
+                await schedule.back_off(KubernetesTimeouts.poll_interval_s)

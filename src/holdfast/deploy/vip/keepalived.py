@@ -12,9 +12,10 @@ from ipaddress import IPv4Address
 
 from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.deploy.vip import rules
-from holdfast.system.cpu_wait import CpuAwareTimeout, list_process_tree
+from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.procfs import read_counters
 from holdfast.system.virtual_address import RUNTIME_DIR
+from holdfast.system.waiting import Wait
 
 _PRIORITY_FILE = RUNTIME_DIR / "priority"
 _STATE_FIFO = RUNTIME_DIR / "transitions"
@@ -76,7 +77,7 @@ async def run_keepalived(vip: IPv4Address, interface: rules.Interface) -> AsyncI
         except asyncio.CancelledError:
             with contextlib.suppress(ProcessLookupError, TimeoutError):
                 process.terminate()
-                async with CpuAwareTimeout(VipTimeouts().fault_s, keepalived.list_pids):
+                async with Wait(VipTimeouts().fault_s, keepalived.list_pids):
                     await process.wait()
             raise
         finally:

@@ -25,10 +25,11 @@ from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.deploy.vip import network, rules
 from holdfast.deploy.vip.keepalived import Keepalived, run_keepalived, write_priority
 from holdfast.deploy.vip.probes import PathProbes
-from holdfast.system.cpu_wait import CpuAwareDeadline
+from holdfast.system import schedule
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.virtual_address import RUNTIME_DIR, has_address, write_state
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -90,7 +91,7 @@ class Monitor:
         self._filter = rules.FilterState()
         self._fault: str | None = None
         """The last confirmed fault, until the host has recovered."""
-        self._fault_deadline: CpuAwareDeadline | None = None
+        self._fault_deadline: Wait | None = None
         self._working = rules.SustainedCondition(_TIMEOUTS.recovery_s)
         self._repaired_at_s = -math.inf
         self._file_problem: str | None = None
@@ -110,7 +111,7 @@ class Monitor:
         """Run keepalived and the packet filter, and set both up again whenever they fail. Ends only if cancelled."""
         address = self._settings.address
         self._publish()
-        while True:
+        async for _ in schedule.every(_TIMEOUTS.poll_interval_s, immediately=True):
             try:
                 await _remove_address(self._settings)  # a killed keepalived leaves it behind
                 interface = rules.choose_interface(address, await network.list_interfaces())
@@ -125,7 +126,6 @@ class Monitor:
             self._fault_deadline = None
             self._working.observe(False, time.monotonic())
             self._publish()
-            await asyncio.sleep(_TIMEOUTS.poll_interval_s)
 
     def _publish(self, problem: str | None = None) -> None:
         try:
@@ -178,7 +178,7 @@ class Monitor:
                 self._publish(probes.exchange() or (reason if self._has_proxy_failed else None))
             except (HostEnvironmentError, OSError) as error:
                 log.warning("vip.check_failed", error=str(error))  # a restart would move the address
-            await asyncio.sleep(_TIMEOUTS.poll_interval_s)
+            await schedule.delay(_TIMEOUTS.poll_interval_s)
         return f"keepalived exited with status {keepalived.process.returncode}"
 
     def _choose_priority(self) -> int:
@@ -202,8 +202,8 @@ class Monitor:
         if fault is None:
             return None
         if self._fault_deadline is None:
-            self._fault_deadline = CpuAwareDeadline(_TIMEOUTS.fault_s, keepalived.list_pids)
-        if not self._fault_deadline.has_passed():
+            self._fault_deadline = Wait(_TIMEOUTS.fault_s, keepalived.list_pids)
+        if not self._fault_deadline.has_expired():
             return None
         self._fault = fault
         return fault
@@ -240,7 +240,7 @@ class Monitor:
         settings = self._settings
         failed = rules.SustainedCondition(_TIMEOUTS.unhealthy_s)
         misplaced = rules.SustainedCondition(_TIMEOUTS.service_interval_s)
-        while True:
+        async for _ in schedule.every(_TIMEOUTS.service_interval_s, immediately=True):
             with contextlib.suppress(OSError):
                 self._tls.load_verify_locations(settings.ca_file)  # a new CA must not require a restart
             status, body = await self._check_proxy()
@@ -250,7 +250,6 @@ class Monitor:
             is_primary = settings.agent_url is not None and await self._is_ok(f"{settings.agent_url}/primary")
             self._is_preferred = is_healthy and not is_primary
             self._should_resign = misplaced.observe(is_primary and await self._can_resign(), time.monotonic())
-            await asyncio.sleep(_TIMEOUTS.service_interval_s)
 
     async def _check_proxy(self) -> tuple[int | None, bytes]:
         """Request the proxy's health like `_get`, but first with the files that a restarted service would read."""

@@ -35,6 +35,7 @@ from holdfast.health.checks.rules import describe_missing_results, is_incident
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
 from holdfast.health.collector_process import Collector
 from holdfast.incident.forensics.capture.symptoms import encode_symptoms
+from holdfast.system import schedule
 
 _EVENT_INTERVAL_S: Final = 600
 """Interval at which a lasting finding is recorded again, so that the period of an incident report includes it."""
@@ -78,8 +79,7 @@ class CheckScheduler:
 
     async def run(self) -> None:
         try:
-            while True:
-                await asyncio.sleep(FINDINGS_INTERVAL_S)
+            async for _ in schedule.every(FINDINGS_INTERVAL_S):
                 if not self._is_responsible():
                     self._reset()
                     continue

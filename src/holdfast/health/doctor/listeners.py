@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 
 from holdfast.core.config.timeouts import DOCTOR_TIMEOUT_S
 from holdfast.health.doctor.types import ListenerFacts, TlsState
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.security.tls import create_verifying_context
+from holdfast.system.waiting import Wait
 
 _SSL_REQUEST: Final = struct.pack("!II", 8, 80877103)
 """PostgreSQL manual, "Message Formats", SSLRequest."""
@@ -36,7 +36,7 @@ async def probe_listener(subject: str, url: str, files: TlsFiles) -> ListenerFac
     parts = urlsplit(url)
     facts = ListenerFacts(subject, parts.netloc)
     try:
-        async with CpuAwareTimeout(DOCTOR_TIMEOUT_S):
+        async with Wait(DOCTOR_TIMEOUT_S):
             port = parts.port or (443 if parts.scheme == "https" else 80)
             reader, writer = await asyncio.open_connection(parts.hostname, port)
             try:

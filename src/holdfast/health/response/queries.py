@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections import Counter, defaultdict
 from contextlib import suppress
@@ -28,6 +27,7 @@ from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import read_child_titles
 from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
+from holdfast.system import schedule
 from holdfast.system.cgroups import count_cpus, read_memory_budget
 
 _SAMPLES: Final = 5
@@ -136,7 +136,7 @@ async def sample_server(instance: Instance, temp_bytes: int, usage: UsageHistory
                 table = tables.get((database, oid), "")
                 sessions.append(SessionSample(pid, label, wait, age_ms, tuple(blocked_by or ()), blocked_ms, table))
                 waits[wait][label] += 1 / _SAMPLES
-            await asyncio.sleep(Timeouts.evidence_sample_interval_ms / 1000 if remaining else 0)
+            await schedule.delay(Timeouts.evidence_sample_interval_ms / 1000 if remaining else 0)
         connections = await session.fetch(_CONNECTIONS_QUERY)
         with suppress(OSError):
             cpus = count_cpus(instance.require_postmaster().pid)

@@ -38,6 +38,7 @@ from holdfast.health.tuning.workload.resource_usage import measure_temp_files
 from holdfast.health.tuning.workload.session_labels import describe_session
 from holdfast.health.tuning.workload.types import ActiveSession
 from holdfast.postgres.instance import Instance
+from holdfast.system import schedule
 from holdfast.system.disk import DiskTimeoutError
 
 log = structlog.get_logger(__name__)
@@ -93,9 +94,8 @@ class FirstResponder:
                 group.create_task(self._examine_server())
                 group.create_task(self._free_wal())
                 group.create_task(self._usage.run())
-                while True:
+                async for _ in schedule.every(self._choose_interval_s, immediately=True):
                     await self._check()
-                    await asyncio.sleep(self._choose_interval_s())
         finally:
             self._restriction = None
             self._record_changes({})
@@ -197,7 +197,7 @@ class FirstResponder:
         """During a shortage, keep its cause up to date, and stop the statements that would make the server fail."""
         while True:
             is_filling = "disk.free-wal" in self._actions or any(v.full_in_s for v in self._summarize().volumes)
-            await asyncio.sleep(self._choose_interval_s() if is_filling else Timeouts.response_interval_ms / 1000)
+            await schedule.delay(self._choose_interval_s() if is_filling else Timeouts.response_interval_ms / 1000)
             is_short = any(volume.needs_attention for volume in self._volumes.values())
             if not is_short:
                 self._space = None
@@ -248,8 +248,7 @@ class FirstResponder:
         """While space is low, return unneeded WAL to the file system. PostgreSQL decides which WAL that is."""
         instance = self._instance
         configuration = self._instance.configuration
-        while True:
-            await asyncio.sleep(Timeouts.response_interval_ms / 1000)
+        async for _ in schedule.every(Timeouts.response_interval_ms / 1000):
             is_low = "disk.free-wal" in self._actions
             # A full volume could take neither the configuration file nor the checkpoint.
             is_full = any(volume.reserves == 0 for volume in self._volumes.values())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from holdfast.health.tuning.statements.queries import find_extension, read_texts
 from holdfast.health.tuning.workload.session_labels import normalize_statement
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -56,13 +56,12 @@ class UsageHistory:
         self._texts: dict[str, str] = {}
 
     async def run(self) -> None:
-        while True:
+        async for _ in schedule.every(_INTERVAL_S, immediately=True):
             try:
                 if self._instance.running:
                     await self._take_sample(self._instance.get_session("maintenance"))
             except PostgresError as error:
                 log.debug("usage.sample_failed", error=str(error))
-            await asyncio.sleep(_INTERVAL_S)
 
     async def measure(self, session: SuperuserSession) -> tuple[DatabaseUsage, ...]:
         """Return the usage up to now. Raises `PostgresError`."""

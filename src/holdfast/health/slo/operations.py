@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 
@@ -12,11 +11,12 @@ from holdfast.api.monitoring.error_budget import BudgetRecord, SloReport, build_
 from holdfast.api.proxy_status import query_proxies
 from holdfast.api.requests import build_requester_headers
 from holdfast.core.config.game_days import GameDayFault
-from holdfast.core.config.timeouts import GAME_DAY_POLL_INTERVAL_S, GAME_DAY_RECOVERY_TIMEOUT_MS
+from holdfast.core.config.timeouts import GAME_DAY_RECOVERY_TIMEOUT_MS
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError
 from holdfast.core.model.json_record import get_adapter
 from holdfast.health.slo.types import GAME_DAY_PATH, GameDay, GameDayHistory, GameDayResult
+from holdfast.system.waiting import Wait
 
 
 async def read_slo_report(cluster: ClusterClient) -> SloReport:
@@ -61,12 +61,12 @@ async def start_game_day(cluster: ClusterClient, fault: GameDayFault, *, dry_run
 
 async def wait_for_game_day(cluster: ClusterClient) -> GameDay:
     """Return the latest game day that injected a fault, once it has a result. Raises `HoldfastError` on timeout."""
-    deadline_s = time.monotonic() + (GAME_DAY_RECOVERY_TIMEOUT_MS + cluster.timeouts.local_start_timeout_ms) / 1000
-    while time.monotonic() < deadline_s:
+    wait = Wait((GAME_DAY_RECOVERY_TIMEOUT_MS + cluster.timeouts.local_start_timeout_ms) / 1000)
+    while not wait.has_expired():
         with contextlib.suppress(DcsUnavailableError):
             not_run = GameDayResult.REFUSED, GameDayResult.MISSED
             days = [day for day in await read_game_days(cluster) if day.result not in not_run]
             if days and days[-1].result is not GameDayResult.RUNNING:
                 return days[-1]
-        await asyncio.sleep(GAME_DAY_POLL_INTERVAL_S / 4)
+        await wait.pause()
     raise HoldfastError("timed out waiting for the result of the game day: see `holdfast status`")

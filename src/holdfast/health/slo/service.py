@@ -34,6 +34,7 @@ from holdfast.health.slo.types import (
     GameDayResult,
     GameDayTrigger,
 )
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -71,8 +72,7 @@ class GameDayService:
         return round(self._agent.dcs.clock.wall_ms)
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(GAME_DAY_POLL_INTERVAL_S)
+        async for _ in schedule.every(GAME_DAY_POLL_INTERVAL_S):
             if self._agent.serves_writes():
                 try:
                     async with self._lock:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import psutil
 import structlog
 
@@ -13,6 +11,7 @@ from holdfast.core.model.errors import PostgresError
 from holdfast.health.statistics.metrics import STATISTICS_METRICS, CounterTotals, Reading
 from holdfast.health.statistics.queries import HostReader, read_server
 from holdfast.postgres.instance import Instance
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -28,9 +27,8 @@ class StatisticsService:
         self._host_readings: list[Reading] = []
 
     async def run(self) -> None:
-        while True:
+        async for _ in schedule.every(STATISTICS_INTERVAL_S, immediately=True):
             await self.sample()
-            await asyncio.sleep(STATISTICS_INTERVAL_S)
 
     async def sample(self) -> None:
         instance = self._instance

@@ -32,9 +32,9 @@ from holdfast.health.web.sessions import LatestSessions
 from holdfast.incident.activity.operations import read_activity, read_activity_before
 from holdfast.incident.failover_history import find_last_failover
 from holdfast.incident.operations import read_incident_log
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.system.resolver import ResolvingLoop
+from holdfast.system.waiting import Wait
 
 MAX_ROWS: Final = 10
 
@@ -133,7 +133,7 @@ async def _answer(cluster: ClusterClient, key: str) -> None:
     status = "error"
     value = json.dumps("an internal error occurred: see the agent's log")
     try:
-        async with CpuAwareTimeout(timeout_s):
+        async with Wait(timeout_s):
             data = await SECTIONS[name](cluster, *map(int, arguments))
         value = json.dumps(data, allow_nan=False)
         status = "ok"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from holdfast.proxy.admission.limiter import DatabaseStats
 from holdfast.proxy.pool.databases import DatabaseRegistry
+from holdfast.system import schedule
 
 PERIOD_S: Final = 60.0
 """Averaging period, equivalent to PgBouncer's ``stats_period``."""
@@ -67,8 +67,7 @@ class StatsAverager:
         self.overall = StatsCounters()
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(PERIOD_S)
+        async for _ in schedule.every(PERIOD_S):
             self.sample()
 
     def sample(self) -> None:

@@ -15,6 +15,7 @@ from holdfast.proxy.admin.commands import ConsoleError
 from holdfast.proxy.admin.proxy_view import ProxyView
 from holdfast.proxy.admin.show_commands import CONSOLE_DATABASE
 from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.system import schedule
 
 _KILLED = m.fatal("57P01", "terminating connection due to KILL in the admin console", hint="Reconnect.")
 
@@ -32,7 +33,7 @@ class AdminCommands:
 
     async def run(self) -> None:
         """Close paused or outdated connections as they become idle, including those still being opened."""
-        while True:
+        async for _ in schedule.every(ProxyTimeouts.pause_poll_interval_ms / 1000, immediately=True):
             await self._work_pending.wait()
             if self._is_draining():
                 self._drain_servers(self._should_close)
@@ -41,7 +42,6 @@ class AdminCommands:
             polled = self._polled
             self._polled = asyncio.Event()
             polled.set()
-            await asyncio.sleep(ProxyTimeouts.pause_poll_interval_ms / 1000)
 
     def _is_draining(self) -> bool:
         is_paused = self._databases.is_paused or any(database.is_paused for database in self._databases)

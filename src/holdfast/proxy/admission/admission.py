@@ -35,6 +35,7 @@ from holdfast.proxy.admission.rejection import AdmissionRejection
 from holdfast.proxy.admission.sustained_conditions import QueuePressure
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.protocol.proxy_commands import TRAFFIC_CLASS, get_startup_setting
+from holdfast.system import schedule
 
 POLL_INTERVAL_S = 0.1
 """Interval between updates while statements are queued or a ramp is active."""
@@ -292,7 +293,7 @@ class Admission(AdmissionBase):
                 self._sample_baseline()
             if self._waiters or self.ramp is not None:
                 self._poll()
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await schedule.delay(POLL_INTERVAL_S)
                 continue
             self._has_work.clear()
             try:

@@ -29,6 +29,7 @@ from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.probation import Probation
 from holdfast.proxy.routing.route_cache import OptionalFeature
 from holdfast.proxy.routing.router import ServerTarget
+from holdfast.system import schedule
 
 EXPIRY_INTERVAL_S = 1.0
 LOST_STATEMENTS_MAX = 20_000
@@ -368,8 +369,7 @@ class Quarantine(OptionalFeature):
 
     async def run(self) -> None:
         """Expire records, suspensions and interrupted statements until cancelled. This does not depend on the DCS."""
-        while True:
-            await asyncio.sleep(EXPIRY_INTERVAL_S)
+        async for _ in schedule.every(EXPIRY_INTERVAL_S):
             oldest_ms = _now_ms() - MATCH_WINDOW_MS
             while self._lost_statements and self._lost_statements[0].lost_ms < oldest_ms:
                 self._lost_statements.popleft()

@@ -15,6 +15,7 @@ from holdfast.core.model.quarantine import QuarantinedQuery
 from holdfast.dcs.interface import ABSENT_REVISION, Dcs, DcsEntry, KeyDeleted, KeyPut, WatchResync
 from holdfast.dcs.interface import WatchEvent as StoreChange
 from holdfast.proxy.admission.quarantine import Quarantine, QuarantineChange
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -80,7 +81,7 @@ class QuarantineRecords:
                 try:
                     await self._write(*self._pending_changes[0])
                 except DcsUnavailableError:
-                    await asyncio.sleep(self._timeouts.min_retry_delay_ms / 1000)
+                    await schedule.back_off(self._timeouts.min_retry_delay_ms / 1000)
                 else:
                     self._pending_changes.popleft()
 

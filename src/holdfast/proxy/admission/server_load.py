@@ -13,14 +13,15 @@ import structlog
 
 from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import HoldfastError, IncompatibleVersionError
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.throttle import PRIMARY, Throttle
 from holdfast.proxy.routing.router import Routing
-from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -30,15 +31,15 @@ POLL_INTERVAL_S: Final = 0.5
 
 async def poll_load_during_ramp(admission: Admission, routing: Routing, timeout_ms: int) -> None:
     """Poll during each ramp until cancelled. Without a response, the ramp relies on statement latency alone."""
-    timeout = RetryTimeout(timeout_ms / 1000)
+    timeout = Backoff(timeout_ms / 1000)
     while True:
         await admission.ramp_active.wait()
         async with create_session(routing.agent_tls, aiohttp.ClientTimeout()) as session:
             while admission.ramp_active.is_set():
                 with contextlib.suppress(TimeoutError):
-                    async with limit_attempt(timeout):
+                    async with Wait(timeout):
                         await _poll_load(session, admission, routing)
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await schedule.delay(POLL_INTERVAL_S)
 
 
 async def _poll_load(session: aiohttp.ClientSession, admission: Admission, routing: Routing) -> None:
@@ -110,7 +111,7 @@ async def _pause(throttle: Throttle) -> None:
                 if not bursts.needs_sample:
                     bursts.started.clear()
                     await bursts.started.wait()
-                await asyncio.sleep(ProxyTimeouts.burst_activity_interval_ms / 1000)
+                await schedule.delay(ProxyTimeouts.burst_activity_interval_ms / 1000)
                 if bursts.needs_sample:
                     return
 

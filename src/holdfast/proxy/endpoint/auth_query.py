@@ -33,8 +33,8 @@ from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefuse
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.routing.router import Routing
-from holdfast.system.cpu_wait import CpuAwareTimeout
 from holdfast.system.log_limit import LogRateLimiter
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -178,7 +178,7 @@ class AuthQueryRunner:
         cached_timeout_ms = timeouts.server_connect_timeout_ms * (1 if token is None else 2)
         limit_ms = cached_timeout_ms if is_cached else timeouts.hold_timeout_ms
         try:
-            async with CpuAwareTimeout(limit_ms / 1000), self._slots[is_cached]:
+            async with Wait(limit_ms / 1000), self._slots[is_cached]:
                 query.is_running = True
                 if token is None:
                     secret, valid_until_s = _parse_auth_rows(await self._fetch_rows(name, query))

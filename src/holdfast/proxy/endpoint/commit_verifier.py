@@ -24,9 +24,10 @@ from holdfast.core.model.replication_progress import ReplicationProgress
 from holdfast.core.sql.commit_settings import HIDES_FROM_LOG, HIDES_WARNINGS
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.system.progress import timeout_unless
+from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -154,7 +155,7 @@ class CommitVerifier:
                     # A session that hides warnings is verified at every commit and would wait out every pause.
                     must_pause &= verification.requirement is CommitRequirement.BEST_EFFORT
             if must_pause:
-                await asyncio.sleep(ProxyTimeouts.commit_verification_interval_ms / 1000)
+                await schedule.delay(ProxyTimeouts.commit_verification_interval_ms / 1000)
             if not self._pending:
                 return
 
@@ -170,7 +171,7 @@ class CommitVerifier:
         url = build_api_url(target.api_url, "/replication")
         try:
             async with (
-                timeout_unless(lambda: self._must_wait(batch), ProxyTimeouts.commit_verification_timeout_ms / 1000),
+                Wait(ProxyTimeouts.commit_verification_timeout_ms / 1000, is_alive=lambda: self._must_wait(batch)),
                 self._http_session.get(url, headers=token.headers) as response,
             ):
                 token.record_response(response.status)

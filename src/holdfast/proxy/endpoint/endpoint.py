@@ -80,7 +80,8 @@ from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.reads.standbys import ReadReplicaSet
 from holdfast.proxy.routing.route_cache import LeaseDeadline, RouteCache
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.system.progress import timeout_unless
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -315,7 +316,7 @@ class Endpoint:
 
         async def try_import(target: ServerTarget) -> None:
             # A slow server is waited for only while it may be the one that has the snapshot.
-            limit = timeout_unless(lambda: not exporters, 2 * self.settings.timeouts.server_connect_timeout_ms / 1000)
+            limit = Wait(2 * self.settings.timeouts.server_connect_timeout_ms / 1000, is_alive=lambda: not exporters)
             with suppress(ServerUnavailableError, ServerRefusedError, ProtocolViolationError, TimeoutError):
                 async with self._get_connect_slots(parameters), limit:
                     server = await log_in(self.reactor, target, parameters, self.users, timeout_ms)
@@ -446,7 +447,7 @@ class Endpoint:
                     raise ServerRefusedError(error.report) from None
                 if once:
                     raise
-            await asyncio.sleep(ProxyTimeouts.max_reconnect_delay_ms / 1000)
+            await schedule.back_off(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
     async def _acquire_pooled(
         self, requester: ServerRequester, pool: Pool, hold: StatementHold, once: bool, waiter: PoolWaiter | None
@@ -505,7 +506,7 @@ class Endpoint:
                     return await self._acquire(requester, hold, once)
                 except ServerFullError as error:
                     self.reclaimer.request(error, held=1)  # an established session also has a claim on busy pools
-                await asyncio.sleep(ProxyTimeouts.max_reconnect_delay_ms / 1000)
+                await schedule.back_off(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
     def _get_connect_slots(self, parameters: dict[str, str]) -> asyncio.Semaphore:
         """Return separate slots for LDAP, so that a directory that hangs delays no other login."""
@@ -677,8 +678,7 @@ class Endpoint:
 
     async def probe_servers(self) -> None:
         """Periodically probe servers whose circuit breaker is open, so that it closes even without client traffic."""
-        while True:
-            await asyncio.sleep(ProxyTimeouts.server_probe_interval_ms / 1000)
+        async for _ in schedule.every(ProxyTimeouts.server_probe_interval_ms / 1000):
             targets = [t for t in self._list_targets() if not self.breakers.is_closed(t)]
             await asyncio.gather(*map(self._probe, targets))
 

@@ -6,7 +6,6 @@ The status needs no token, so it contains no statement, and nothing that reveals
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
@@ -25,6 +24,7 @@ from holdfast.core.model.client_errors import (
     get_tolerated_share,
 )
 from holdfast.core.model.proxy_status import ClientErrorStatus
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -145,8 +145,7 @@ class ErrorCounter:
             log.info("statement.failed", database=database, sqlstate=sqlstate, user=user, query_id=query_id, query=text)
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(INTERVAL_S)
+        async for _ in schedule.every(INTERVAL_S):
             self.advance()
 
     def advance(self) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -14,6 +13,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.traffic_series import TrafficSample, TrafficSeries, build_traffic_series
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.token_source import TokenSource
+from holdfast.system import schedule
 
 SAMPLE_INTERVAL_S = 0.1
 QUIET_SAMPLES = 10
@@ -169,8 +169,7 @@ class ImpactMonitor:
 
     async def run(self) -> None:
         quiet_samples = 0
-        while True:
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
+        async for _ in schedule.every(SAMPLE_INTERVAL_S):
             self.commit_gap.report()
             quiet_samples = quiet_samples + 1 if self.sample() else 0
             if quiet_samples >= QUIET_SAMPLES:

@@ -11,6 +11,7 @@ from typing import Final
 from pydantic import JsonValue
 
 from holdfast.core.model.client_response import INTERRUPTION_WINDOW_MS, ClientResponse, InterruptedCommits
+from holdfast.system import schedule
 
 _EVENT_INTERVAL_S: Final = 1.0
 _COMMITS_PER_EVENT: Final = 2000
@@ -53,11 +54,10 @@ class InterruptedCommitLog:
             self.add(self._abandoned.popleft(), ClientResponse.DISCONNECTED)
 
     async def run(self) -> None:
-        while True:
+        async for _ in schedule.every(_EVENT_INTERVAL_S, immediately=True):
             await self._wakeup.wait()
             self._wakeup.clear()
             self.flush()
-            await asyncio.sleep(_EVENT_INTERVAL_S)
 
     def flush(self) -> None:
         """Record every pending commit, however many there are."""

@@ -48,6 +48,7 @@ from holdfast.proxy.pool.server_connection import (
 )
 from holdfast.proxy.pool.users import ServerCredentials, UserRegistry
 from holdfast.proxy.routing.router import ServerTarget
+from holdfast.system import schedule
 
 
 class LoginRefusedError(Exception):
@@ -186,7 +187,7 @@ class LoginVerifier:
                 if limit_error is not None:
                     raise limit_error
                 timeout_ms = min(2 * timeout_ms, max_timeout_ms)
-                await asyncio.sleep(ProxyTimeouts.max_reconnect_delay_ms / 1000)
+                await schedule.back_off(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
     def _is_target(self, target: ServerTarget) -> bool:
         return target in self._endpoint.routing.list_servers()

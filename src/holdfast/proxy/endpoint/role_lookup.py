@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
@@ -12,11 +11,12 @@ from pydantic import BaseModel, ValidationError
 
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.api_version import build_api_url
-from holdfast.core.model.retry_timeout import RetryTimeout
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.role_lookup import NAME_BYTES_MAX, ROLE_PATH, RoleLookup
 from holdfast.proxy.routing.router import Routing
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
+from holdfast.system.waiting import Wait
 
 _SLOW_AGENT_DELAY_S: Final = 5.0
 """Time for which an agent that did not answer in time is asked last, so that it does not delay every login."""
@@ -61,7 +61,7 @@ class RoleLookupClient:
         With ``retry``, keep asking until cancelled, unless the agents reject the token. A round in which a
         request has timed out doubles the time for the next one.
         """
-        timeout = RetryTimeout(timeout_ms / 1000)
+        timeout = Backoff(timeout_ms / 1000)
         while True:
             allowed_s = timeout.current_s
             problems = []
@@ -88,7 +88,7 @@ class RoleLookupClient:
                 raise RoleLookupError(f"the agents reject the token: {_HINT}")
             if not retry:
                 raise RoleLookupError(self.last_error)
-            await asyncio.sleep(ProxyTimeouts.max_reconnect_delay_ms / 1000)
+            await schedule.back_off(ProxyTimeouts.max_reconnect_delay_ms / 1000)
 
     async def _request(self, url: str, request: AgentRequest, token: str, timeout_s: float) -> tuple[int, bytes]:
         """Ask one agent. The clients of a lost host log in just before its failover, and must not keep waiting."""
@@ -109,7 +109,7 @@ class RoleLookupClient:
         body = None if request.body is None else request.body.model_dump()
         url = build_api_url(url, request.path)
         async with (
-            CpuAwareTimeout(timeout_s),
+            Wait(timeout_s),
             self._http_session.request(method, url, params=request.query, json=body, headers=headers) as response,
         ):
             return response.status, await response.read()

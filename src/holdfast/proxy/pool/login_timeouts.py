@@ -7,8 +7,8 @@ from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager
 
 from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.node_report import ProxyContactResult
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.proxy.net.limits import PARAMETER_CACHE_MAX
 from holdfast.proxy.pool.server_connection import ServerUnavailableError
 from holdfast.proxy.routing.router import ServerTarget
@@ -19,13 +19,13 @@ class LoginTimeouts:
 
     def __init__(self, base_ms: int) -> None:
         self._base_s = base_ms / 1000
-        self._timeouts: dict[Hashable, RetryTimeout] = {}
+        self._timeouts: dict[Hashable, Backoff] = {}
 
     @contextmanager
     def attempt(self, target: ServerTarget, parameters: Mapping[str, str]) -> Iterator[int]:
         """Yield the timeout, in milliseconds, for the login in the block, and record its result."""
         key = (target.node, target.epoch, frozenset(parameters.items()))
-        timeout = self._timeouts.pop(key, None) or RetryTimeout(self._base_s, MAX_TIMEOUT_PERIODS)
+        timeout = self._timeouts.pop(key, None) or Backoff(self._base_s, MAX_TIMEOUT_PERIODS)
         if len(self._timeouts) >= PARAMETER_CACHE_MAX:
             del self._timeouts[next(iter(self._timeouts))]
         self._timeouts[key] = timeout

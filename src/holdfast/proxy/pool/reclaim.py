@@ -19,8 +19,9 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.proxy_peers import ConnectionShortage
 from holdfast.proxy.pool.pool import Pool
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerFullError
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 _IDLE_SAMPLES: Final = 4
 _LOGIN_RETRIES_MAX: Final = 5
@@ -87,7 +88,7 @@ class ConnectionReclaimer:
         own.add_done_callback(self._releases.discard)
         pending = {own, *self._ask_peers(shortage)}
         with suppress(TimeoutError):
-            async with CpuAwareTimeout(ProxyTimeouts.reclaim_timeout_ms / 1000):
+            async with Wait(ProxyTimeouts.reclaim_timeout_ms / 1000):
                 while pending:
                     done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                     if any(answer.result() for answer in done):
@@ -104,13 +105,13 @@ class ConnectionReclaimer:
         unused = {pool: len(_select(pool.idle, shortage)) for pool in self._pools}
         for _ in range(_IDLE_SAMPLES):
             if any(unused.values()):
-                await asyncio.sleep(interval_s)
+                await schedule.delay(interval_s)
                 unused = {pool: min(count, len(_select(pool.idle, shortage))) for pool, count in unused.items()}
         if self._close_unused(unused, shortage) or self._shrink_largest(shortage):
             self._released_s = time.monotonic()
         if time.monotonic() - self._released_s > ProxyTimeouts.reclaim_timeout_ms / 1000:
             return False
-        await asyncio.sleep(interval_s)  # a backend keeps its slot until it has exited
+        await schedule.delay(interval_s)  # a backend keeps its slot until it has exited
         return True
 
     def _close_unused(self, unused: dict[Pool, int], shortage: ConnectionShortage) -> bool:

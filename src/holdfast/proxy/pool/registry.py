@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -20,6 +19,7 @@ from holdfast.proxy.admission.sustained_conditions import PoolUtilization
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
 from holdfast.proxy.routing.route_cache import RouteCache
+from holdfast.system import schedule
 
 POLL_INTERVAL_S = 1.0
 
@@ -114,8 +114,7 @@ class PoolManager:
 
     async def run(self, port: str, record_event: _RecordEvent) -> None:
         """Expire connections and waiters, and record events for nearly full pools, until cancelled."""
-        while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+        async for _ in schedule.every(POLL_INTERVAL_S):
             for pool in self:
                 pool.expire()
             self._time_out_waiters(time.monotonic())

@@ -42,8 +42,7 @@ from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps
 from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.protocol.statement_descriptions import PLACEHOLDER, compute_shape
 from holdfast.proxy.routing.router import ServerTarget
-from holdfast.system.cpu_wait import CpuAwareTimeout
-from holdfast.system.progress import WaitCondition, timeout_unless
+from holdfast.system.waiting import Wait, WaitCondition
 
 _COMMIT_SETTINGS: Final = ("client_min_messages", "log_min_messages", "lc_messages", "synchronous_commit")
 _SHOWN_SETTINGS: Final = (*_COMMIT_SETTINGS, "default_transaction_isolation")
@@ -597,7 +596,7 @@ async def _open_socket(target: ServerTarget) -> socket.socket:
     if target.socket_dir and (sock := connect_unix(f"{target.socket_dir}/.s.PGSQL.{target.port}")) is not None:
         return sock
     # The kernel accepts a connection however busy the server is, and a new attempt avoids TCP's growing backoff.
-    async with CpuAwareTimeout(ProxyTimeouts.tcp_connect_timeout_ms / 1000):
+    async with Wait(ProxyTimeouts.tcp_connect_timeout_ms / 1000):
         return await connect(target.host, target.port)
 
 
@@ -687,7 +686,7 @@ async def _drop_on_failure(connection: ServerConnection, timeout_ms: int) -> Asy
         return connection.awaits_directory or (target.is_primary and connection.has_responded)
 
     try:
-        async with timeout_unless(should_wait, timeout_ms / 1000):
+        async with Wait(timeout_ms / 1000, is_alive=should_wait):
             yield
     except (OSError, TimeoutError, ProtocolViolationError) as error:
         connection.drop()
@@ -704,14 +703,14 @@ async def send_cancel(
     should_wait: WaitCondition,
     approve: Callable[[], Awaitable[bool]] | None = None,
 ) -> bool:
-    """Send a CancelRequest. Return whether the server is known to have received it. See `timeout_unless`.
+    """Send a CancelRequest. Return whether the server is known to have received it. See `Wait`.
 
     ``approve`` can withdraw the request. It is called once the connection is open, so that its answer is still recent
     when the request arrives.
     """
     target = server.target
     try:
-        async with timeout_unless(should_wait, timeout_ms / 1000):
+        async with Wait(timeout_ms / 1000, is_alive=should_wait):
             reader, writer = await asyncio.open_connection(sock=await _open_socket(target))
             try:
                 if target.tls is not None and writer.get_extra_info("socket").family != socket.AF_UNIX:

@@ -44,6 +44,7 @@ from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
 from holdfast.proxy.reads.standby_pool import StandbyPools
 from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -120,7 +121,7 @@ class _LsnSampler:
                 while True:
                     async with asyncio.timeout(ProxyTimeouts.lsn_poll_timeout_ms / 1000):
                         await self._sample(connection)
-                    await asyncio.sleep(ProxyTimeouts.min_lsn_poll_interval_ms / 1000)
+                    await schedule.delay(ProxyTimeouts.min_lsn_poll_interval_ms / 1000)
                     await self._wait_for_next_sample()
             except (ServerUnavailableError, ServerRefusedError, TimeoutError, ValueError, IndexError) as error:
                 self.is_down = (
@@ -134,7 +135,7 @@ class _LsnSampler:
                 self.connected_tick = 0
             self.failures += 1
             replicas.on_sample_failure(self)
-            await asyncio.sleep(ProxyTimeouts.lsn_poll_interval_ms / 1000)
+            await schedule.back_off(ProxyTimeouts.lsn_poll_interval_ms / 1000)
 
     async def _sample(self, connection: ServerConnection) -> None:
         replicas = self.replicas
@@ -387,8 +388,7 @@ class ReadReplicaSet:
 
     async def run(self) -> None:
         """Expire idle connections until cancelled."""
-        while True:
-            await asyncio.sleep(1.0)
+        async for _ in schedule.every(1.0):
             for replica in self._members:
                 replica.pools.expire()
 

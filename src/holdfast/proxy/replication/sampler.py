@@ -14,8 +14,9 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.replication_progress import CLOSE_CODE_BASE, QUORUM_LSN_PATH, QuorumProgress
 from holdfast.proxy.routing.router import Routing
-from holdfast.system.progress import timeout_unless
+from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session
+from holdfast.system.waiting import Wait
 
 _MIN_PAUSE_S: Final = 0.0005
 """A walsender writes each message separately. The pause lets one request cover a whole transaction."""
@@ -64,7 +65,7 @@ class QuorumLsnSampler:
     async def pace(self, interval_ms: int) -> None:
         """Wait until ``interval_ms`` after the last request, which bounds the load on the agent."""
         due_s = self._requested_s + interval_ms / 1000
-        await asyncio.sleep(max(_MIN_PAUSE_S, due_s - time.monotonic()))
+        await schedule.delay(max(_MIN_PAUSE_S, due_s - time.monotonic()))
 
     async def close(self) -> None:
         session = self._http_session
@@ -80,8 +81,8 @@ class QuorumLsnSampler:
         socket = self._socket
         self._socket = None
         try:
-            async with timeout_unless(
-                lambda: self._routing.get_primary() == primary, ProxyTimeouts.quorum_lsn_timeout_ms / 1000
+            async with Wait(
+                ProxyTimeouts.quorum_lsn_timeout_ms / 1000, is_alive=lambda: self._routing.get_primary() == primary
             ):
                 if socket is None or self._url != primary.api_url:
                     socket = await self._connect(primary.api_url)

@@ -34,7 +34,9 @@ from holdfast.proxy.protocol.session_state import ReplayStep
 from holdfast.proxy.replication.output_queue import OutputQueue
 from holdfast.proxy.replication.sampler import QuorumLsnError, QuorumLsnSampler
 from holdfast.proxy.session.client_connection import ClientConnection
+from holdfast.system import schedule
 from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -91,11 +93,11 @@ class ReplicationSessions:
         pg_recvlogical and pg_receivewal repeat a failed login, but exit if one of their first queries fails
         (GetConnection in streamutil.c). Any wait that can end in an error must therefore precede the login.
         """
-        started_s = time.monotonic()
+        wait = Wait(self.endpoint.settings.timeouts.hold_timeout_ms / 1000, poll_s=ProxyTimeouts.reconnect_range_s)
         while True:
             server = await self._log_in(login)
             try:
-                if await self._wait_until_deliverable(server, started_s):
+                if await self._wait_until_deliverable(server, wait):
                     break
             except BaseException:
                 server.close()
@@ -117,14 +119,13 @@ class ReplicationSessions:
             raise ServerRefusedError(_STANDBY_REGION_ERROR)
         return server
 
-    async def _wait_until_deliverable(self, server: ServerConnection, since_s: float) -> bool:
+    async def _wait_until_deliverable(self, server: ServerConnection, wait: Wait) -> bool:
         """Wait until the quorum has the server's present WAL. Return False if the connection must be replaced.
 
-        Raises `ServerRefusedError` if the quorum LSN has not advanced for ``hold_timeout_ms`` after ``since_s``.
+        Raises `ServerRefusedError` if ``wait`` expires because the quorum LSN does not advance.
         """
         first: QuorumProgress | None = None
         last: QuorumProgress | None = None
-        delay_ms = ProxyTimeouts.min_reconnect_delay_ms
         while True:
             try:
                 progress = await self.sample(server)
@@ -138,13 +139,11 @@ class ReplicationSessions:
                 if progress.quorum_lsn >= first.flush_lsn:
                     return self._is_current(server)
                 if last is not None and progress.quorum_lsn > last.quorum_lsn:
-                    since_s = time.monotonic()
+                    wait.restart()
                 last = progress
                 refusal = _NO_QUORUM_ERROR
-            if time.monotonic() - since_s >= self.endpoint.settings.timeouts.hold_timeout_ms / 1000:
+            if not await wait.pause():
                 raise ServerRefusedError(refusal)
-            await asyncio.sleep(delay_ms / 1000)
-            delay_ms = min(2 * delay_ms, ProxyTimeouts.max_reconnect_delay_ms)
             if not self._is_current(server):
                 return False
 
@@ -375,16 +374,13 @@ class ReplicationSession:
 
     async def _sample(self) -> QuorumProgress:
         """Return a sample of this connection's server. Raises `QuorumLsnError` after ``hold_timeout_ms``."""
-        deadline_s = time.monotonic() + self._endpoint.settings.timeouts.hold_timeout_ms / 1000
-        delay_ms = ProxyTimeouts.min_reconnect_delay_ms
+        wait = Wait(self._endpoint.settings.timeouts.hold_timeout_ms / 1000, poll_s=ProxyTimeouts.reconnect_range_s)
         while True:
             try:
                 return await self._sessions.sample(self.server)
             except QuorumLsnError as error:
-                if error.is_permanent or time.monotonic() >= deadline_s:
+                if error.is_permanent or not await wait.pause():
                     raise
-            await asyncio.sleep(delay_ms / 1000)
-            delay_ms = min(2 * delay_ms, ProxyTimeouts.max_reconnect_delay_ms)
 
     def _check_start(self, flush_lsn: int) -> None:
         """Forward START_REPLICATION, unless the server would silently skip the commits up to its position."""
@@ -401,8 +397,7 @@ class ReplicationSession:
 
     async def _send_keepalives(self) -> None:
         """Request replies, which keep both ends from timing out during a hold and show that the client is reading."""
-        while True:
-            await asyncio.sleep(ProxyTimeouts.replication_keepalive_interval_ms / 1000)
+        async for _ in schedule.every(ProxyTimeouts.replication_keepalive_interval_ms / 1000):
             state = self.queue.delivered
             if state.is_streaming and not (self.queue.is_inside_message or self._is_client_backlogged):
                 self._client.write(build_keepalive(state.keepalive_lsn, time.time()))

@@ -23,14 +23,15 @@ import structlog
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.api_version import build_api_url, describe_version_mismatch
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import DcsUnavailableError
-from holdfast.core.model.retry_timeout import RetryTimeout
 from holdfast.dcs.interface import Dcs, DcsLease, KeyPut
 from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing
-from holdfast.system.cpu_wait import limit_attempt
+from holdfast.system import schedule
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.security.http_client import create_session
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -86,7 +87,7 @@ class ReadLease:
         """The previous record, on which the deadline may rest until the current one has been renewed."""
         self._slow_until_s = -math.inf
         self._http_session: aiohttp.ClientSession | None = None
-        self._agent_timeout = RetryTimeout(timeouts.read_lease_ms / 1000)
+        self._agent_timeout = Backoff(timeouts.read_lease_ms / 1000)
         """A late response extends nothing, but abandoning the request would cost a slow agent another TLS handshake."""
         self._log_limit = LogRateLimiter(lines=1)
 
@@ -98,7 +99,7 @@ class ReadLease:
 
     async def _run_renewals(self) -> None:
         """Renew periodically, and immediately when a new epoch starts."""
-        timeout = RetryTimeout(self._timeouts.proxy_lease_s / 2, max_factor=4)
+        timeout = Backoff(self._timeouts.proxy_lease_s / 2, max_factor=4)
         due_s = self.deadline.now_s()
         while True:
             started_s = self.deadline.now_s()
@@ -110,7 +111,7 @@ class ReadLease:
                 if isinstance(error, TimeoutError):
                     timeout.record_timeout(timeout.current_s)
                 log.debug("read_lease.dcs_unavailable", error=str(error))
-                await asyncio.sleep(self._timeouts.dcs_retry_interval_ms / 1000)
+                await schedule.back_off(self._timeouts.dcs_retry_interval_ms / 1000)
                 continue
             now_s = self.deadline.now_s()
             timeout.record_response(now_s - started_s)
@@ -152,7 +153,7 @@ class ReadLease:
             pause_s = lease_s / 4
             if self._routing.is_standby_region:  # a response takes long, and every lapse would hold clients
                 pause_s = min(pause_s, max(lease_s * _MIN_PAUSE_FRACTION, self._remaining_s - lease_s / 2))
-            await asyncio.sleep(pause_s)
+            await schedule.delay(pause_s)
             ttl_s = self._timeouts.proxy_lease_s if self._record is None else self._record.lease.ttl_s
             if self._routing.is_standby_region or self._remaining_s < ttl_s / 2:
                 await self._renew_from_primary()
@@ -216,7 +217,7 @@ class ReadLease:
         try:
             url = build_api_url(primary.api_url, "/fresh")
             headers = self._routing.agent_token.headers
-            async with limit_attempt(self._agent_timeout), self._http_session.get(url, headers=headers) as response:
+            async with Wait(self._agent_timeout), self._http_session.get(url, headers=headers) as response:
                 if mismatch := describe_version_mismatch(primary.api_url, response.status, response.headers):
                     self._log_limit.write(log.error, "agent.incompatible", error=mismatch)
                 body = await response.json()

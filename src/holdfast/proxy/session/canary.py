@@ -20,6 +20,7 @@ from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.reads.standbys import ReadReplicaSet
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver, find_text
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -75,7 +76,7 @@ class CanaryController:
     async def run(self) -> None:
         while True:
             await self._is_running.wait()
-            await asyncio.sleep(CanaryTimeouts.period_ms / 1000)
+            await schedule.delay(CanaryTimeouts.period_ms / 1000)
             if (traffic := self._replicas.canary) is None:
                 self._is_running.clear()
                 self._requests = {}

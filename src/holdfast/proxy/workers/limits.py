@@ -20,6 +20,7 @@ from holdfast.proxy.net.channel import Channel
 from holdfast.proxy.pool.registry import set_pool_share
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.workers.shares import LimitUsage
+from holdfast.system import schedule
 
 _PEAK_PERIOD_S: Final = 1.0
 _TOKEN_BATCH_S: Final = 0.05
@@ -70,7 +71,7 @@ class SharedLimits:
                 self._reported = dict(summary)
                 if self._apply(await self._supervisor.call("shares", usages)):
                     continue  # another worker is waiting for the units that have become free
-            await asyncio.sleep(max(pause_s, WorkerTimeouts.min_share_interval_s))
+            await schedule.delay(max(pause_s, WorkerTimeouts.min_share_interval_s))
             is_releasing = any(usage.held > self._shares[key].share for key, usage in usages.items())
             if is_releasing and time.monotonic() - self._reduced_s < WorkerTimeouts.share_interval_s:
                 continue

@@ -19,6 +19,8 @@ from holdfast.proxy.group import SharedGauges, WorkerGauge
 from holdfast.proxy.status import render_proxy_metrics
 from holdfast.proxy.workers.status_merge import extract_counters, merge_status, merge_workers
 from holdfast.proxy.workers.worker_set import WorkerSlot, call_workers, is_answered, wait_for_answers
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 
 class ServiceStatus:
@@ -42,7 +44,7 @@ class ServiceStatus:
     def prepare(self, path: str) -> asyncio.Future[None]:
         """Fetch the data of a page. Concurrent requests share one task."""
         if path.endswith("/live") or (path.endswith("/ready") and (self._has_synced or self.is_stopping)):
-            return asyncio.ensure_future(asyncio.sleep(0))  # a busy worker must not fail a probe
+            return asyncio.ensure_future(schedule.yield_now())  # a busy worker must not fail a probe
         method = "health" if path.endswith("/health") else "status"
         if method not in self._refreshes or self._refreshes[method].done():
             refresh = self._refresh_health if method == "health" else self._refresh_status
@@ -80,8 +82,9 @@ class ServiceStatus:
         self._health = [] if self.is_stopping else list(filter(None, await self._ask("health")))
 
     async def _refresh_status(self) -> None:
-        while not (await self._ask("status") and self._documents):  # noqa: ASYNC110 - all are being replaced
-            await asyncio.sleep(WorkerTimeouts.heartbeat_interval_s)
+        wait = Wait(None)
+        while not (await self._ask("status") and self._documents):  # all are being replaced
+            await wait.pause()
         if not self._has_synced and len(self._documents) == len(self._slots):
             documents = self._parse_documents().values()
             self._has_synced = all(document["dcs_connected"] or document["phase"] for document in documents)

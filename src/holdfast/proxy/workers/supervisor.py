@@ -32,9 +32,10 @@ from holdfast.proxy.workers.service_status import ServiceStatus
 from holdfast.proxy.workers.shares import LimitUsage, RateLedger, ShareLedger
 from holdfast.proxy.workers.worker import ControlState, WorkerResources, run_worker
 from holdfast.proxy.workers.worker_set import WorkerSlot, call_workers, wait_for_answers
-from holdfast.system import daemon, systemd
+from holdfast.system import daemon, schedule, systemd
 from holdfast.system.fork import fork_child
 from holdfast.system.security.tls import get_server_context
+from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
 
@@ -153,11 +154,12 @@ class _WorkerSupervisor:
                 pid = slot.pid = fork_child(run, [sock.fileno() for sock in (worker_end, *self._client_sockets)])
             channel = slot.channel = Channel(own_end, self._build_handlers(slot))
         await channel.run()
-        await asyncio.sleep(0)  # lets the handlers of its last messages run
+        await schedule.yield_now()  # lets the handlers of its last messages run
         has_problem = not slot.has_started and slot.problem
         self._retire(slot)
-        while not (result := os.waitpid(pid, os.WNOHANG))[0]:  # noqa: ASYNC110, ASYNC222 - it is exiting
-            await asyncio.sleep(WorkerTimeouts.min_share_interval_s)
+        wait = Wait(None, poll_s=WorkerTimeouts.min_share_interval_s)
+        while not (result := os.waitpid(pid, os.WNOHANG))[0]:  # noqa: ASYNC222 - it is exiting
+            await wait.pause()
         slot.pid = None
         if not has_problem:
             code = os.waitstatus_to_exitcode(result[1])
@@ -229,4 +231,4 @@ class _WorkerSupervisor:
         return shares
 
     async def _grant_tokens(self, key: Hashable, rate_per_s: float, tokens: int) -> None:
-        await asyncio.sleep(self._rates.reserve(key, rate_per_s, tokens, time.monotonic()))
+        await schedule.delay(self._rates.reserve(key, rate_per_s, tokens, time.monotonic()))

@@ -28,7 +28,7 @@ from holdfast.proxy.net.loop import new_event_loop
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.workers.limits import SharedLimits
-from holdfast.system import systemd
+from holdfast.system import schedule, systemd
 from holdfast.system.http_server import cache_under_load
 
 
@@ -140,7 +140,7 @@ class _Worker:
     async def _send_heartbeats(self) -> None:
         """Keep the gauges current, and accept the new clients of workers that do not."""
         proxy = self._proxy
-        while True:
+        async for _ in schedule.every(WorkerTimeouts.heartbeat_interval_s, immediately=True):
             now_ms = round(time.monotonic() * 1000)
             proxy.group.publish(WorkerGauge.HEARTBEAT_MS, now_ms)
             proxy.publish_client_count()
@@ -152,7 +152,6 @@ class _Worker:
             heartbeats = enumerate(self._resources.gauges.read(WorkerGauge.HEARTBEAT_MS), 1)
             absent = {number for number, at_ms in heartbeats if now_ms - at_ms > 1000 * WorkerTimeouts.takeover_s}
             proxy.ports.accept_for({proxy.group.number, *absent}, proxy.group.count)
-            await asyncio.sleep(WorkerTimeouts.heartbeat_interval_s)
 
     async def _stop(self, is_immediate: bool) -> None:
         self._stopping.set()

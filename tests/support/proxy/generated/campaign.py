@@ -87,7 +87,6 @@ class Campaign:
             "holdfast.proxy.pool.server_connection._open_socket": lambda to: self._scenario.servers.connect(to.node),
             "holdfast.proxy.admission.server_load._fetch_activity": lambda *_: self._scenario.agent.sample_activity(),
             "holdfast.proxy.admission.server_load._poll_load": lambda *_: asyncio.sleep(0),
-            "holdfast.system.cpu_wait._read_scheduler_times": lambda pid: None,
             "asyncio.open_connection": self._open_cancel_stream,
             "secrets.token_bytes": random.randbytes,
         }

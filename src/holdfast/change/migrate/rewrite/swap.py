@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import random
-import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
@@ -20,6 +18,7 @@ from holdfast.change.migrate.session import CATALOG_PATH, ConflictError, Migrati
 from holdfast.change.migrate.types import NoOnlineFormError
 from holdfast.core.config.timeouts import MIGRATION_MAX_RETRY_DELAY_S, MIGRATION_SWAP_IDLE_TIMEOUT_MS
 from holdfast.core.model.quoting import quote_identifier
+from holdfast.system.waiting import Wait
 
 _CHANGES_BEFORE_SWAP: Final = 100
 """Number of log entries that may be expected while the clients wait."""
@@ -122,17 +121,17 @@ async def _hold(cluster: ClusterClient, session: MigrationSession) -> AsyncItera
 
 async def _wait_for_snapshots(session: MigrationSession, timeout_s: float) -> None:
     """Wait for the current snapshots to end. They would not see the latest rows of the shadow table."""
-    deadline = time.monotonic() + timeout_s
+    wait = Wait.fixed(timeout_s, poll_s=timeout_s / 20)
     old = None
     while True:
         await session.execute("SELECT pg_stat_clear_snapshot()")
         current = set(await session.fetch(_SNAPSHOTS, [session.application_name]))
-        if old is not None and old & current and time.monotonic() > deadline:
+        if old is not None and old & current and wait.has_expired():
             raise ConflictError(f"process {min(old & current)[0]} has a snapshot from before the swap")
         old = current if old is None else old & current
         if not old:
             return
-        await asyncio.sleep(timeout_s / 20)
+        await wait.pause()
 
 
 async def swap_table(session: MigrationSession, rewrite: Rewrite) -> None:

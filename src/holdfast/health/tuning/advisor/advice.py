@@ -19,6 +19,7 @@ from holdfast.health.tuning.advisor.fact_reader import FactReader
 from holdfast.health.tuning.advisor.facts import Check, ClusterFacts, DatabaseFacts
 from holdfast.health.tuning.advisor.operations import SuggestionStatus, check_status, find_primary, list_suggestions
 from holdfast.postgres.session import DATABASE
+from holdfast.system import schedule
 
 _RULES: Final[tuple[Callable[[ClusterFacts], Iterable[Finding]], ...]] = (
     vacuum_rules.check_wraparound,
@@ -88,7 +89,7 @@ async def collect_facts(facts: ClusterFacts, node: str, open_reader: OpenReader,
     for name in (database.name for database in server.databases if database.allows_connections):
         if is_paced and (pause_s := compute_pause_s(time.monotonic() - started_s - paused_s, paused_s)):
             await open_reader(DATABASE)  # an open session would block DROP DATABASE and the use of a template
-            await asyncio.sleep(pause_s)
+            await schedule.delay(pause_s)
             paused_s += pause_s
         reader = await open_reader(name)
         subject = f"database {format_name(name)} on {node}"

@@ -34,6 +34,7 @@ from holdfast.health.tuning.advisor.types import TableStats
 from holdfast.health.tuning.statements.queries import find_extension, read_texts
 from holdfast.postgres.admin import build_admin_session
 from holdfast.postgres.session import DATABASE, SuperuserSession
+from holdfast.system import schedule
 from holdfast.system.cgroups import count_cpus, read_memory_budget
 from holdfast.system.tasks import cancel_and_wait
 
@@ -232,8 +233,7 @@ class FactReader:
         if (database := self._database) == DATABASE:
             return
         async with aclosing(self._new_session(DATABASE)) as session:
-            while True:
-                await asyncio.sleep(ADVICE_YIELD_INTERVAL_S)
+            async for _ in schedule.every(ADVICE_YIELD_INTERVAL_S):
                 with suppress(PostgresError):  # if the locks are unknown, such a statement may be waiting
                     if not await session.fetch(_DATABASE_LOCKS_QUERY, (database,)):
                         continue
@@ -260,7 +260,7 @@ class FactReader:
         """Return `SAMPLES` samples of the sessions that are writing, in all databases."""
         samples = []
         for _ in range(SAMPLES):
-            await asyncio.sleep(ADVICE_SAMPLE_INTERVAL_S)
+            await schedule.delay(ADVICE_SAMPLE_INTERVAL_S)
             rows = await self._session.fetch(_WRITERS_QUERY)
             samples.append([WriterSample(r[0], r[1], r[2], tuple(r[3] or ()), r[4]) for r in rows])
         return samples

@@ -6,7 +6,6 @@ primary continues with its last list in the background, until it is done or time
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Protocol
@@ -21,7 +20,7 @@ from holdfast.core.model.node_report import CacheReport, NodeReport
 from holdfast.health.tuning.prewarm.queries import BufferCache, ExtensionMissingError, PrewarmPlan
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import NoResponseError
-from holdfast.system import pacing
+from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
 
 log = structlog.get_logger(__name__)
@@ -164,7 +163,7 @@ class PrewarmService:
                 break  # the disk is overloaded
             except PostgresError as error:
                 log.debug("prewarm.read_failed", error=str(error))  # for example, the relation was just dropped
-            await asyncio.sleep(
+            await schedule.delay(
                 compute_throttle_delay_ms(batch.blocks * BLOCK_BYTES, monotonic_ms() - started_ms, rate) / 1000
             )
         await self._caches.close_sessions()

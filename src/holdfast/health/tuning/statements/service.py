@@ -28,6 +28,7 @@ from holdfast.health.tuning.statements.types import (
 from holdfast.incident.forensics.redaction import redact_text
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
@@ -48,8 +49,7 @@ class StatementMonitor:
         self._lock = asyncio.Lock()
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(STATEMENT_SNAPSHOT_INTERVAL_S)
+        async for _ in schedule.every(STATEMENT_SNAPSHOT_INTERVAL_S):
             try:
                 async with self._connect() as session:
                     await self._refresh(session, is_snapshot=True)
@@ -115,7 +115,7 @@ class StatementMonitor:
             return False
         for key, text in texts.items():
             self._texts[key] = redact_text(remove_literals(text)) + ("…" if len(text) == TEXT_LENGTH_MAX else "")
-            await asyncio.sleep(0)  # tokenizing all of them at once would delay the HA loop
+            await schedule.yield_now()  # tokenizing all of them at once would delay the HA loop
         return bool(texts)
 
 

@@ -17,6 +17,7 @@ from holdfast.ha.observation import Observation
 from holdfast.incident.forensics.capture.rules import detect_primary_failure, is_needed_by_cluster
 from holdfast.incident.forensics.capture.symptoms import detect_symptoms, encode_symptoms
 from holdfast.incident.forensics.capture.upload import CaptureUploader, create_uploader
+from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.commands import run_command
 from holdfast.system.tasks import cancel_and_wait
@@ -128,7 +129,7 @@ class CaptureManager:
                     break
                 log.warning("capture.retrying", node=self._node, error=str(error))
                 progress("waiting for the capture directory", None)
-                await asyncio.sleep(self._timeouts.capture_retry_interval_ms / 1000)
+                await schedule.back_off(self._timeouts.capture_retry_interval_ms / 1000)
                 continue
             if captured is not None:
                 self._record_capture(captured, epoch, rule, monotonic_ms() - started_ms)
@@ -164,7 +165,7 @@ class CaptureManager:
                     return
             log.warning("capture.upload_failed", node=self._node, target=uploader.url, error=reason)
             report_progress("waiting for the upload destination", None)
-            await asyncio.sleep(self._timeouts.capture_retry_interval_ms / 1000)
+            await schedule.back_off(self._timeouts.capture_retry_interval_ms / 1000)
 
     async def _upload(
         self,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,6 +22,7 @@ from holdfast.incident.forensics.consistency.queries import (
 )
 from holdfast.incident.forensics.consistency.types import ConsistencyReport, Corruption, TableMismatch
 from holdfast.postgres.owner_login import OwnerLogin
+from holdfast.system import schedule
 
 CHUNKS_PER_BATCH = 16
 """Chunks read on the primary per wait for the standby's replay."""
@@ -38,7 +38,7 @@ class Throttle:
     fraction: float
 
     async def pause(self, worked_s: float) -> None:
-        await asyncio.sleep(worked_s * (1 - self.fraction) / self.fraction)
+        await schedule.delay(worked_s * (1 - self.fraction) / self.fraction)
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,7 +244,7 @@ class _StandbyComparison:
             )
             if difference is not None:
                 return difference
-            await asyncio.sleep(_RECHECK_INTERVAL_S)
+            await schedule.delay(_RECHECK_INTERVAL_S)
 
     async def _check_indexes(self, standby: ConsistencyReader, table: ComparedTable) -> None:
         checked = await standby.check_indexes(table)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -17,6 +16,8 @@ from holdfast.incident.forensics.consistency.rules import RowVersion
 from holdfast.postgres.admin import connect_admin
 from holdfast.postgres.owner_login import OwnerLogin, create_login, read_table
 from holdfast.postgres.session import Connection, format_error
+from holdfast.system import schedule
+from holdfast.system.waiting import Wait
 
 T = TypeVar("T")
 
@@ -237,9 +238,7 @@ class ConsistencyReader:
 
         Raises `ComparisonAbortedError` after ``stall_timeout_s`` without progress.
         """
-        loop = asyncio.get_running_loop()
-        last_lsn = None
-        expires_s = 0.0
+        wait = Wait(stall_timeout_s, poll_s=_REPLAY_POLL_S)
         while True:
             ((is_reached, replay_lsn),) = await self._fetch(
                 "SELECT coalesce(pg_last_wal_replay_lsn() >= %s::pg_lsn, true), pg_last_wal_replay_lsn()::text",
@@ -247,14 +246,11 @@ class ConsistencyReader:
             )
             if is_reached:
                 return
-            if replay_lsn != last_lsn:
-                last_lsn = replay_lsn
-                expires_s = loop.time() + stall_timeout_s
-            elif loop.time() > expires_s:
+            wait.observe(replay_lsn)
+            if not await wait.pause():
                 raise ComparisonAbortedError(
                     f"standby replay stalled at {replay_lsn} and did not reach {lsn}. See `holdfast status`"
                 )
-            await asyncio.sleep(_REPLAY_POLL_S)
 
     async def check_indexes(self, table: ComparedTable) -> tuple[int, list[str]] | None:
         """Check the table's B-tree indexes. Return their number and the errors, or None if amcheck is not installed."""
@@ -295,7 +291,7 @@ class ConsistencyReader:
             except (psycopg.errors.SerializationFailure, psycopg.errors.QueryCanceled) as error:
                 if attempt == _MAX_CONFLICT_ATTEMPTS - 1:
                     raise PostgresError(format_error(error)) from error
-                await asyncio.sleep(_CONFLICT_PAUSE_S)
+                await schedule.back_off(_CONFLICT_PAUSE_S)
             except (psycopg.errors.DataCorrupted, psycopg.errors.IndexCorrupted) as error:
                 raise DataCorruptedError(self._node, format_error(error)) from error
             except psycopg.Error as error:

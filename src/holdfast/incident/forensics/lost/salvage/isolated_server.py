@@ -23,6 +23,7 @@ from holdfast.postgres.wal.timelines import format_history_name, format_segment_
 from holdfast.system.file_status import is_symlink, path_exists
 from holdfast.system.files import make_directory, supports_reflink, write_atomically
 from holdfast.system.threads import run_in_thread
+from holdfast.system.waiting import Wait
 
 RESERVED_SPACE_BYTES = 256 * 1024 * 1024
 """Free space that the copy must leave, so that the node can rejoin."""
@@ -109,6 +110,7 @@ class IsolatedCopy:
         """Provide WAL up to ``limit`` and wait until replay has passed ``past_lsn``."""
         await run_in_thread(self._copy_wal, limit)
         session = await self.connect("postgres")
+        wait = Wait(None, poll_s=_POLL_S)  # the caller watches `read_progress`
         while True:
             try:
                 state = await read_replay_state(session)
@@ -118,7 +120,7 @@ class IsolatedCopy:
             self._replayed_lsn = state.lsn
             if self._replayed_lsn > past_lsn:
                 return
-            await asyncio.sleep(_POLL_S)
+            await wait.pause()
 
     async def connect(self, database: str, user: str = "postgres") -> Connection:
         """Return a cached connection whose output settings match those of the recovery script."""

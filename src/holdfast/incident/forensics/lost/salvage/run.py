@@ -28,9 +28,10 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.wal.control_file import ControlFile
 from holdfast.postgres.wal.heap_records import TupleLocation
 from holdfast.postgres.wal.waldump import DivergentWalParser
-from holdfast.system.cpu_wait import CpuAwareTimeout
+from holdfast.system import schedule
 from holdfast.system.storage.encryption import Encryptor
 from holdfast.system.threads import run_in_thread
+from holdfast.system.waiting import Wait
 
 _log = structlog.get_logger(__name__)
 _SAMPLES_PER_TIMEOUT = 20
@@ -90,7 +91,7 @@ class SalvageJob:
         """Return the reason for a failure, or an empty string."""
         limit_ms = self._instance.timeouts.salvage_timeout_ms
         interval_s = min(limit_ms / 1000 / _SAMPLES_PER_TIMEOUT, _MAX_SAMPLE_INTERVAL_S)
-        timeout = CpuAwareTimeout(limit_ms / 1000, self._copy.list_pids)
+        timeout = Wait(limit_ms / 1000, self._copy.list_pids)
         watcher = asyncio.create_task(self._watch(timeout, interval_s))
         extraction = asyncio.create_task(self._extract())
         try:
@@ -109,14 +110,9 @@ class SalvageJob:
                 await asyncio.gather(extraction, return_exceptions=True)
         return ""
 
-    async def _watch(self, timeout: CpuAwareTimeout, interval_s: float) -> None:
-        previous = None
-        while True:
-            await asyncio.sleep(interval_s)
-            current = (self._spool.ticks, await asyncio.to_thread(self._copy.read_progress))
-            if current != previous:
-                timeout.restart()
-            previous = current
+    async def _watch(self, timeout: Wait, interval_s: float) -> None:
+        async for _ in schedule.every(interval_s):
+            timeout.observe((self._spool.ticks, await asyncio.to_thread(self._copy.read_progress)))
             if self._total_work:
                 self._progress("reading lost rows", min(1.0, self._done_work / self._total_work))
 

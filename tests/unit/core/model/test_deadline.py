@@ -1,10 +1,10 @@
 """The timeout that grows with each retry."""
 
-from holdfast.core.model.retry_timeout import RetryTimeout
+from holdfast.core.model.deadline import Backoff
 
 
 def test_each_retry_gets_twice_the_time_up_to_the_limit() -> None:
-    timeout = RetryTimeout(1.0)
+    timeout = Backoff(1.0)
     allowed_s = []
     for _ in range(5):
         allowed_s.append(timeout.current_s)
@@ -13,14 +13,14 @@ def test_each_retry_gets_twice_the_time_up_to_the_limit() -> None:
 
 
 def test_concurrent_timeouts_double_the_time_once() -> None:
-    timeout = RetryTimeout(1.0)
+    timeout = Backoff(1.0)
     timeout.record_timeout(1.0)
     timeout.record_timeout(1.0)
     assert timeout.current_s == 2
 
 
 def test_time_stays_long_while_responses_are_slow_and_returns_when_they_are_fast() -> None:
-    timeout = RetryTimeout(1.0)
+    timeout = Backoff(1.0)
     for _ in range(5):
         timeout.record_response(3.0)
     assert timeout.current_s == 6
