@@ -1,4 +1,4 @@
-"""Failure detection on an idle cluster. The simulated servers report no client activity only in these tests."""
+"""Failure detection on an idle cluster. The simulated servers report light traffic only in these tests."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from dataclasses import replace
 import pytest
 
 from holdfast.core.config.timeouts import Timeouts
-from holdfast.core.model.server_view import ServerView
+from holdfast.core.model.server_view import ActivityMarker, ServerView
 from holdfast.system.pacing import Pacer
 from holdfast_lab.sim.faults import Fault
 from holdfast_lab.sim.plan import FaultPlan
 from holdfast_lab.sim.postgres import SimulatedPostgres
 from holdfast_lab.sim.run import run_simulation
 
+LIGHT_TPS = 20
+HEAVY_TPS = 5000
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (1, 2))]
 
 
@@ -27,7 +29,9 @@ def measure_detection_ms(seed: int, what: str, *, is_idle: bool) -> float | None
 
     def build_idle_view(postgres: SimulatedPostgres) -> ServerView:
         age_ms = int(1000 * (postgres.loop.time() - postgres.last_receive_s)) if postgres.walreceiver else None
-        return replace(build_view(postgres), activity_marker=0 if is_idle else None, last_receive_age_ms=age_ms)
+        writes = int(postgres.loop.time() * (LIGHT_TPS if is_idle else HEAVY_TPS))
+        marker = ActivityMarker(clients=writes, writes=writes)
+        return replace(build_view(postgres), activity_marker=marker, last_receive_age_ms=age_ms)
 
     def record_idle(pacer: Pacer, duration_ms: int) -> None:
         idle_pacers.add(pacer)

@@ -39,7 +39,7 @@ class DurabilityMonitor:
         epoch = remaining_checks = 0
         for number in itertools.count(1):
             is_scan_due = await self._pause() or number % _CHECKS_PER_FUNCTION_SCAN == 0
-            if not pacing.is_idle():
+            if not pacing.is_unused():
                 self._check.outdate_scans()
             try:
                 findings = await self._check.inspect(scan_functions=is_scan_due)
@@ -69,14 +69,14 @@ class DurabilityMonitor:
     async def _pause(self) -> bool:
         """Wait for the next check, and return whether it has to scan a database.
 
-        Rescanning hundreds of databases takes many minutes, so an idle agent omits the checks between those scans.
+        Rescanning hundreds of databases takes many minutes, so without clients the checks in between are omitted.
         """
         interval_ms = self._timeouts.durability_check_interval_ms
-        if self._check.has_new_databases:
+        if self._check.has_new_databases or not pacing.is_unused():  # a client can weaken durability at any time
             await pacing.tick(interval_ms)
         elif self._check.has_outdated_scans:
             await pacing.pause(interval_ms, _CHECKS_PER_FUNCTION_SCAN * interval_ms)
-            return pacing.is_idle()
+            return pacing.is_unused()
         else:
             await pacing.pause(interval_ms)
         return False

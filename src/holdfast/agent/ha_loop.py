@@ -424,6 +424,7 @@ class Agent:
 
     def _update_pace(self, decision: NodeDecision, o: Observation) -> None:
         is_unchanged = self._idle_detector.observe(o, decision.rule.id, self.findings.current)
+        self.pacer.has_clients = self._idle_detector.has_clients
         # The memory limit of a query on probation needs frequent samples from its first moment.
         if not is_unchanged or not self._dcs_cache.connected or self._dcs_cache.quarantined_queries:
             self.pacer.resume()

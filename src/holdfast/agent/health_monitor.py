@@ -218,7 +218,7 @@ class HealthMonitor:
             return
         self._activity = replace(self._activity, last_receive_age_ms=view.last_receive_age_ms)
         self._activity_sampled_ms = monotonic_ms()
-        if view.replay_lsn != previous.replay_lsn:  # an idle primary commits nothing but its heartbeats
+        if view.replay_lsn != previous.replay_lsn:  # an idle primary's heartbeats are punctual
             self._heartbeats_seen = [(text, self._activity_sampled_ms) for text, _ in self._heartbeats_seen]
 
     def get_health(self) -> NodeHealth:

@@ -46,7 +46,7 @@ class SubscriptionService:
             except HoldfastError as error:
                 log.debug("subscriptions.check_failed", error=str(error))
             interval_ms = timeouts.role_check_interval_ms if self._is_idle else timeouts.subscription_check_interval_ms
-            can_wait = self._is_idle or self._instance.primary_history is None
+            can_wait = (self._is_idle and pacing.is_unused()) or self._instance.primary_history is None
             await (pacing.pause if can_wait else pacing.tick)(interval_ms)
 
     async def check(self) -> None:

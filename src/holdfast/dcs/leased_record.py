@@ -41,7 +41,8 @@ class LeasedRecord:
         self._desired: tuple[str, bytes] | None = None
         self._changed = asyncio.Event()
         self._lease: DcsLease | None = None
-        self._renew_s = timeouts.node_lease_s / 3
+        # A renewal also reveals that etcd has lost the record, so even a long lease is renewed often.
+        self._renew_s = min(self._lease_s / 3, timeouts.node_lease_s)
         self._renew_at_s = 0.0
         self._ttl_s = self._lease_s
         self._slow_until_s = 0.0

@@ -113,7 +113,7 @@ class CrashMonitor:
         pacer = pacing.current_pacer.get()
 
         def sleep(is_changing: bool) -> None:
-            if pacer is not None and pacer.is_idle and not is_changing:
+            if pacer is not None and pacer.is_idle and not pacer.has_clients and not is_changing:
                 cancelled.wait(IDLE_POLL_S)
             else:
                 cancelled.wait(POLL_S)

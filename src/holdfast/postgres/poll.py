@@ -24,6 +24,10 @@ _READ_ALL_STATS_OID = 3375
 _POLLING_APPLICATIONS = (APPLICATION_NAME, "holdfast_probe", "holdfast reads")
 """The sessions of the local agent, of the other voters and of the proxies that are in use without any client."""
 _IS_CLIENT = f"backend_type = 'client backend' AND application_name NOT IN {_POLLING_APPLICATIONS}"
+_IS_ACTIVE_CLIENT = f"{_IS_CLIENT} AND state IS DISTINCT FROM 'idle'"
+_MAX_LIGHT_CLIENTS = 4
+_MAX_LIGHT_TRANSACTION = "200 ms"
+"""The traffic is not light with more transactions in progress, or with a longer one."""
 # The CTE is evaluated first, so the evidence that replay has reached the end of WAL is older than the LSNs. The views
 # pg_stat_activity and pg_stat_replication are avoided: they wait for locks on pg_authid and pg_database.
 # A logical walsender need never return to its main wait, but releases commits only if it has a sync_priority.
@@ -40,7 +44,10 @@ WITH seen AS MATERIALIZED (
                       OR pid IN (SELECT pid FROM pg_stat_get_wal_senders()
                                   WHERE state IN ('streaming', 'stopping') AND (datid IS NULL OR sync_priority > 0)))
            AS releasers,
-         bool_or(state IS DISTINCT FROM 'idle') FILTER (WHERE {_IS_CLIENT}) AS has_active_client,
+         count(*) FILTER (WHERE {_IS_ACTIVE_CLIENT}) AS active_clients,
+         bool_or(state = 'disabled'
+                 OR coalesce(xact_start, state_change, backend_start) < now() - interval '{_MAX_LIGHT_TRANSACTION}')
+           FILTER (WHERE {_IS_ACTIVE_CLIENT}) AS has_slow_client,
          concat(count(*) FILTER (WHERE {_IS_CLIENT}), ' ', max(state_change) FILTER (WHERE {_IS_CLIENT})) AS clients
     FROM pg_stat_get_activity(NULL)
 )
@@ -62,7 +69,7 @@ SELECT standby, startup_waits_for, walreceivers,
          WHERE usesysid = to_regrole('{REPLICATION_ROLE}')),
        CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END,
        standby AND coalesce(replay_blocked, false), current_setting('primary_slot_name'), releasers,
-       CASE WHEN has_active_client IS NOT TRUE THEN clients END,
+       CASE WHEN active_clients <= {_MAX_LIGHT_CLIENTS} AND has_slow_client IS NOT TRUE THEN clients END,
        CASE WHEN NOT standby THEN pg_snapshot_xmax(pg_current_snapshot())::text::bigint END,
        (SELECT (1000 * extract(epoch FROM clock_timestamp() - last_msg_receipt_time))::bigint
           FROM pg_stat_wal_receiver),
@@ -100,8 +107,8 @@ class ServerPoll:
     syncrep_processes: Mapping[int, bool]
     """PIDs of the checkpointer and the walsenders, each with True if the process is idle (see `ReloadTracker`)."""
     relay_flush_lsn: Lsn | None = None
-    idle_clients: str | None = None
-    """The number of client sessions and the time of their last statement; None if one is not idle."""
+    light_clients: str | None = None
+    """The number of client sessions and the time of their last statement; None unless the traffic is light."""
     next_xid: int | None = None
     """On a primary, the ID after that of the newest completed transaction."""
     last_receive_age_ms: int | None = None
@@ -157,7 +164,7 @@ async def poll_server(session: SuperuserSession, deadline_ms: int) -> ServerPoll
         primary_slot_name=row[16],
         syncrep_processes={int(pid): bool(is_idle) for pid, is_idle in (row[17] or {}).items()},
         relay_flush_lsn=next((_parse_lsn(r[2]) for r in row[13] or () if r[0] == REGION_APPLICATION_NAME), None),
-        idle_clients=row[18],
+        light_clients=row[18],
         next_xid=row[19],
         last_receive_age_ms=None if row[20] is None else max(0, row[20]),
     )

@@ -26,6 +26,7 @@ from holdfast.core.model.repair import LoginError
 from holdfast.core.model.server_view import (
     ABSENT_SERVER,
     RESTART_REQUESTED,
+    ActivityMarker,
     ServerStatus,
     ServerView,
     Upstream,
@@ -545,15 +546,15 @@ class Server:
             build_server_view(poll, position, history, instance), restart_reason=reason, activity_marker=marker
         )
 
-    def _build_activity_marker(self, poll: ServerPoll, ended_heartbeats: int) -> object:
+    def _build_activity_marker(self, poll: ServerPoll, ended_heartbeats: int) -> ActivityMarker | None:
         pid = self.instance.postmaster_pid
-        if pid is None or poll.idle_clients is None or poll.replay_paused:
+        if pid is None or poll.light_clients is None or poll.replay_paused:
             return None
         state = read_process_state(pid)
         if state is None or state[0] not in "RS":  # stopped or blocked, which only test logins can confirm
             return None
-        other_xids = None if poll.next_xid is None else self._writes.count_other_xids(poll.next_xid, ended_heartbeats)
-        return pid, poll.conf_load_time, poll.idle_clients, other_xids
+        other_xids = 0 if poll.next_xid is None else self._writes.count_other_xids(poll.next_xid, ended_heartbeats)
+        return ActivityMarker((pid, poll.conf_load_time), poll.light_clients, other_xids)
 
 
 def _get_boottime_offset_ms() -> int:

@@ -282,6 +282,7 @@ class Proxy:
             self._apply_dcs_change,
             self._refresh_routing,
             host=settings.proxy.host,
+            has_clients=lambda: bool(self._sessions),
         )
 
     def _create_monitors(self, dcs: Dcs, keys: DcsKeys) -> None:

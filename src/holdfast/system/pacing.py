@@ -24,6 +24,8 @@ class Pacer:
         self._idle_since_ms = 0
         self._sleepers: dict[int, asyncio.Event] = {}
         """By the monotonic time in milliseconds at which they are due."""
+        self.has_clients = True
+        """False if no client has run a statement recently. A cluster with light traffic is idle too."""
         self.disturbed_ms = 0
         """Monotonic time of the last call of `resume`."""
 
@@ -74,6 +76,11 @@ current_pacer: Final[ContextVar[Pacer | None]] = ContextVar("current_pacer", def
 
 def is_idle() -> bool:
     return (pacer := current_pacer.get()) is not None and pacer.is_idle
+
+
+def is_unused() -> bool:
+    """Return whether the agent is idle and its server has no traffic at all. The first statement causes a `resume`."""
+    return (pacer := current_pacer.get()) is not None and pacer.is_idle and not pacer.has_clients
 
 
 def resume() -> None:

@@ -90,7 +90,7 @@ async def test_activity_marker_changes_with_writes_and_reloads_but_not_with_hear
             await server.instance.get_session("test").fetch(statement)
             before = await read_marker(other_than=before)
     async with await lab.connect("a") as client:
-        await client.execute("BEGIN")
+        await client.execute("BEGIN; SELECT pg_sleep(0.25)")
         assert (await server.poll()).activity_marker is None
 
 

@@ -51,7 +51,7 @@ async def test_only_unlogged_tables_found_soon_after_promotion_count_for_previou
 async def test_idle_agent_wakes_only_for_the_scans_that_are_due(
     monkeypatch: pytest.MonkeyPatch, has_new_databases: bool, interval_ms: int
 ) -> None:
-    pacer = Mock(is_idle=True, wait_for_tick=AsyncMock())
+    pacer = Mock(is_idle=True, has_clients=False, wait_for_tick=AsyncMock())
     monkeypatch.setattr(pacing, "current_pacer", Mock(get=lambda: pacer))
     inspect = AsyncMock(side_effect=[[], [], IndexError])
     check = Mock(inspect=inspect, has_new_databases=has_new_databases, has_outdated_scans=True)

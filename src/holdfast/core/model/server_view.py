@@ -77,6 +77,18 @@ class WalSender:
 
 
 @dataclass(frozen=True, slots=True)
+class ActivityMarker:
+    """Values whose change between two polls shows what has happened on a server with little to do."""
+
+    configuration: object = None
+    """Changes with each restart and reload."""
+    clients: object = None
+    """Changes with the clients' sessions and statements."""
+    writes: int = 0
+    """On a primary, a counter of the writing transactions other than heartbeats."""
+
+
+@dataclass(frozen=True, slots=True)
 class ServerView:
     """Result of one poll of the server. Fields that do not apply to ``status`` are None or empty.
 
@@ -111,8 +123,8 @@ class ServerView:
     """The position that the other region's relay has confirmed to this server."""
     last_receive_age_ms: int | None = field(default=None, compare=False)
     """Time since the walreceiver's last message."""
-    activity_marker: object = field(default=None, compare=False)
-    """A value that changes with the clients' sessions, their writes and each reload; None while one may be active."""
+    activity_marker: ActivityMarker | None = field(default=None, compare=False)
+    """None if the server has many or long transactions, or may be blocked."""
 
 
 ABSENT_SERVER = ServerView(ServerStatus.ABSENT)

@@ -75,7 +75,7 @@ class ActivityRecorder:
         self._sampled_s = now_s
         weight_s = elapsed_s if 0 < elapsed_s <= SAMPLE_WEIGHT_MAX_S else 1
         last = self.recent[-1] if self.recent and self.recent[-1].start_s == now_s - now_s % FINE_STEP_S else None
-        if last is not None and not last.waits_s and pacing.is_idle():
+        if last is not None and not last.waits_s and pacing.is_unused():
             sample = replace(last, observed_s=weight_s)  # the HA loop's polls show that no client has been active
         else:
             try:

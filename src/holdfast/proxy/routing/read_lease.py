@@ -37,6 +37,10 @@ log = structlog.get_logger(__name__)
 
 CLOCK_DRIFT_FACTOR = 0.98
 """Safety factor for durations measured by another host's clock."""
+_RENEWAL_FRACTION = 0.25
+"""Pause between two renewals, relative to the TTL."""
+_UNUSED_RENEWAL_FRACTION = 0.42
+"""The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
 _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the other region, relative to ``read_lease_ms``."""
 
@@ -67,6 +71,7 @@ class ReadLease:
         clock: Callable[[], float] | None = None,
         *,
         host: str,
+        has_clients: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the lease. ``name`` is unique to the process; ``apply_change`` must take effect before it returns.
 
@@ -77,6 +82,7 @@ class ReadLease:
         self._keys = DcsKeys(cluster)
         self._name = name
         self._host = host
+        self._has_clients = has_clients
         self._dcs = dcs
         self._routing = routing
         self._timeouts = timeouts
@@ -117,9 +123,9 @@ class ReadLease:
             timeout.record_response(now_s - started_s)
             if now_s - due_s > self._timeouts.short_proxy_lease_s / 3:
                 self._slow_until_s = now_s + self._timeouts.slow_renewal_period_s
-            interval_s = record.lease.ttl_s / 4
+            interval_s = record.lease.ttl_s * (_RENEWAL_FRACTION if self._has_clients() else _UNUSED_RENEWAL_FRACTION)
             due_s = now_s
-            if now_s - started_s > interval_s:
+            if now_s - started_s > record.lease.ttl_s * _RENEWAL_FRACTION:
                 continue  # after a pause, an equally slow renewal could end too late
             due_s += interval_s
             try:
