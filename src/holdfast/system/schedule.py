@@ -7,9 +7,21 @@ often while the cluster is idle.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 
 from holdfast.core.model.deadline import Backoff
+
+_TICK_S = 0.1
+_MAX_ALIGNED_TICKS = 20
+
+
+def _align(interval_s: float) -> float:
+    """Return a pause that ends at the nearest common tick, because a wake-up costs more than most frequent tasks."""
+    ticks = interval_s / _TICK_S
+    if not 1 <= ticks <= _MAX_ALIGNED_TICKS or not math.isclose(ticks, round(ticks)):
+        return interval_s
+    return interval_s - math.remainder(asyncio.get_running_loop().time(), _TICK_S)
 
 
 class _Rounds(AsyncIterator[None]):
@@ -23,13 +35,14 @@ class _Rounds(AsyncIterator[None]):
         if self._is_due:
             self._is_due = False
         else:
-            await asyncio.sleep(self._interval_s() if callable(self._interval_s) else self._interval_s)
+            await asyncio.sleep(_align(self._interval_s() if callable(self._interval_s) else self._interval_s))
 
 
 def every(interval_s: float | Callable[[], float], *, immediately: bool = False) -> AsyncIterator[None]:
     """Yield forever, after a pause before each round or, with ``immediately``, before each but the first.
 
-    The pause begins when a round ends, so that rounds do not accumulate on a slow host.
+    The pause begins when a round ends, so that rounds do not accumulate on a slow host. One of up to 2 s can
+    deviate by 50 ms, so that the tasks of a process wake together.
     """
     return _Rounds(interval_s, immediately)
 

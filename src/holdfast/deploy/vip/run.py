@@ -240,7 +240,11 @@ class Monitor:
         settings = self._settings
         failed = rules.SustainedCondition(_TIMEOUTS.unhealthy_s)
         misplaced = rules.SustainedCondition(_TIMEOUTS.service_interval_s)
+        rounds = itertools.cycle(range(_TIMEOUTS.backup_service_rounds))
+        is_settled = False
         async for _ in schedule.every(_TIMEOUTS.service_interval_s, immediately=True):
+            if next(rounds) != 0 and is_settled and not self._has_held:
+                continue
             with contextlib.suppress(OSError):
                 self._tls.load_verify_locations(settings.ca_file)  # a new CA must not require a restart
             status, body = await self._check_proxy()
@@ -248,7 +252,9 @@ class Monitor:
             is_failing = not is_healthy and b'"stopping"' not in body
             self._has_proxy_failed = failed.observe(is_failing and await self._has_healthy_peer(), time.monotonic())
             is_primary = settings.agent_url is not None and await self._is_ok(f"{settings.agent_url}/primary")
+            was_preferred = self._is_preferred
             self._is_preferred = is_healthy and not is_primary
+            is_settled = is_healthy and self._file_problem is None and self._is_preferred == was_preferred
             self._should_resign = misplaced.observe(is_primary and await self._can_resign(), time.monotonic())
 
     async def _check_proxy(self) -> tuple[int | None, bytes]:
