@@ -11,7 +11,7 @@ from typing import Final
 
 from holdfast.core.model.errors import PostgresError
 from holdfast.postgres.config import REPLICATION_ROLE
-from holdfast.postgres.session import DATABASE, DEFAULT_DEADLINE, PROBE_ROLE, SuperuserSession, is_rejection
+from holdfast.postgres.session import DATABASE, DEFAULT_DEADLINE, PROBE_ROLE, UNTRACKED, SuperuserSession, is_rejection
 
 FIRST_NORMAL_OID: Final = 16384
 """pg_upgrade takes relations with a lower OID for system catalogs. Single-user mode assigns such OIDs."""
@@ -81,9 +81,21 @@ _GRANTS: Final[Mapping[str, tuple[str, str]]] = {
     )
     for privilege, kind, name in _PRIVILEGES
 }
+_ROLE_SETTINGS: Final[Mapping[str, tuple[str, str]]] = {
+    f"setting {name} of {REPLICATION_ROLE}": (
+        "EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) AS setting WHERE setdatabase = 0 "
+        f"AND setrole = to_regrole('{REPLICATION_ROLE}') AND starts_with(setting, '{name}='))",
+        f"ALTER ROLE {REPLICATION_ROLE} SET {name} = '{value}'",
+    )
+    for name, value in {"log_statement": "mod", **UNTRACKED}.items()
+}
+"""They hide the other voters' probes, whose role may not set them. An administrator's own values are kept."""
 
 BOOTSTRAP_SQL: Final = "DO $$ BEGIN {} END $$".format(
-    " ".join(f"IF NOT ({exists}) THEN {create}; END IF;" for exists, create in (*_OBJECTS.values(), *_GRANTS.values()))
+    " ".join(
+        f"IF NOT ({exists}) THEN {create}; END IF;"
+        for exists, create in {**_OBJECTS, **_GRANTS, **_ROLE_SETTINGS}.values()
+    )
 )
 """One statement that creates all objects and privileges."""
 _HAS_UNTRUSTED_OWNER: Final = f"""EXISTS (
@@ -146,7 +158,7 @@ async def restore_objects(session: SuperuserSession) -> list[str]:
     for (oid,) in await session.fetch(f"SELECT to_regnamespace('holdfast')::oid WHERE {_HAS_UNTRUSTED_OWNER}"):
         await session.fetch(f"ALTER SCHEMA holdfast RENAME TO holdfast_foreign_{oid:d}; {BOOTSTRAP_SQL}")
         restored.append(f"schema holdfast (one with another owner was renamed to holdfast_foreign_{oid})")
-    for required in (_OBJECTS, _GRANTS):
+    for required in (_OBJECTS, _GRANTS, _ROLE_SETTINGS):
         (present,) = await session.fetch("SELECT " + ", ".join(exists for exists, _ in required.values()))
         missing = [name for name, is_present in zip(required, present, strict=True) if not is_present]
         if missing:

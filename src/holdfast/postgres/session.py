@@ -188,7 +188,9 @@ class SuperuserSession:
         self._settings = {
             "synchronous_commit": synchronous_commit,
             "role": "none" if probe_role is None else PROBE_ROLE,
-            "pgaudit.log": "none",  # the periodic statements would fill the audit log
+            # The periodic statements would fill the log.
+            "log_statement": "none",
+            "pgaudit.log": "none",
             **SUPERUSER_SETTINGS,
             **(settings or {}),
         }

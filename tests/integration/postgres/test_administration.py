@@ -268,3 +268,16 @@ async def test_cancelled_probe_of_frozen_server_ends_without_contacting_it(lab: 
         for process in frozen:
             process.resume()
         await probe.close()
+
+
+async def test_routine_statements_are_neither_logged_nor_tracked(lab: Lab) -> None:
+    primary = await lab.primary("a", parameters={"log_statement": "all"})
+    await primary.instance.get_session("test").fetch("ALTER ROLE holdfast_replication RESET ALL")
+    await repair(primary)
+    await assert_commits(primary, 1)
+    await primary.poll()
+    settings = await lab.execute("a", "SELECT rolconfig FROM pg_roles WHERE rolname = 'holdfast_replication'")
+    assert settings == [(["log_statement=mod", "pg_stat_statements.track=none"],)]
+    await lab.until_log("a", "SELECT rolconfig")
+    assert "holdfast.heartbeat" not in lab.server_log("a")
+    assert "pg_stat_get_activity" not in lab.server_log("a")
