@@ -79,6 +79,7 @@ OPERATIONS: Final = {
     "POST /proxy-backends": Operation(
         "Report the backends of a proxy. Internal to the proxies.", request=ProxyBackends
     ),
+    "GET /wal-sample": Operation("Open a WebSocket that reports WAL positions on request. Internal to the proxies."),
     "GET /quorum-lsn": Operation("Open a WebSocket that reports the quorum LSN on request. Internal to the proxies."),
     "GET /activity": Operation(
         "Sample the backends that need a CPU or a disk, and return what the proxies throttle.", response=ServerActivity

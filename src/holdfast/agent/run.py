@@ -42,6 +42,7 @@ from holdfast.agent.rehearsals import LocalServerRehearsals, RehearsalService, b
 from holdfast.agent.role_lookup import build_role_routes
 from holdfast.agent.role_repair_service import RoleRepairService
 from holdfast.agent.subscription_service import SubscriptionService
+from holdfast.agent.wal_sample_route import build_wal_sample_route
 from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
@@ -416,6 +417,7 @@ def build_service_routes(
         build_backend_waits_route(instance),
         lost_proxies.build_route(proxy_sessions),
         build_quorum_lsn_route(instance),
+        build_wal_sample_route(name, instance),
         build_segment_route(None if backups is None else backups.archiver.find_local_wal),
         doctor.build_route(settings),
         checks.build_route(scheduler),

@@ -242,6 +242,7 @@ class Proxy:
             replace(limits, size=self.group.divide(limits.size)),
             self._refresh_routing,
             self._reclaimer,
+            self._list_readers,
         )
         admissions = {endpoint_kind: Admission(self._record_event, self.group) for endpoint_kind in EndpointKind}
         self.quarantine = Quarantine(
@@ -271,6 +272,13 @@ class Proxy:
         self._interrupted_commits = InterruptedCommitLog(partial(self._record_event, INTERRUPTED_EVENT, None))
         for endpoint in self.endpoints.values():
             endpoint.interrupted_commits = self._interrupted_commits
+
+    def _list_readers(self) -> set[tuple[str, str]]:
+        return {
+            (session.login.user, session.login.database)
+            for session in self._sessions.values()
+            if session.read_router is not None or session.endpoint.kind is EndpointKind.READ
+        }
 
     def _create_read_lease(self, settings: ProxySettings, dcs: Dcs, process_name: str) -> ReadLease:
         return ReadLease(

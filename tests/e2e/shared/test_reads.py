@@ -1,4 +1,4 @@
-"""Reads on the read-write port during a DCS outage."""
+"""Reads during a DCS outage, and the traces that Holdfast leaves on the servers."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast_lab.sandbox.cluster import LocalCluster
@@ -18,6 +19,22 @@ pytestmark = [
     pytest.mark.parametrize("installation", oldest_and_newest()[-1:], indirect=True, ids=version_id, scope="module"),
 ]
 TIMES = Timeouts()
+
+
+async def test_database_can_be_copied_renamed_and_dropped_after_its_reader_has_left(cluster: LocalCluster) -> None:
+    async with await connect(cluster.superuser_dsn(await current_leader(cluster), "postgres")) as admin:
+        await admin.execute("CREATE DATABASE reports OWNER app")
+        await cluster.wait_for_replay(admin)
+        async with await connect(make_conninfo(cluster.read_dsn, dbname="reports")) as reader:
+            await reader.execute("SELECT pg_sleep(0.5)")  # longer than the interval of the samples
+            cursor = await admin.execute(
+                "SELECT pid FROM pg_stat_activity WHERE application_name = 'holdfast reads' AND datname = 'reports'"
+            )
+            assert await cursor.fetchall() == []
+        await admin.execute("CREATE DATABASE reports_copy TEMPLATE reports")
+        await admin.execute("ALTER DATABASE reports RENAME TO reports_old")
+        await admin.execute("DROP DATABASE reports_old")
+        await admin.execute("DROP DATABASE reports_copy")
 
 
 async def test_reads_continue_without_dcs_under_read_lease(cluster: LocalCluster) -> None:

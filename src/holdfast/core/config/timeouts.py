@@ -643,6 +643,10 @@ class ProxyTimeouts:
     """Interval between polls of a server's LSN when no read is waiting for it."""
     lsn_poll_timeout_ms: ClassVar[int] = 1000
     """Timeout of such a poll. A slower standby receives no reads."""
+    lsn_agent_retry_interval_ms: ClassVar[int] = 3000
+    """Interval at which a proxy that polls a server itself tries that server's agent again."""
+    reader_check_interval_ms: ClassVar[int] = 1000
+    """Time within which it then leaves a database without clients. DROP DATABASE waits for 5 s."""
     min_lsn_poll_interval_ms: ClassVar[int] = 2
     fast_poll_window_ms: ClassVar[int] = 200
     """Period after a write in which a lagging standby is polled every ``fast_poll_interval_ms``."""
@@ -788,6 +792,8 @@ class VipTimeouts:
     blocked_path_s: float = 15.0
     """Time for which probes must be missing. A stopped host stays listed for up to twice ``probe_max_age_s``."""
     service_interval_s: float = 5.0
+    backup_service_rounds: int = 3
+    """Such intervals between the checks of a healthy host without the address. Each costs two TLS handshakes."""
     unhealthy_s: float = 30.0
     """Timeout of the proxy's health check, and the time for which it must then keep failing."""
     resign_interval_s: float = 60.0

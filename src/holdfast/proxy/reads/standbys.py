@@ -3,6 +3,9 @@
 One connection per server samples its LSN, periodically and on demand. A restarted standby may have replayed less than
 before, so a sample applies to another connection only if both belong to the same incarnation: the other was opened
 after the sampling connection, which has since completed a newer sample. Ticks order these events.
+
+The sampling connection is normally the agent's. The lag limit must also hold while an agent is unavailable, so the
+proxy then logs in itself, with a client's credentials.
 """
 
 from __future__ import annotations
@@ -10,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, cast
 from weakref import WeakSet
 
@@ -24,6 +28,7 @@ from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.model.proxy_status import ReadCounterStatus, ReadStatus
 from holdfast.core.model.session_options import build_parameters
+from holdfast.core.model.wal_sample import WalSample
 from holdfast.proxy.net.reactor import Reactor
 from holdfast.proxy.pool.catalog import CatalogCache
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
@@ -43,21 +48,23 @@ from holdfast.proxy.reads import standby_selection
 from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
 from holdfast.proxy.reads.standby_pool import StandbyPools
+from holdfast.proxy.reads.wal_sources import AgentSampleError, AgentWalSource, query_wal_sample
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
 
-_PRIMARY_LSN_SQL: Final = (
-    "select pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_current_wal_flush_lsn(); "
-    "show wal_block_size; show wal_segment_size"
-)
-"""The insert LSN is needed because, with ``synchronous_commit = off``, a committed write may be unflushed."""
-_UNIT_BYTES: Final = {b"MB": 1 << 20, b"GB": 1 << 30}
-_REPLAY_LSN_SQL: Final = "select pg_catalog.pg_last_wal_replay_lsn()"
 _APPLICATION_NAME: Final = "holdfast reads"
 _UNRESPONSIVE_FAILURES: Final = 5
-"""Consecutive failed samples, about six seconds, after which a standby's transactions are aborted."""
+"""Consecutive failed samples, about eight seconds, after which a standby's transactions are aborted."""
+_SAMPLING_ERRORS: Final = (
+    AgentSampleError,
+    ServerUnavailableError,
+    ServerRefusedError,
+    TimeoutError,
+    ValueError,
+    IndexError,
+)
 _REMOVED_REASON: Final = "the standby no longer serves reads"
 
 
@@ -112,32 +119,73 @@ class _LsnSampler:
         self.task.cancel()
 
     async def _run(self) -> None:
-        replicas = self.replicas
+        await self.replicas.wait_for_login_parameters()
         while True:
-            connection: ServerConnection | None = None
             try:
-                connection = await replicas.connect(self.target, await replicas.wait_for_login_parameters())
-                self.connected_tick = next(replicas.ticks)
-                while True:
-                    async with asyncio.timeout(ProxyTimeouts.lsn_poll_timeout_ms / 1000):
-                        await self._sample(connection)
-                    await schedule.delay(ProxyTimeouts.min_lsn_poll_interval_ms / 1000)
-                    await self._wait_for_next_sample()
-            except (ServerUnavailableError, ServerRefusedError, TimeoutError, ValueError, IndexError) as error:
+                # After a failure, only the server itself can show whether it or its agent is at fault.
+                if self.failures % 2 == 0:
+                    await self._follow_agent()
+                await self._follow_server()
+                continue
+            except _SAMPLING_ERRORS as error:
                 self.is_down = (
                     type(error) is ServerUnavailableError and error.outcome is not ProxyContactResult.UNRESPONSIVE
                 )
                 log.debug("lsn_sample.failed", node=self.target.node, reason=str(error) or "timed out")
-            finally:
-                if connection is not None:
-                    connection.drop()
-                self.position = None
-                self.connected_tick = 0
+            self.position = None
             self.failures += 1
-            replicas.on_sample_failure(self)
+            self.replicas.on_sample_failure(self)
             await schedule.back_off(ProxyTimeouts.lsn_poll_interval_ms / 1000)
 
-    async def _sample(self, connection: ServerConnection) -> None:
+    async def _follow_agent(self) -> None:
+        """Sample through the agent until that fails. Return if the agent is unavailable from the start."""
+        async with aclosing(AgentWalSource(self.replicas.routing, self.target)) as agent:
+            if await agent.connect():
+                await self._follow(agent.sample, lambda: True)
+
+    async def _follow_server(self) -> None:
+        """Sample as a client's user until the agent returns, or only once if that database has no client."""
+        replicas = self.replicas
+        login = await replicas.wait_for_login_parameters()
+        connection = await replicas.connect(self.target, login)
+        agent_return = asyncio.create_task(self._wait_for_agent())
+        try:
+            await self._follow(
+                partial(query_wal_sample, connection),
+                lambda: not agent_return.done() and replicas.has_reader_in(login["database"]),
+            )
+            connection.close()
+        except BaseException:
+            connection.drop()
+            raise
+        finally:
+            agent_return.cancel()
+        if not agent_return.done():
+            await replicas.wait_for_reader()
+
+    async def _wait_for_agent(self) -> None:
+        async for _ in schedule.every(ProxyTimeouts.lsn_agent_retry_interval_ms / 1000):
+            async with aclosing(AgentWalSource(self.replicas.routing, self.target)) as agent:
+                if await agent.connect():
+                    return
+
+    async def _follow(self, read: Callable[[], Awaitable[WalSample]], should_continue: Callable[[], bool]) -> None:
+        """Take samples from a source that has just connected, at least one."""
+        self.connected_tick = next(self.replicas.ticks)
+        try:
+            while True:
+                async with asyncio.timeout(ProxyTimeouts.lsn_poll_timeout_ms / 1000):
+                    await self._sample(read)
+                if not should_continue():
+                    return
+                await self._wait_for_next_sample()
+        except BaseException:
+            self.position = None
+            raise
+        finally:
+            self.connected_tick = 0
+
+    async def _sample(self, read: Callable[[], Awaitable[WalSample]]) -> None:
         replicas = self.replicas
         target = self.target
         self.was_requested = self._sample_requested.is_set()
@@ -146,15 +194,11 @@ class _LsnSampler:
         sent_ms = _now_ms()
         number = replicas.primary.begin_sample() if target.is_primary else 0
         replicas.counters.samples += 1
-        rows = await connection.query(_PRIMARY_LSN_SQL if target.is_primary else _REPLAY_LSN_SQL)
-        values = [b"" if value is None else value for row in rows for value in row]
-        position = standby_selection.EpochLsn(target.epoch, Lsn.parse(values[0].decode()))
+        sample = await read()
+        position = standby_selection.EpochLsn(target.epoch, Lsn(sample.lsn))
         if target.is_primary:
-            flushed = Lsn.parse(values[1].decode())
-            replicas.primary.geometry = standby_selection.WalGeometry(
-                page_bytes=int(values[2]), segment_bytes=int(values[3][:-2]) * _UNIT_BYTES[values[3][-2:]]
-            )
-            replicas.primary.record_sample(number, sent_ms, position, _now_ms(), flushed)
+            replicas.primary.geometry = standby_selection.WalGeometry(sample.page_bytes, sample.segment_bytes)
+            replicas.primary.record_sample(number, sent_ms, position, _now_ms(), Lsn(sample.flush_lsn))
         else:
             self.confirmed_tick = request_tick
             self.position = position
@@ -163,6 +207,7 @@ class _LsnSampler:
         replicas.on_sample(self)
 
     async def _wait_for_next_sample(self) -> None:
+        await schedule.delay(ProxyTimeouts.min_lsn_poll_interval_ms / 1000)
         newest = self.replicas.primary.latest
         is_behind = newest is not None and self.position is not None and self.position < newest
         is_fast_polling = is_behind and time.monotonic() < self._fast_poll_until_s
@@ -267,6 +312,8 @@ class ReadReplicaSet:
     on_change: Callable[[], None] = lambda: None
     """Callback for the exclusion or readmission of a standby."""
     reclaimer: ConnectionReclaimer = field(default_factory=ConnectionReclaimer)
+    list_readers: Callable[[], Iterable[tuple[str, str]]] = tuple
+    """Source of the user and the database of each session that may use a standby."""
     primary: standby_selection.PrimaryWalTracker = field(default_factory=standby_selection.PrimaryWalTracker)
     counters: ReadCounters = field(default_factory=ReadCounters)
     eligibility_cache: EligibilityCache = field(default_factory=EligibilityCache)
@@ -281,6 +328,10 @@ class ReadReplicaSet:
     _credentials: ServerCredentials | None = None
     """A reference that keeps `_login` usable after its clients have left. None for LDAP."""
     _is_login_refused: bool = False
+    _reader_databases: set[str] = field(default_factory=set)
+    _readers_due_s: float = 0.0
+    """Monotonic time at which `_reader_databases` is outdated."""
+    _reader_arrived: asyncio.Event = field(default_factory=asyncio.Event)
     _has_login: asyncio.Event = field(default_factory=asyncio.Event)
     _connections_by_node: dict[str, WeakSet[ServerConnection]] = field(default_factory=dict)
     _sample_waiters: set[asyncio.Future[None]] = field(default_factory=set)
@@ -310,9 +361,29 @@ class ReadReplicaSet:
         self._credentials = None if credentials.ldap_password else credentials
         self._is_login_refused = False
         self._login = {**build_parameters(), "user": user, "database": database, "application_name": _APPLICATION_NAME}
+        self._reader_databases.add(database)  # the session may not be listed until its login is complete
+        self._reader_arrived.set()
         if not self._has_login.is_set():
+            self._readers_due_s = time.monotonic() + ProxyTimeouts.reader_check_interval_ms / 1000
             self._has_login.set()
             self.reroute()
+
+    def has_reader_in(self, database: str) -> bool:
+        """Return whether the database has recently had a session that may use a standby."""
+        now_s = time.monotonic()
+        if now_s >= self._readers_due_s:
+            self._readers_due_s = now_s + ProxyTimeouts.reader_check_interval_ms / 1000
+            self._reader_databases = {name for _, name in self.list_readers()}
+        return database in self._reader_databases
+
+    async def wait_for_reader(self) -> None:
+        """Adopt the login of a remaining session, or wait for a new one until the next sample is due."""
+        self._reader_arrived.clear()
+        if (reader := next(iter(self.list_readers()), None)) is not None:
+            self.set_sampler_login(*reader)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ProxyTimeouts.reader_check_interval_ms / 1000):
+                await self._reader_arrived.wait()
 
     async def wait_for_login_parameters(self) -> dict[str, str]:
         await self._has_login.wait()

@@ -87,6 +87,7 @@ class Campaign:
             "holdfast.proxy.pool.server_connection._open_socket": lambda to: self._scenario.servers.connect(to.node),
             "holdfast.proxy.admission.server_load._fetch_activity": lambda *_: self._scenario.agent.sample_activity(),
             "holdfast.proxy.admission.server_load._poll_load": lambda *_: asyncio.sleep(0),
+            "holdfast.proxy.reads.wal_sources.AgentWalSource.connect": lambda _: asyncio.sleep(0, False),
             "asyncio.open_connection": self._open_cancel_stream,
             "secrets.token_bytes": random.randbytes,
         }
