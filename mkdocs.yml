@@ -140,6 +140,7 @@ nav:
       - reference/compatibility.md
   - Internals:
       - internals/protocol.md
+      - internals/background-process.md
       - internals/rejoin.md
       - internals/repairs.md
       - internals/proxy.md

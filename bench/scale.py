@@ -22,13 +22,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
 import psycopg
 from failover import LOAD
 from idle import find_host_processes, measure_settled_percent, report_progress
 from rejoin import DIVERGE_S, find_rejoin_method
 
-from holdfast.core.config.timeouts import FINDINGS_INTERVAL_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast_lab.drill.faults.machines import CrashPostgres, FreezeDatabase, FreezeScope
 from holdfast_lab.drill.hosts import namespaces
@@ -44,7 +42,6 @@ from holdfast_lab.timeouts import DrillTimeouts
 
 TARGET_RATIO = 1.5
 TIMEOUT_S = 600.0
-COLLECTOR_MODULE = "holdfast.health.web.collector"
 PAGES_PER_MB = 128
 BATCH_SIZE = 100
 STALL = "Crash stall (s)"
@@ -188,16 +185,7 @@ async def run_hourly_checks(cluster: HostCluster) -> None:
 
 
 async def measure_idle(cluster: HostCluster, seconds: float) -> dict[str, float]:
-    """Wait for the primary's agent to start its collector, which would otherwise count only for the quick loads."""
     services = find_host_processes(cluster)
-    pids = {process.pid for process in services}
-
-    async def has_collector() -> bool:
-        found = (process.info for process in psutil.process_iter(["ppid", "cmdline"]))
-        return any(info["ppid"] in pids and COLLECTOR_MODULE in (info["cmdline"] or ()) for info in found)
-
-    if not await wait_until(has_collector, 2 * FINDINGS_INTERVAL_S, interval_s=1):
-        raise HoldfastError(f"no agent has started {COLLECTOR_MODULE}")
     return await measure_settled_percent(services, seconds)
 
 

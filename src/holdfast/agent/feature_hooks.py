@@ -34,6 +34,8 @@ class FeatureHooks:
     is_draining: Callable[[], bool]
     """Tells whether the server is about to be restarted, and must get no new reads."""
     extend_report: Callable[[NodeReport], NodeReport]
+    on_state_changed: Callable[[], None]
+    """Called after each decision and each change in the DCS. It must only schedule work."""
 
 
 async def _list_nothing(*arguments: str) -> list[str]:
@@ -58,5 +60,6 @@ NO_FEATURES: Final = FeatureHooks(
     list_pending_restart=tuple,
     is_draining=lambda: False,
     extend_report=lambda report: report,
+    on_state_changed=lambda: None,
 )
 """The hooks of a voter without a real server: a witness or a simulated node."""

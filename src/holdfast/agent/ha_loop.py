@@ -365,6 +365,7 @@ class Agent:
     async def _announce_decision(self, decision: NodeDecision, o: Observation) -> None:
         """Record the decision, and pass the observation to the components that follow it."""
         self._decision = decision
+        self._features.on_state_changed()
         if o.cluster_state is not None and o.cluster_state.region is not None:
             self._health_monitor.start_first_heartbeats()
         self._backoff.observe(o, decision)
@@ -446,6 +447,7 @@ class Agent:
         self._wake.set()
 
     def _on_dcs_change(self) -> None:
+        self._features.on_state_changed()
         self.pacer.resume()
         self._wake.set()
 

@@ -8,13 +8,17 @@ import os
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import assert_never
 
 import structlog
 from aiohttp import web
 
 from holdfast.agent import config_service, lost_proxies, policy_copy
 from holdfast.agent.backend_waits_route import build_backend_waits_route
+from holdfast.agent.background import features as background_features
+from holdfast.agent.background.child import run_child
+from holdfast.agent.background.interface import AgentRequest, AgentState, Role, ServerAccess, SetDumping
+from holdfast.agent.background.process import BackgroundProcess
 from holdfast.agent.bootstrap_request import BootstrapRequest
 from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent.crash_reporter import CrashReporter
@@ -26,7 +30,6 @@ from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.ha_loop import Agent
 from holdfast.agent.health_checker import HealthChecker
 from holdfast.agent.http_api import AgentApi, serve_probes
-from holdfast.agent.inventory_routes import build_inventory_routes
 from holdfast.agent.maintenance import UpkeepService
 from holdfast.agent.peer_access import PeerAccessService
 from holdfast.agent.persistent_state import RELEASED_FILE, STATE_FILE, IdGenerator, PersistentStateFile
@@ -47,12 +50,10 @@ from holdfast.agent.witness import Witness
 from holdfast.agent.worker_service import WorkerService
 from holdfast.agent.zones import ZoneService
 from holdfast.api.service import ServiceRoute, WorkerEnvironment
-from holdfast.backup import jobs
-from holdfast.backup import service as backup
 from holdfast.backup.archiver import Archiver
-from holdfast.backup.configuration_recorder import ConfigurationRecorder
+from holdfast.backup.archiver_client import EnableArchiving, WaitForArchive
 from holdfast.backup.fallback import ArchiveFallback
-from holdfast.backup.rescue import service as rescue
+from holdfast.backup.logical import set_dumping
 from holdfast.backup.seeding import Seeder
 from holdfast.backup.segments import build_segment_route
 from holdfast.change.canary import service as canary
@@ -60,25 +61,17 @@ from holdfast.change.region import service as region_check
 from holdfast.change.upgrade.service import FenceService
 from holdfast.cluster.cdc import service as cdc
 from holdfast.core.config.settings import ApiSettings, NodeSettings, WitnessSettings
+from holdfast.core.config.timeouts import BackgroundTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.topology import AgentAddress, ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
-from holdfast.health.activity import service as activity_history
-from holdfast.health.checks import service as checks
 from holdfast.health.doctor import service as doctor
 from holdfast.health.response import service as response
 from holdfast.health.slo.service import GameDayService
-from holdfast.health.statistics.service import StatisticsService
-from holdfast.health.tuning.advisor.service import IndexAdvisor
-from holdfast.health.tuning.prewarm import service as prewarm
-from holdfast.health.tuning.statements import service as statements
 from holdfast.health.tuning.workload import activity
-from holdfast.health.tuning.workload.deadlock_service import DeadlockMonitor
-from holdfast.health.tuning.workload.service import ClassLimitEnforcer
-from holdfast.health.web.service import ConsoleService
 from holdfast.health.web.site import build_site
 from holdfast.incident.forensics.capture import service as capture
 from holdfast.incident.forensics.capture.manager import CaptureCollector
@@ -118,7 +111,7 @@ async def run_node(
     collector = CaptureCollector(instance, settings.capture)
 
     def extend_report(report: NodeReport) -> NodeReport:
-        for source in (warmer, backups.archiver, backups.rescuer, backups.fallback, backups.second_archiver, lag):
+        for source in (background, *archivers, fallback, lag):
             report = source.extend_report(report)
         return rehearsals.extend_report(report)
 
@@ -132,6 +125,7 @@ async def run_node(
         list_pending_restart=lambda: configuration.list_pending_restart(),
         is_draining=lambda: configuration.restarts.is_draining(),
         extend_report=extend_report,
+        on_state_changed=lambda: background.on_state_changed(),
     )
     dependencies = _create_node_dependencies(settings, dcs, token, server, collector, features)
     request = BootstrapRequest(settings.node.state_dir)
@@ -147,23 +141,18 @@ async def run_node(
     if not agent.promised_epoch:
         agent.event_log.record("agent.installed", 0)
     outcomes = _create_outcome_service(agent, instance, token)
-    advisor = IndexAdvisor(agent, instance)
     responder = _create_responder(agent, instance)
-    warmer = _create_prewarm_service(agent, instance, token, responder.pauses_background_work)
-    backups = _create_backup_services(agent, instance, token, responder.pauses_background_work)
-    seeder: Seeder = Seeder(agent, instance, backups.archiver)
+    archivers = _create_archivers(agent, instance, token)
+    fallback = ArchiveFallback(agent, instance)
+    seeder: Seeder = Seeder(agent, instance, archivers[0])
+    background: BackgroundProcess = _create_background_process(agent, instance, token, archivers, responder)
     slots: cdc.SlotService = _create_slot_service(agent, instance, token, configuration)
-    statistics = StatisticsService(instance)
     trials = _create_trial_service(agent, instance, configuration)
     lag = RegionLagMonitor(agent, instance)
     game_days: GameDayService = _create_game_day_service(agent, server)
     services = (
-        *(advisor, configuration, responder, slots, statistics, trials, warmer, *backups),
-        ClassLimitEnforcer(agent, instance, advisor.on_statement_stopped),
-        (statement_monitor := statements.StatementMonitor(instance)),
-        DeadlockMonitor(agent, instance),
-        (scheduler := _create_check_scheduler(agent, responder)),
-        (history := activity_history.ActivityService(agent, instance, token)),
+        background,  # first, so that it is forked before the others start threads
+        *(configuration, responder, slots, trials, *archivers, fallback),
         RoleRepairService(agent, server),
         PeerAccessService(agent.dcs_cache, instance, settings.timeouts, lambda: agent.observation),
         CertificateMonitor(settings, agent.findings, instance),
@@ -191,22 +180,19 @@ async def run_node(
         instance,
         collector.directory,
         outcomes,
-        warmer,
+        background,
         configuration,
-        backups,
+        archivers[0],
         slots,
-        statistics=statement_monitor,
         responder=responder,
         trials=trials,
-        scheduler=scheduler,
-        history=history,
         proxy_sessions=proxy_sessions,
         policy_copier=policy_copier,
         rehearsals=local_rehearsals,
     )
     try:
-        metrics = backups.service.render_metrics, statistics.render_metrics, responder.render_metrics
-        api = _create_node_api(agent, server, token, routes, *metrics, scheduler.render_metrics)
+        api = _create_node_api(agent, server, token, routes, responder.render_metrics, background.render_metrics)
+        api.server.prepare = background.prepare_page
         remove_request = partial(request.remove_when, lambda: agent.epoch > 0)
         tasks = _create_watchdogs(process, dcs)
         return await _run_until_stopped(process, api, remove_request, *tasks, *(service.run for service in services))
@@ -230,78 +216,66 @@ def _create_node_api(
     )
 
 
-class _BackupServices(NamedTuple):
-    job_runner: jobs.JobRunner
-    archiver: Archiver
-    service: backup.BackupService
-    rescuer: rescue.RescueService
-    fallback: ArchiveFallback
-    second_archiver: Archiver
-    second_service: backup.BackupService
-    recorder: ConfigurationRecorder
-    second_recorder: ConfigurationRecorder
+def _create_archivers(agent: Agent, instance: Instance, token: Tokens) -> tuple[Archiver, Archiver]:
+    create = partial(Archiver, agent, instance, token, agent.dcs_cache.nodes)
+    first = create(partial(agent.findings.replace, "archive"))
+    return first, create(partial(agent.findings.replace, "second archive"), first)
 
 
-def _create_recorder(agent: Agent, instance: Instance, archiver: Archiver) -> ConfigurationRecorder:
-    report_findings = partial(agent.findings.replace, f"stored configuration {archiver.number}")
+def _create_background_process(
+    agent: Agent, instance: Instance, token: Tokens, archivers: tuple[Archiver, ...], responder: response.FirstResponder
+) -> BackgroundProcess:
+    get_topology = _follow_topology(agent.settings, agent)
     cache = agent.dcs_cache
-    return ConfigurationRecorder(
-        agent, instance, archiver, lambda: cache.backed_up_changes, lambda: cache.retention, report_findings
-    )
+
+    def build_state() -> AgentState:
+        return AgentState(
+            epoch=agent.epoch,
+            role=_describe_role(agent),
+            policy=agent.policy,
+            topology=get_topology(),
+            nodes=tuple(cache.nodes.values()),
+            leader=agent.find_leader_record(),
+            remote_primary=agent.find_remote_primary(),
+            server=ServerAccess.from_instance(instance),
+            archivers=tuple(archiver.build_view() for archiver in archivers),
+            retention=cache.retention,
+            backed_up_changes=cache.backed_up_changes,
+            is_short_of_resources=responder.pauses_background_work(),
+        )
+
+    async def execute(request: AgentRequest) -> object:
+        match request:
+            case EnableArchiving(number):
+                await archivers[number - 1].enable()
+            case WaitForArchive(number, lsn):
+                return await archivers[number - 1].wait_until_archived(lsn)
+            case SetDumping(is_dumping):
+                await set_dumping(instance, is_dumping)
+            case _:
+                assert_never(request)
+        return None
+
+    timeouts = BackgroundTimeouts()
+    main = partial(run_child, agent.settings, partial(background_features.create_services, token), timeouts)
+    return BackgroundProcess(main, build_state, execute, agent.event_log, agent.findings, timeouts)
 
 
-def _create_backup_services(
-    agent: Agent, instance: Instance, token: Tokens, is_paused: Callable[[], bool]
-) -> _BackupServices:
-    job_runner = jobs.JobRunner(agent)
-    archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, partial(agent.findings.replace, "archive"))
-    recorder = _create_recorder(agent, instance, archiver)
-    reserved_bytes: dict[int, int] = {}
-    service = backup.BackupService(
-        agent,
-        instance,
-        archiver,
-        recorder,
-        job_runner,
-        partial(agent.findings.replace, "backup"),
-        is_paused,
-        reserved_bytes,
+def _describe_role(agent: Agent) -> Role:
+    state = agent.control.cluster_state
+    return Role(
+        serves_writes=agent.serves_writes(),
+        serves_reads=agent.serves_reads(),
+        enforces_limits=agent.enforces_limits(),
+        is_policy_current=agent.is_policy_current,
+        is_upstream=state is not None and state.upstream_node == agent.settings.node.name,
+        is_unused=agent.pacer.is_idle and not agent.pacer.has_clients,
     )
-    report_findings = partial(agent.findings.replace, "delayed standby")
-    rescuer = rescue.RescueService(agent, instance, archiver, job_runner, token, report_findings)
-    fallback = ArchiveFallback(agent, instance)
-    report_findings = partial(agent.findings.replace, "second archive")
-    second_archiver = Archiver(agent, instance, token, agent.dcs_cache.nodes, report_findings, archiver)
-    report_findings = partial(agent.findings.replace, "second backup")
-    second_recorder = _create_recorder(agent, instance, second_archiver)
-    second_service = backup.BackupService(
-        agent, instance, second_archiver, second_recorder, job_runner, report_findings, is_paused, reserved_bytes
-    )
-    backup.register_restore_points(job_runner, (service, second_service))
-    return _BackupServices(
-        job_runner, archiver, service, rescuer, fallback, second_archiver, second_service, recorder, second_recorder
-    )
-
-
-def _create_prewarm_service(
-    agent: Agent, instance: Instance, token: Tokens, is_paused: Callable[[], bool]
-) -> prewarm.PrewarmService:
-    client = HttpPeerClient(agent.settings.timeouts, token, tls=agent.settings.tls)
-    return prewarm.PrewarmService(agent, instance, client, is_paused, agent.find_remote_primary)
 
 
 def _create_responder(agent: Agent, instance: Instance) -> response.FirstResponder:
     report = partial(agent.findings.replace, "first response")
     return response.FirstResponder(agent, instance, lambda: agent.observation, agent.build_report, report)
-
-
-def _create_check_scheduler(agent: Agent, responder: response.FirstResponder) -> checks.CheckScheduler:
-    def is_responsible() -> bool:
-        state = agent.control.cluster_state
-        return state is not None and state.upstream_node == agent.settings.node.name
-
-    get_topology = _follow_topology(agent.settings, agent)
-    return checks.CheckScheduler(agent, get_topology, is_responsible, responder.pauses_background_work)
 
 
 def _create_slot_service(
@@ -379,16 +353,13 @@ def build_service_routes(
     instance: Instance | None = None,
     captures_dir: Path | None = None,
     outcomes: outcome.OutcomeService | None = None,
-    warmer: prewarm.PrewarmService | None = None,
+    background: BackgroundProcess | None = None,
     configuration: config_service.ConfigService | None = None,
-    backups: _BackupServices | None = None,
+    archiver: Archiver | None = None,
     slots: cdc.SlotService | None = None,
     *,
-    statistics: statements.StatementMonitor | None = None,
-    scheduler: checks.CheckScheduler | None = None,
     responder: response.FirstResponder | None = None,
     trials: canary.TrialService | None = None,
-    history: activity_history.ActivityService | None = None,
     proxy_sessions: lost_proxies.LostProxyService | None = None,
     policy_copier: policy_copy.PolicyCopier | None = None,
     rehearsals: LocalServerRehearsals | None = None,
@@ -405,7 +376,9 @@ def build_service_routes(
         assert captures_dir is not None
         return WorkerEnvironment(instance.build_superuser_conninfo(), captures_dir.absolute())
 
+    background_routes = background_features.build_routes(settings, get_topology)
     return [
+        *(background_routes if background is None else map(background.forward, background_routes)),
         ServiceRoute("GET", "/topology", handle_topology),
         build_region_route(voter.region if isinstance(voter, Agent) else None),
         WorkerService(None if instance is None else get_environment).route,
@@ -413,31 +386,22 @@ def build_service_routes(
         (process or ProcessControl(voter, settings)).build_route(),
         policy_copy.build_route(policy_copier, None if instance is None else instance.state_dir),
         *build_role_routes(instance),
-        *build_inventory_routes(instance),
         build_backend_waits_route(instance),
         lost_proxies.build_route(proxy_sessions),
         build_quorum_lsn_route(instance),
         build_wal_sample_route(name, instance),
-        build_segment_route(None if backups is None else backups.archiver.find_local_wal),
+        build_segment_route(None if archiver is None else archiver.find_local_wal),
         doctor.build_route(settings),
-        checks.build_route(scheduler),
         region_check.build_route(settings),
         *activity.build_routes(instance, lambda: None if responder is None else responder.get_write_restriction()),
         response.build_route(responder),
-        *ConsoleService(settings, get_topology).routes,
-        statements.build_route(statistics),
-        *activity_history.build_routes(history),
         *cdc.build_routes(slots),
         *lost.build_routes(None if instance is None else instance.state_dir),
         *capture.build_routes(captures_dir, name),
-        *prewarm.build_routes(warmer),
         *config_service.build_routes(configuration),
         build_profile_route(rehearsals),
         canary.build_route(trials),
         *outcome.build_routes(outcomes),
-        *jobs.build_routes(None if backups is None else backups.job_runner),
-        *rescue.build_routes(None if backups is None else backups.rescuer),
-        backup.build_route(() if backups is None else (backups.service, backups.second_service)),
     ]
 
 

@@ -1,7 +1,8 @@
 """The interface between an agent and the services that feature packages run in it.
 
 A service receives an `AgentContext` and the local `Instance`, and imports nothing from `holdfast.agent`.
-`holdfast.agent.run` creates it, runs its ``run`` method under `OptionalServices`, and serves its routes.
+If a failover needs it, `holdfast.agent.run` creates it, runs its ``run`` method under `OptionalServices`, and serves
+its routes. For any other, `holdfast.agent.background.features` does so in the background process.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ import asyncio
 import os
 import re
 import stat
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO, NamedTuple, Protocol
+from typing import BinaryIO, Final, NamedTuple, Protocol
 
 from aiohttp import web
 
@@ -30,6 +32,8 @@ from holdfast.system.services import OptionalServices
 
 MAX_USER_LENGTH = 100
 """Length to which the requester's name and origin are truncated."""
+FORWARDED_REQUESTER: Final[ContextVar[Requester | None]] = ContextVar("forwarded_requester", default=None)
+"""In a handler of the background process, the sender as the agent has identified it."""
 
 
 class AgentContext(Protocol):
@@ -136,7 +140,7 @@ def _open_below(root: Path, name: str) -> BinaryIO:
 
 
 def identify_requester(request: web.Request) -> Requester:
-    return Requester(
+    return FORWARDED_REQUESTER.get() or Requester(
         _sanitize_header(request, USER_HEADER) or "an unknown user",
         request.remote or "an unknown address",
         _sanitize_header(request, ORIGIN_HEADER) or None,

@@ -23,14 +23,14 @@ from holdfast.backup.archive_writer import ArchiveWriter, SegmentSwitch
 from holdfast.backup.repository import Repository, create_repository, has_cluster, open_repository
 from holdfast.backup.rules import qualify_findings
 from holdfast.backup.segments import LocalWal, SegmentFetcher
-from holdfast.backup.types import BackupSource, ClusterIdentity
+from holdfast.backup.types import BackupSource, ClusterIdentity, RepositoryRecord
 from holdfast.core.config.timeouts import ARCHIVE_BATCH_TIMEOUT_S
 from holdfast.core.model.archive import ArchiveState
 from holdfast.core.model.cluster_state import NodeRecord, Region
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import BackupError, DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.core.model.lsn import Lsn, WalPosition
+from holdfast.core.model.lsn import Lsn, TimelineHistory, WalPosition
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.ha.observation import Observation
@@ -67,6 +67,22 @@ class _ServerFacts:
     pid: int | None
     uses_archive_command: bool
     segment_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiverView:
+    """The state of an `Archiver` that backup jobs need."""
+
+    is_enabled: bool
+    is_standby_region: bool
+    state: ArchiveState | None
+    cluster_id: str | None
+    work_dir: Path
+    record: RepositoryRecord | None
+    """That of the repository that the archiver has open."""
+    timeline: int | None
+    """None unless the server is running."""
+    history: TimelineHistory
 
 
 class Archiver:
@@ -182,6 +198,19 @@ class Archiver:
                     self._is_awaited.set()
             await self._pause(epoch, began_ms)
 
+    def build_view(self) -> ArchiverView:
+        wal = self.find_local_wal()
+        return ArchiverView(
+            self.is_enabled,
+            self.is_standby_region,
+            self.state,
+            self._find_cluster_id(),
+            self._work_dir,
+            None if self._repository is None else self._repository.record,
+            None if wal is None else wal.end.timeline,
+            () if wal is None else wal.history,
+        )
+
     def extend_report(self, report: NodeReport) -> NodeReport:
         if self.state is None and self.command_position is None:
             return report
@@ -248,9 +277,14 @@ class Archiver:
         if error is not None and monotonic_ms() - max(since_ms, began_ms) >= 2 * self._timeouts.archive_segment_wait_ms:
             raise BackupError(f"could not archive WAL: {error}")
 
-    def _get_cluster_id(self) -> str:
+    def _find_cluster_id(self) -> str | None:
         o = self._agent.observation
-        cluster_id = o and (o.cluster_id or (o.cluster_state and o.cluster_state.cluster_id))
+        if o is None:
+            return None
+        return o.cluster_id or (None if o.cluster_state is None else o.cluster_state.cluster_id)
+
+    def _get_cluster_id(self) -> str:
+        cluster_id = self._find_cluster_id()
         if not cluster_id:
             raise BackupError(f"{self._instance.node} has not joined a cluster yet: check `holdfast status`")
         return cluster_id

@@ -14,7 +14,7 @@ from typing import Final
 
 from holdfast.api.procedure.types import ProcedureRecord
 from holdfast.api.service import AgentContext, NotPrimaryError
-from holdfast.backup.archiver import Archiver
+from holdfast.backup.archiver_client import ArchiverClient
 from holdfast.backup.configuration import ConfigurationVersion, StoredConfiguration, write_configuration
 from holdfast.core.config.timeouts import CONFIGURATION_POLL_INTERVAL_S
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -42,7 +42,7 @@ class ConfigurationRecorder:
         self,
         agent: AgentContext,
         instance: Instance,
-        archiver: Archiver,
+        archiver: ArchiverClient,
         count_changes: Callable[[], int],
         get_retention: Callable[[], RetentionSetting],
         report_findings: Callable[[list[Finding]], None],

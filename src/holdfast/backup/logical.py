@@ -7,7 +7,7 @@ import hashlib
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -28,7 +28,7 @@ from holdfast.backup.types import (
     JobProgress,
     VerificationRecord,
 )
-from holdfast.core.model.errors import BackupError, ConfigurationError, HostEnvironmentError, PostgresError
+from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.inventory import Inventory, format_names
 from holdfast.core.model.lsn import Lsn
 from holdfast.postgres.admin import connect_admin
@@ -72,21 +72,24 @@ class _ChecksumStream:
         return data
 
 
+async def set_dumping(instance: Instance, is_dumping: bool) -> None:
+    """Switch the hot_standby_feedback that a dump needs, in the agent's process. Raises `PostgresError`."""
+    if not (is_dumping or instance.configuration.is_dumping):
+        return
+    instance.configuration.is_dumping = is_dumping
+    if instance.running and instance.runtime.upstream is not None:  # a promotion must not wait for the reload
+        await instance.apply_config()
+
+
 @asynccontextmanager
-async def send_feedback(instance: Instance) -> AsyncIterator[None]:
-    """Enable hot_standby_feedback, so that vacuuming on the primary does not cancel a dump on a standby."""
-
-    async def apply(*, enabled: bool) -> None:
-        instance.configuration.is_dumping = enabled
-        if instance.running and instance.runtime.upstream is not None:  # a promotion must not wait for the reload
-            await instance.apply_config()
-
+async def send_feedback(switch: Callable[[bool], Awaitable[None]]) -> AsyncIterator[None]:
+    """Keep vacuuming on the primary from cancelling a dump on a standby. ``switch`` reaches `set_dumping`."""
     try:
-        await apply(enabled=True)
+        await switch(True)
         yield
     finally:
-        with suppress(PostgresError):
-            await apply(enabled=False)
+        with suppress(HoldfastError):
+            await switch(False)
 
 
 async def dump_databases(

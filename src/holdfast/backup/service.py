@@ -19,7 +19,7 @@ from aiohttp import web
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.backup import catalog, logical, rules
-from holdfast.backup.archiver import Archiver
+from holdfast.backup.archiver_client import ArchiverClient
 from holdfast.backup.configuration_recorder import ConfigurationRecorder
 from holdfast.backup.engines.programs import find_pgbackrest_problem
 from holdfast.backup.jobs import JobRunner
@@ -73,13 +73,15 @@ class BackupService:
         self,
         agent: AgentContext,
         instance: Instance,
-        archiver: Archiver,
+        archiver: ArchiverClient,
         recorder: ConfigurationRecorder,
         runner: JobRunner,
         report_findings: Callable[[list[Finding]], None],
         is_paused: Callable[[], bool],
         reserved_bytes: dict[int, int],
+        set_dumping: Callable[[bool], Awaitable[None]],
     ) -> None:
+        self._set_dumping = set_dumping
         self._agent = agent
         self._instance = instance
         self._archiver = archiver
@@ -174,8 +176,7 @@ class BackupService:
         seen_ms = self._epoch_seen_ms if self._epoch == agent.epoch else now_ms
         node = self._instance.node
         is_primary = agent.serves_writes()
-        wal = self._archiver.find_local_wal()
-        history = wal.history if wal is not None and wal.end.timeline == agent.epoch else None
+        history = self._archiver.find_history(agent.epoch)
         return rules.ScheduleInput(
             self._summary, agent.policy, now_ms, node, is_primary, agent.epoch, seen_ms, gap_lsn, history
         )
@@ -340,7 +341,7 @@ class BackupService:
         repository = await self._archiver.get_repository()
         if not (agent.serves_reads() or agent.serves_writes()):
             raise NotPrimaryError(f"{self._instance.node} is neither the primary nor streaming: run the command again")
-        async with logical.send_feedback(self._instance):
+        async with logical.send_feedback(self._set_dumping):
             with low_priority():
                 backup = await logical.dump_databases(
                     repository.store, self._instance, agent.epoch, request.databases, progress

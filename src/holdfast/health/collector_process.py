@@ -1,4 +1,4 @@
-"""An agent's connection to its child process `holdfast.health.web.collector`."""
+"""The connection to a process that runs `holdfast.health.web.collector`, for a witness and for the hourly checks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import sys
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 
@@ -23,6 +23,23 @@ MAX_RESULT_BYTES: Final = 8 * 1024**2
 
 Result = tuple[bool, bytes]
 """True and the data, or False and an error message; both as JSON."""
+
+
+class SectionSource(Protocol):
+    """A collector in this process or in another. `Collector` describes the methods."""
+
+    pending: dict[str, asyncio.Future[Result]]
+
+    def request(self, key: str, topology: ClusterTopology) -> asyncio.Future[Result]: ...
+
+    async def close(self) -> None: ...
+
+
+def encode_client_settings(settings: NodeSettings | WitnessSettings) -> bytes:
+    """Return, as JSON, the `ClientSettings` with which a voter reaches its own cluster."""
+    client = settings.model_dump(mode="json", include={"cluster", "dcs", "tls"}, exclude_unset=True)
+    client["api"] = {"token_file": str(settings.api.token_file)}
+    return json.dumps(client).encode()
 
 
 class Collector:
@@ -82,8 +99,6 @@ class Collector:
 
     async def _write(self, process: asyncio.subprocess.Process, requests: asyncio.Queue[bytes]) -> None:
         assert process.stdin is not None
-        client = self._settings.model_dump(mode="json", include={"cluster", "dcs", "tls"}, exclude_unset=True)
-        client["api"] = {"token_file": str(self._settings.api.token_file)}
-        process.stdin.write(json.dumps(client).encode() + b"\n")
+        process.stdin.write(encode_client_settings(self._settings) + b"\n")
         while True:
             process.stdin.write(await requests.get())  # the callers limit their pending requests

@@ -56,9 +56,15 @@ def reap_inherited_children() -> None:
     """
     import psutil
 
-    def reap(pid: int) -> None:
+    for child in psutil.Process().children():
+        reap_in_background(child.pid)
+
+
+def reap_in_background(pid: int) -> None:
+    """Wait for the exit of a child on a thread, so that it does not remain a zombie."""
+
+    def reap() -> None:
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, 0)
 
-    for child in psutil.Process().children():
-        threading.Thread(target=reap, args=(child.pid,), name=f"reap-{child.pid}", daemon=True).start()
+    threading.Thread(target=reap, name=f"reap-{pid}", daemon=True).start()

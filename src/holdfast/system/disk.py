@@ -64,6 +64,9 @@ class _DiskThread:
             self._idle.append(self)
 
 
+os.register_at_fork(after_in_child=_DiskThread._idle.clear)  # a forked process has none of the threads
+
+
 class DiskExecutor:
     """Runner of one call per purpose. While a call is blocked, others with the same purpose fail immediately."""
 

@@ -20,11 +20,12 @@ _PR_SET_PDEATHSIG: Final = 1
 _PARENT_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
-def fork_child(run: Callable[[], None], sockets: Collection[int]) -> int:
+def fork_child(run: Callable[[], None], sockets: Collection[int], *, keeps_files: bool = True) -> int:
     """Call ``run`` in a new process, and return its PID. Call this in the main thread. Raises `OSError`.
 
     The child keeps no sockets other than the descriptors in ``sockets``, and needs an event loop of its own. It ignores
     SIGTERM, SIGINT and SIGHUP, which terminals and service managers send to the parent at the same time.
+    Without ``keeps_files``, it also releases pipes, locked files and devices, such as the watchdog.
     """
     parent_pid = os.getpid()
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _PARENT_SIGNALS)
@@ -42,7 +43,7 @@ def fork_child(run: Callable[[], None], sockets: Collection[int]) -> int:
         if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)):
             raise OSError(ctypes.get_errno(), "could not request a signal for the exit of the parent process")
         if os.getppid() == parent_pid:
-            _release_sockets(sockets)
+            _release_descriptors(sockets, keeps_files)
             run()
     finally:
         has_failed = sys.exception() is not None
@@ -54,12 +55,12 @@ def fork_child(run: Callable[[], None], sockets: Collection[int]) -> int:
             os._exit(has_failed)  # the child must never return into the parent's code
 
 
-def _release_sockets(kept: Collection[int]) -> None:
+def _release_descriptors(kept: Collection[int], keeps_files: bool) -> None:
     """Replace the descriptors instead of closing them, because the parent's objects still refer to their numbers."""
     with Path(os.devnull).open("rb") as null:
         for path in list(Path("/proc/self/fd").iterdir()):
             descriptor = int(path.name)
             with suppress(FileNotFoundError):  # the descriptor of the listing itself
                 is_socket = str(path.readlink()).startswith(("socket:", "anon_inode:"))
-                if is_socket and descriptor > 2 and descriptor not in kept:
+                if (is_socket or not keeps_files) and descriptor > 2 and descriptor not in (*kept, null.fileno()):
                     os.dup2(null.fileno(), descriptor, inheritable=False)

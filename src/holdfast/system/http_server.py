@@ -141,7 +141,7 @@ class HttpServer:
         self.routes = routes
         self.site: Site | None = None
         """Must be set before `start`."""
-        self.prepare: Callable[[str], asyncio.Future[None]] | None = None
+        self.prepare: Callable[[str], asyncio.Future[None] | None] | None = None
         """Called with the path of a public page, whose response waits for the future. Requests must share its work."""
         self.pending = PendingConnections("http", anonymous_capacity)
         self._served_pages: Mapping[str, PublicHandler] = {}
@@ -281,8 +281,8 @@ class HttpServer:
         return web.Response(status=405, headers={"Allow": "GET, HEAD"}) if path in self._served_pages else _not_found()
 
     async def _serve_prepared(self, path: str, request: web.Request) -> web.StreamResponse:
-        if self.prepare is not None:
-            await asyncio.shield(self.prepare(path))
+        if self.prepare is not None and (prepared := self.prepare(path)) is not None:
+            await asyncio.shield(prepared)
         return await _serve_page(self._served_pages[path], request)
 
     async def _serve_route(self, route: HttpRoute, request: web.Request) -> web.StreamResponse:

@@ -12,6 +12,7 @@ from aiohttp.test_utils import RawTestServer
 from playwright.async_api import expect
 from psycopg.conninfo import make_conninfo
 
+from holdfast.agent.background.interface import PROCESS_NAME
 from holdfast.api.requests import send_request
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.model.cluster_state import EpochPhase
@@ -250,7 +251,7 @@ async def test_data_that_cannot_be_refreshed_is_marked_as_stale(cluster: LocalCl
         await console.wait_for_headline(f"Primary {leader}.")
         await page.reload()
         await expect(page.locator("#session")).to_contain_text(f"via {node}")
-        async with frozen(*children_named(process_of(cluster, node), "holdfast.health.web.collector")):
+        async with frozen(*children_named(process_of(cluster, node), PROCESS_NAME)):
             await expect(page.locator("#session")).to_contain_text(re.compile(f"via (?!{node})"))
             await console.wait_for_headline(f"Primary {leader}.")
         async with frozen(process_of(cluster, "etcd")):

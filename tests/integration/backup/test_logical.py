@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import subprocess
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from holdfast.backup.keys import generate_wrapped_key, unwrap_key
-from holdfast.backup.logical import dump_databases, fetch_dumps, send_feedback, verify_dumps
+from holdfast.backup.logical import dump_databases, fetch_dumps, send_feedback, set_dumping, verify_dumps
 from holdfast.backup.store import ObjectStore, open_store
 from holdfast.backup.types import UNLOGGED_ON_STANDBY
 from holdfast.core.config.settings import BackupSettings
@@ -63,7 +64,7 @@ async def test_standby_holds_back_vacuum_only_during_a_dump(lab: Lab) -> None:
     await lab.primary()
     standby, _ = await lab.standby("b")
     held = "SELECT FROM pg_replication_slots WHERE slot_name = 'holdfast_b' AND xmin IS NOT NULL"
-    async with send_feedback(standby.instance):
+    async with send_feedback(partial(set_dumping, standby.instance)):
         await lab.until_rows("a", held)
     await lab.until_rows("a", held, present=False)
 

@@ -41,7 +41,7 @@ async def suspend_engine(cluster: LocalCluster, node: str) -> psutil.Process:
     agent = process_of(cluster, node)
     async with asyncio.timeout(TIMEOUT_S):
         while True:
-            for child in agent.children():
+            for child in agent.children(recursive=True):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     if "--start-fast" in child.cmdline():
                         child.suspend()

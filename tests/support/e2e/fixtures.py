@@ -160,10 +160,10 @@ async def watch_cluster_state(cluster: LocalCluster) -> AsyncGenerator[ClusterSt
 
 
 def children_named(process: psutil.Process, word: str) -> list[psutil.Process]:
-    """Return the children whose process title contains ``word``, ignoring those that exit meanwhile."""
+    """Return the children whose name or process title contains ``word``, ignoring those that exit meanwhile."""
     children = []
     for child in process.children():
         with contextlib.suppress(psutil.NoSuchProcess):
-            if word in " ".join(child.cmdline()):
+            if word in " ".join([child.name(), *child.cmdline()]):
                 children.append(child)
     return children

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock, Mock, PropertyMock, patch
 
 import pytest
 
-from holdfast.agent import run
 from holdfast.backup import catalog
+from holdfast.backup.configuration_recorder import ConfigurationRecorder
 from holdfast.backup.planning import Archive
 from holdfast.backup.repository import CommittedHistory, Repository
 from holdfast.backup.rules import DAY_MS
@@ -44,8 +44,8 @@ class Primary:
         agent.dcs.clock.wall_ms = START_MS + 100 * DAY_MS
         type(agent).policy = PropertyMock(side_effect=lambda: self.cache.policy)
         archiver = Mock(number=1, get_repository=AsyncMock(return_value=self.repository))
-        self.recorder = run._create_recorder(agent, Mock(), archiver)
-        self.service = BackupService(agent, Mock(), archiver, self.recorder, Mock(), Mock(), lambda: False, {})
+        self.recorder = ConfigurationRecorder(agent, Mock(), archiver, int, lambda: self.cache.retention, Mock())
+        self.service = BackupService(agent, Mock(), archiver, self.recorder, Mock(), Mock(), lambda: False, {}, Mock())
 
     async def resync(self) -> tuple[DcsEntry, ...]:
         entries = (await self.dcs.list(KEYS.prefix)).entries

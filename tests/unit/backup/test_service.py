@@ -16,8 +16,8 @@ async def test_two_test_restores_do_not_count_on_the_same_space(monkeypatch: pyt
     agent.settings.cluster.name = "main"
     agent.settings.thresholds.disk_low_bytes = 100
     reserved_bytes: dict[int, int] = {}
-    first = BackupService(agent, Mock(), Mock(number=1), Mock(), Mock(), Mock(), lambda: False, reserved_bytes)
-    second = BackupService(agent, Mock(), Mock(number=2), Mock(), Mock(), Mock(), lambda: False, reserved_bytes)
+    first = BackupService(agent, Mock(), Mock(number=1), Mock(), Mock(), Mock(), lambda: False, reserved_bytes, Mock())
+    second = BackupService(agent, Mock(), Mock(number=2), Mock(), Mock(), Mock(), lambda: False, reserved_bytes, Mock())
     backup = Mock(size_bytes=1000)
     async with first._reserve_space(backup):
         with pytest.raises(HostEnvironmentError, match="both repositories at once"):
@@ -29,7 +29,7 @@ async def test_two_test_restores_do_not_count_on_the_same_space(monkeypatch: pyt
 
 async def test_backups_do_not_expire_while_the_policy_is_unreadable(monkeypatch: pytest.MonkeyPatch) -> None:
     service = BackupService(
-        Mock(is_policy_current=False), Mock(), Mock(number=1), Mock(), Mock(), Mock(), lambda: False, {}
+        Mock(is_policy_current=False), Mock(), Mock(number=1), Mock(), Mock(), Mock(), lambda: False, {}, Mock()
     )
     monkeypatch.setattr(service, "read_listing", AsyncMock())
     monkeypatch.setattr(service, "_get_time_ms", Mock())

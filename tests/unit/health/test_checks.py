@@ -75,7 +75,7 @@ async def test_schedule_serves_metrics_and_reports_its_own_failure(monkeypatch: 
     agent = Mock()
     is_responsible = Mock(return_value=True)
     is_paused = Mock(return_value=True)
-    scheduler = service.CheckScheduler(agent, Mock(), is_responsible, is_paused)
+    scheduler = service.CheckScheduler(agent, Mock(), is_responsible, is_paused, Collector(Mock()))
     assert await list_codes(refresh=False) == []
     assert await list_codes(refresh=True) == ["scheduled_checks"]
     is_paused.return_value = False

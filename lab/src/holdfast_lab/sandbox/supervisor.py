@@ -55,9 +55,20 @@ def find_by_command(commands: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...]
             continue
         running = tuple(os.fsdecode(argument) for argument in argv)
         command = next((c for c in wanted if running[: len(c)] == c), None)
-        if command is not None and (process := ProcessHandle.from_pid(int(entry))) is not None:
+        if command is None or _is_fork(int(entry)):
+            continue
+        if (process := ProcessHandle.from_pid(int(entry))) is not None:
             processes[command] = process
     return processes
+
+
+def _is_fork(pid: int) -> bool:
+    """Return whether a process has its parent's command line, as an agent's background process has."""
+    try:
+        parent_pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+        return Path(f"/proc/{parent_pid}/cmdline").read_bytes() == Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
 
 
 async def wait_for_exit(process: ProcessHandle, timeout_s: float | None = None) -> bool:

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from holdfast.api.agent_client import CHUNK_BYTES, AgentClient, AgentUnavailableError
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.backup.archiver import Archiver
+from holdfast.backup.archiver_client import ArchiverClient
 from holdfast.backup.jobs import JobRunner
 from holdfast.backup.rescue.cascades import describe_cascades
 from holdfast.backup.rescue.delayed import DelayedStandby
@@ -37,10 +37,10 @@ from holdfast.backup.rescue.types import (
 )
 from holdfast.backup.types import JobAccess, JobProgress
 from holdfast.core.config.timeouts import REPLAY_STALL_TIMEOUT_S
+from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.errors import BackupError, ConfigurationError, HoldfastError, PostgresError, StoredStateError
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.json_record import JsonRecord
-from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.quoting import format_name
 from holdfast.core.model.session_options import ALLOW_DDL
 from holdfast.postgres.admin import connect_admin
@@ -60,7 +60,7 @@ class RescueService:
         self,
         agent: AgentContext,
         instance: Instance,
-        archiver: Archiver,
+        archiver: ArchiverClient,
         jobs: JobRunner,
         tokens: Tokens,
         report_findings: Callable[[list[Finding]], None],
@@ -90,8 +90,9 @@ class RescueService:
             await self._workspace.clean_up()
         await self._delayed.run()
 
-    def extend_report(self, report: NodeReport) -> NodeReport:
-        return report if self._delayed.report is None else replace(report, delayed_standby=self._delayed.report)
+    @property
+    def delayed_standby_report(self) -> DelayedStandbyReport | None:
+        return self._delayed.report
 
     async def _rescue(self, request: RescueRequest, progress: JobProgress) -> RescueResult:
         if self._lock.locked():

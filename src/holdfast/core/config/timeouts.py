@@ -134,6 +134,8 @@ FALLBACK_CHECK_INTERVAL_S = 60
 FALLBACK_POLL_INTERVAL_S = 0.1
 DELAYED_STANDBY_INTERVAL_S = 1.0
 DELAYED_STANDBY_MAX_RETRY_DELAY_S = 300.0
+POLICY_POLL_INTERVAL_MS = 1000
+"""Interval at which a background service that the policy has turned off looks for a change."""
 STATISTICS_INTERVAL_S = 5
 """Interval at which an agent samples the server's statistics and the host for its metrics."""
 APPLY_READY_TIMEOUT_S = 120
@@ -798,3 +800,21 @@ class VipTimeouts:
     """Timeout of the proxy's health check, and the time for which it must then keep failing."""
     resign_interval_s: float = 60.0
     """Minimum time between attempts to move an unused address off the primary."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackgroundTimeouts:
+    """Timing of an agent's background process."""
+
+    heartbeat_interval_ms: int = 1000
+    max_role_age_ms: int = 5000
+    """Time without a confirmation by the agent after which the process assumes that the node has no role."""
+    max_report_age_ms: int = 15_000
+    """Time without a heartbeat after which the agent reports the process, and withholds its data."""
+    hang_ms: int = 1000 * HUNG_PROCESS_S
+    """Time without a heartbeat, except for waits for a CPU, after which the process is replaced."""
+    exit_ms: int = 1500
+    """Time to cancel jobs. It is short, because a restarting agent waits for it without an HA loop."""
+    metrics_wait_ms: int = 1000
+    max_metrics_age_ms: int = 60_000
+    """Age up to which a scrape gets the result of the previous one, if the process is slow."""

@@ -138,7 +138,7 @@ GROUPS: Final = (
     ),
     CodeGroup(
         "archiver_failing archiver_stalled wal_archive_failing wal_archive_lagging wal_archive_gap slot_lost "
-        "impostor_standby worker_down worker_unresponsive service_failed check_failed",
+        "impostor_standby worker_down worker_unresponsive service_failed background_unresponsive check_failed",
         Area.NOW,
         "runbooks/findings.md",
         _SERVICE_LOGS,

@@ -1,4 +1,4 @@
-"""Samples of one server's sessions. No literal of a statement leaves this module."""
+"""Samples of one server's sessions. Only a `BackendRow` contains the literals of a statement."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
-from holdfast.core.config.timeouts import ACTIVITY_LOCK_INTERVAL_S
+from holdfast.core.config.timeouts import ACTIVITY_LOCK_INTERVAL_S, ACTIVITY_SAMPLE_INTERVAL_MS
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.sql.lexer import remove_literals
 from holdfast.health.activity import queries, rules
@@ -30,6 +30,7 @@ from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.relation_names import RelationNames
 from holdfast.postgres.session import APPLICATION_NAME
+from holdfast.system.clock import monotonic_ms
 
 NEW_TEXT_LENGTH_MAX: Final = 2000
 """Characters of unknown statements that one sample tokenizes. Further sessions count only for their wait event."""
@@ -55,10 +56,21 @@ class ActivitySampler:
         self._texts: dict[object, str] = {}
         self._locks_sampled_s = 0
         self._relation_names = RelationNames(instance)
+        self._backends: dict[int, BackendRow] = {}
+        self._backends_expire_ms = 0
+
+    async def list_recent_backends(self) -> Mapping[int, BackendRow]:
+        """Return the backends that are not idle, from the history's latest sample if that is current."""
+        return self._backends if monotonic_ms() < self._backends_expire_ms else await self._read_backends()
+
+    async def _read_backends(self) -> dict[int, BackendRow]:
+        self._backends = await queries.list_backends(self._instance)
+        self._backends_expire_ms = monotonic_ms() + 2 * ACTIVITY_SAMPLE_INTERVAL_MS
+        return self._backends
 
     async def sample(self, now_s: int, weight_s: int) -> ActivityInterval:
         """Take a sample that stands for ``weight_s`` seconds."""
-        rows = await queries.list_backends(self._instance)
+        rows = await self._read_backends()
         queues: tuple[LockQueue, ...] = ()
         if _has_lock_waits(rows) and abs(now_s - self._locks_sampled_s) >= ACTIVITY_LOCK_INTERVAL_S:
             self._locks_sampled_s = now_s
@@ -85,7 +97,7 @@ class ActivitySampler:
         return ActivityInterval(self._node, now_s - now_s % FINE_STEP_S, weight_s, dict(waits_s), statements, queues)
 
     async def read_current(self, now_s: int) -> CurrentSessions:
-        rows = await queries.list_backends(self._instance)
+        rows = await self._read_backends()
         queues = await self._read_queues(now_s) if _has_lock_waits(rows) else ()
         blockers = {queue.tree[0].pid for queue in queues}
         oldest = [

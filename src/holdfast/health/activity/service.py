@@ -55,7 +55,8 @@ _NO_STORE: Final = {"Cache-Control": "no-store"}
 class ActivityRecorder:
     """The history of one node, and its copy of the primary's."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: Instance, is_unused: Callable[[], bool] = lambda: False) -> None:
+        self._is_unused = is_unused
         self.sampler = ActivitySampler(instance)
         self.recent: deque[ActivityInterval] = deque(maxlen=RECENT_MAX)
         self.problem = ""
@@ -75,7 +76,7 @@ class ActivityRecorder:
         self._sampled_s = now_s
         weight_s = elapsed_s if 0 < elapsed_s <= SAMPLE_WEIGHT_MAX_S else 1
         last = self.recent[-1] if self.recent and self.recent[-1].start_s == now_s - now_s % FINE_STEP_S else None
-        if last is not None and not last.waits_s and pacing.is_unused():
+        if last is not None and not last.waits_s and self._is_unused():
             sample = replace(last, observed_s=weight_s)  # the HA loop's polls show that no client has been active
         else:
             try:
@@ -118,11 +119,12 @@ class ActivityRecorder:
 class ActivityService:
     """The tasks that drive an `ActivityRecorder`, and the handlers of its routes, which raise `HoldfastError`."""
 
-    def __init__(self, agent: AgentContext, instance: Instance, token: Tokens) -> None:
+    def __init__(self, agent: AgentContext, instance: Instance, token: Tokens, is_unused: Callable[[], bool]) -> None:
         self._agent = agent
         self._instance = instance
         self._token = token
-        self._recorder = ActivityRecorder(instance)
+        self._recorder = ActivityRecorder(instance, is_unused)
+        self.sampler = self._recorder.sampler
         self._current = b""
         self._current_expires_ms = 0
         self._current_lock = asyncio.Lock()

@@ -13,7 +13,7 @@ from holdfast.core.config.timeouts import SCHEDULED_CHECKS_WAIT_S, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity, sort_findings
 from holdfast.health.checks.creation import EVENTS_MAX, explain_creation, may_be_new
-from holdfast.health.checks.rules import describe_missing_results, is_incident, select_results
+from holdfast.health.checks.rules import describe_missing_results, escalate_outdated_checks, is_incident, select_results
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
 from holdfast.health.response.error_rules import escalate_overflows
 from holdfast.health.response.operations import diagnose
@@ -28,7 +28,7 @@ async def collect_findings(cluster: ClusterClient, *, refresh: bool = False) -> 
     status, current = await diagnose(cluster)  # first, because the other checks would appear in its samples
     has_incident = status.wait_reason is not None or any(map(is_incident, current))
     scheduled = await _fetch_scheduled_results(cluster, status, refresh=refresh and not has_incident)
-    findings = escalate_overflows([*current, *scheduled.findings])
+    findings = escalate_overflows([*map(escalate_outdated_checks, current), *scheduled.findings])
     if not status.healthy and not any(finding.severity is Severity.ALARM for finding in findings):
         findings.append(_describe_degradation(status))
     if may_be_new(status):

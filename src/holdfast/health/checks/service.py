@@ -1,7 +1,6 @@
 """Agent service that runs the checks on a schedule, on the primary or on a standby region's relay.
 
-Child processes do the work. The results never enter the node's report, so they affect neither the HA loop nor any
-operation.
+The results never enter the node's report, so they affect neither the HA loop nor any operation.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from aiohttp import web
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
 from holdfast.core.config.timeouts import (
-    CONSOLE_IDLE_S,
     FINDINGS_INTERVAL_S,
     SCHEDULED_CHECKS_DELAY_S,
     SCHEDULED_CHECKS_INTERVAL_S,
@@ -33,7 +31,7 @@ from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.health.checks.rules import describe_missing_results, is_incident
 from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, ScheduledResults
-from holdfast.health.collector_process import Collector
+from holdfast.health.collector_process import Collector, SectionSource
 from holdfast.incident.forensics.capture.symptoms import encode_symptoms
 from holdfast.system import schedule
 
@@ -52,12 +50,13 @@ class CheckScheduler:
         get_topology: Callable[[], ClusterTopology],
         is_responsible: Callable[[], bool],
         is_paused: Callable[[], bool],
+        collector: SectionSource,
     ) -> None:
         self._agent = agent
         self._get_topology = get_topology
         self._is_responsible = is_responsible
         self._is_paused = is_paused
-        self._collector = Collector(agent.settings, FINDINGS_INTERVAL_S + CONSOLE_IDLE_S)
+        self._collector = collector
         self._checks: asyncio.Task[None] | None = None
         self._reset()
 

@@ -10,6 +10,8 @@ from typing import Final
 import psutil
 
 from holdfast.core.model.cluster_state import Member
+from holdfast.health.activity.rules import CLIENT
+from holdfast.health.activity.sampler import ActivitySampler
 from holdfast.health.statistics.metrics import Reading
 from holdfast.postgres.instance import Instance
 from holdfast.system.cgroups import read_memory_budget
@@ -20,6 +22,8 @@ _CHECKPOINTER: Final = "SELECT num_timed, num_requested, write_time, sync_time F
 _BGWRITER: Final = (
     "SELECT checkpoints_timed, checkpoints_req, checkpoint_write_time, checkpoint_sync_time FROM pg_stat_bgwriter"
 )
+_WAL_WAITS: Final = ("walinit", "walsync", "walwrite", "walinsert", "walbufmapping")
+"""Prefixes of wait events, whose case depends on the version."""
 _QUERY: Final = """
 WITH wal(lsn) AS (SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END)
 SELECT name, value::float8, '{{}}'::text[], datid::text
@@ -37,13 +41,9 @@ UNION ALL SELECT name, max(value), '{{}}', ''
   FROM pg_database, LATERAL (VALUES ('xid_age', age(datfrozenxid)), ('multixact_age', mxid_age(datminmxid)))
        v(name, value)
  WHERE datconnlimit <> -2 GROUP BY name  -- VACUUM ignores a database whose DROP was interrupted
-UNION ALL SELECT 'oldest_transaction_seconds', greatest(0, extract(epoch FROM now() - least(
-       (SELECT min(xact_start) FROM pg_stat_activity WHERE backend_type = 'client backend'),
-       (SELECT min(prepared) FROM pg_prepared_xacts)))), '{{}}', ''
-UNION ALL SELECT 'wal_waiting_sessions', count(*), '{{}}', ''
-  FROM pg_stat_activity
- WHERE backend_type = 'client backend' AND (lower(wait_event) LIKE 'walinit%' OR lower(wait_event) IN
-       ('walsync', 'walwrite', 'walinsert', 'walbufmapping'))
+UNION ALL SELECT 'oldest_transaction_seconds', greatest(%s::float8, date_part('epoch', now() - min(prepared))),
+       '{{}}', ''
+  FROM pg_prepared_xacts
 UNION ALL SELECT 'slot_retained_bytes', greatest(0, lsn - restart_lsn), ARRAY[slot_name::text, active::text], ''
   FROM pg_replication_slots, wal WHERE NOT temporary
 UNION ALL SELECT name, max(value), ARRAY[application_name], 'standby'
@@ -54,11 +54,14 @@ UNION ALL SELECT name, max(value), ARRAY[application_name], 'standby'
 """
 
 
-async def read_server(instance: Instance) -> list[Reading]:
+async def read_server(instance: Instance, sampler: ActivitySampler) -> list[Reading]:
     """Return the server's statistics, with counters as PostgreSQL reports them. Raises `PostgresError`."""
     checkpoints = _CHECKPOINTER if instance.installation.major >= _CHECKPOINTER_VIEW_MAJOR else _BGWRITER
-    rows = await instance.get_session("maintenance").fetch(_QUERY.format(checkpoints=checkpoints))
-    readings = []
+    clients = [row for row in (await sampler.list_recent_backends()).values() if row.backend_type == CLIENT]
+    oldest_ms = max((row.transaction_ms for row in clients if not row.state.endswith("(aborted)")), default=0)
+    wal_waits = sum(row.wait.partition(":")[2].lower().startswith(_WAL_WAITS) for row in clients)
+    rows = await instance.get_session("activity").fetch(_QUERY.format(checkpoints=checkpoints), (oldest_ms / 1000,))
+    readings = [Reading("wal_waiting_sessions", wal_waits)]
     for name, value, labels, source in rows:
         if source != "standby":
             readings.append(Reading(name, value, tuple(labels), source))

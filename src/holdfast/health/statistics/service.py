@@ -8,6 +8,7 @@ import structlog
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.core.config.timeouts import STATISTICS_INTERVAL_S
 from holdfast.core.model.errors import PostgresError
+from holdfast.health.activity.sampler import ActivitySampler
 from holdfast.health.statistics.metrics import STATISTICS_METRICS, CounterTotals, Reading
 from holdfast.health.statistics.queries import HostReader, read_server
 from holdfast.postgres.instance import Instance
@@ -19,7 +20,8 @@ log = structlog.get_logger(__name__)
 class StatisticsService:
     """The latest readings of one node. A failed sample removes its metrics instead of leaving old values."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: Instance, sampler: ActivitySampler) -> None:
+        self._sampler = sampler
         self._instance = instance
         self._host = HostReader({"data": instance.layout.data_dir, "wal": instance.layout.wal_dir})
         self._totals = CounterTotals()
@@ -39,7 +41,9 @@ class StatisticsService:
             self._host_readings = []
             log.debug("host_statistics.failed", error=str(error))
         try:
-            self._server_readings = self._totals.add(await read_server(instance)) if instance.running else []
+            self._server_readings = (
+                self._totals.add(await read_server(instance, self._sampler)) if instance.running else []
+            )
         except PostgresError as error:
             self._server_readings = []
             log.debug("server_statistics.failed", error=str(error))

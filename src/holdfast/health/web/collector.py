@@ -1,8 +1,10 @@
-"""The child process of an agent that collects findings and the console's data with the commands' operations.
+"""Collection of findings and the console's data with the commands' operations.
 
-The first line of standard input holds the `ClientSettings`. Each further line is ``KEY TOPOLOGY``, and is answered, in
-any order, by ``KEY ok DATA`` or ``KEY error MESSAGE``. All values are JSON. The process exits at the end of its input.
-It has the operator token, so a section must return nothing that needs more than the read-only right.
+An agent's background process uses `LocalCollector`. When this module is run as a program, the first line of standard
+input holds the `ClientSettings`. Each further line is ``KEY TOPOLOGY``, and is answered, in any order, by
+``KEY ok DATA`` or ``KEY error MESSAGE``. All values are JSON. The process exits at the end of its input.
+
+A collector has the operator token, so a section must return nothing that needs more than the read-only right.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import json
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
+from functools import partial
 from typing import Any, Final
 
 from holdfast.api.client import ClusterClient
@@ -20,11 +23,12 @@ from holdfast.api.proxy_status import ProxyResponse, query_proxies
 from holdfast.cluster.cdc.operations import list_slots_at_risk
 from holdfast.cluster.ops.failover_check import estimate_rto, forecast_failover
 from holdfast.cluster.ops.status import read_status
-from holdfast.core.config.settings import ClientSettings
+from holdfast.core.config.settings import ClientSettings, NodeSettings
 from holdfast.core.config.timeouts import CONSOLE_SECTION_TIMEOUT_S, SCHEDULED_CHECKS_TIMEOUT_S, STATUS_WAIT_S
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.health.checks.operations import collect_findings, run_scheduled_checks
+from holdfast.health.collector_process import Result, encode_client_settings
 from holdfast.health.slo.operations import read_slo_report
 from holdfast.health.tuning.statements.operations import read_statements
 from holdfast.health.tuning.statements.types import StatementOrder
@@ -34,6 +38,7 @@ from holdfast.incident.failover_history import find_last_failover
 from holdfast.incident.operations import read_incident_log
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast.system.resolver import ResolvingLoop
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 MAX_ROWS: Final = 10
@@ -124,8 +129,8 @@ SECTIONS: Final[dict[str, Callable[..., Awaitable[object]]]] = {
 }
 
 
-async def _answer(cluster: ClusterClient, key: str) -> None:
-    """Write the answer. An unexpected exception is answered too, and asyncio then logs it to the agent's log."""
+async def _answer(cluster: ClusterClient, key: str, deliver: Callable[[str, str, str], None]) -> None:
+    """Deliver the answer. An unexpected exception is answered too, and asyncio then logs it."""
     name, *arguments = key.split("/")
     timeout_s = SCHEDULED_CHECKS_TIMEOUT_S if name == "scheduled" else CONSOLE_SECTION_TIMEOUT_S
     if name not in ("scheduled", "sessions"):  # in these, a slow source delays nothing that a viewer sees
@@ -140,20 +145,63 @@ async def _answer(cluster: ClusterClient, key: str) -> None:
     except (HoldfastError, TimeoutError) as error:
         value = json.dumps(str(error) or f"timed out after {timeout_s:g} s")
     finally:
-        print(key, status, value, flush=True)
+        deliver(key, status, value)
+
+
+def _select_members(shared: ClusterClient, topology: ClusterTopology) -> ClusterClient:
+    """Return a client with the connections of ``shared``, whose members do not change during an operation."""
+    shared.dcs(), shared.http()  # opened now, so that the copies share them
+    cluster = copy.copy(shared)
+    cluster.topology = topology
+    return cluster
+
+
+class LocalCollector:
+    """A `SectionSource` that works in the calling process, which must not be one with an HA loop."""
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self._settings = settings
+        self._shared: ClusterClient | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.pending: dict[str, asyncio.Future[Result]] = {}
+
+    def request(self, key: str, topology: ClusterTopology) -> asyncio.Future[Result]:
+        if key not in self.pending:
+            self.pending[key] = asyncio.get_running_loop().create_future()
+            self._tasks.add(task := asyncio.create_task(self._collect(key, topology)))
+            task.add_done_callback(self._tasks.discard)
+        return self.pending[key]
+
+    async def _collect(self, key: str, topology: ClusterTopology) -> None:
+        try:
+            if self._shared is None:
+                self._shared = ClusterClient(ClientSettings.model_validate_json(encode_client_settings(self._settings)))
+            cluster = _select_members(self._shared, topology)
+        except (HoldfastError, ValueError) as error:  # for example, a certificate is being replaced
+            self._deliver(key, "error", json.dumps(str(error)))
+        else:
+            await _answer(cluster, key, self._deliver)
+
+    def _deliver(self, key: str, status: str, value: str) -> None:
+        self.pending.pop(key).set_result((status == "ok", value.encode()))
+
+    async def close(self) -> None:
+        await cancel_and_wait(*self._tasks)
+        self.pending.clear()
+        if self._shared is not None:
+            await self._shared.close()
+            self._shared = None
 
 
 async def _serve() -> None:
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     shared = ClusterClient(ClientSettings.model_validate_json(await reader.readline()))
-    shared.dcs(), shared.http()  # opened now, so that the copies below share them
     tasks = set[asyncio.Task[None]]()
     while (line := await reader.readline()).endswith(b"\n"):
         key, topology = line.split(b" ", 1)
-        cluster = copy.copy(shared)  # the members must not change during an operation
-        cluster.topology = ClusterTopology.from_json(topology)
-        tasks.add(task := asyncio.create_task(_answer(cluster, key.decode())))
+        cluster = _select_members(shared, ClusterTopology.from_json(topology))
+        tasks.add(task := asyncio.create_task(_answer(cluster, key.decode(), partial(print, flush=True))))
         task.add_done_callback(tasks.discard)
     for task in tasks:
         task.cancel()

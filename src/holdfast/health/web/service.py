@@ -1,8 +1,7 @@
 """The routes that the console polls.
 
-The agent only relays bytes. A child process (`holdfast.health.web.collector`) queries the cluster and renders the
-data, so that no viewer can delay the HA loop. All viewers share it and its results, and it runs only while there are
-viewers.
+A collector (`holdfast.health.web.collector`) queries the cluster and renders the data outside the process of the HA
+loop, so that no viewer can delay it. All viewers share the results, which are collected only while there are viewers.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from holdfast.core.config.timeouts import (
 )
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.core.model.topology import ClusterTopology
-from holdfast.health.collector_process import Collector, Result
+from holdfast.health.collector_process import Result, SectionSource
 from holdfast.health.web.site import list_member_origins
 
 MAX_PENDING: Final = 16
@@ -78,10 +77,15 @@ class _Section:
 class ConsoleService:
     """The console's routes. Everything that they return is available with the read-only token."""
 
-    def __init__(self, settings: NodeSettings | WitnessSettings, get_topology: Callable[[], ClusterTopology]) -> None:
+    def __init__(
+        self,
+        settings: NodeSettings | WitnessSettings,
+        get_topology: Callable[[], ClusterTopology],
+        collector: SectionSource,
+    ) -> None:
         self._scheme = settings.api.scheme
         self._get_topology = get_topology
-        self._collector = Collector(settings)
+        self._collector = collector
         self._sections = {name: _Section(interval_s) for name, interval_s in CONSOLE_INTERVALS_S.items()}
         self._polled_s = float("-inf")
         self.routes = (

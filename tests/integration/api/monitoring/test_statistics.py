@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from holdfast.health.activity.sampler import ActivitySampler
 from holdfast.health.statistics.metrics import STATISTICS_METRICS
 from holdfast.health.statistics.service import StatisticsService
 from tests.support.metrics import Figures, parsed
@@ -29,7 +30,7 @@ async def test_metrics_follow_the_server_and_disappear_when_it_stops(lab: Lab) -
     standby, _ = await lab.standby("b")
     await lab.execute("a", "SELECT pg_create_physical_replication_slot('abandoned', true)")
     await lab.execute("b", "SELECT pg_wal_replay_pause()")
-    service = StatisticsService(primary.instance)
+    service = StatisticsService(primary.instance, ActivitySampler(primary.instance))
     await sample_until(service, lambda figures: ("node_wal_bytes_total",) in figures)
     await lab.execute("a", "CREATE TABLE t AS SELECT generate_series(1, 50000)")
     await lab.execute("a", "CHECKPOINT")
@@ -50,7 +51,10 @@ async def test_metrics_follow_the_server_and_disappear_when_it_stops(lab: Lab) -
     figures = await sample_until(service, lambda found: all(found.get(k, 0) >= v for k, v in minimum.items()))
     missing = {metric.name.removeprefix("holdfast_") for metric in STATISTICS_METRICS} - {key[0] for key in figures}
     assert missing <= {"node_disk_inodes", "node_disk_free_inodes", "node_cpu_busy_ratio"}  # depend on the host
-    await sample_until(StatisticsService(standby.instance), lambda found: found.get(("node_xid_age",)))
+    await sample_until(
+        StatisticsService(standby.instance, ActivitySampler(standby.instance)),
+        lambda found: found.get(("node_xid_age",)),
+    )
 
     await lab.execute("b", "SELECT pg_wal_replay_resume()")
     await sample_until(service, lambda found: found.get(("node_standby_lag_seconds", "b")) == 0)

@@ -14,9 +14,10 @@ import structlog
 from aiohttp import web
 
 from holdfast.api.service import AgentContext, ServiceRoute
+from holdfast.core.config.timeouts import POLICY_POLL_INTERVAL_MS
 from holdfast.core.model.cluster_state import NodeRecord
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.node_report import CacheReport, NodeReport
+from holdfast.core.model.node_report import CacheReport
 from holdfast.health.tuning.prewarm.queries import BufferCache, ExtensionMissingError, PrewarmPlan
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import NoResponseError
@@ -66,13 +67,12 @@ class PrewarmService:
         self.hot_blocks = ""
         self.report: CacheReport | None = None
 
-    def extend_report(self, report: NodeReport) -> NodeReport:
-        return report if self.report is None else replace(report, cache=self.report)
-
     async def run(self) -> None:
         try:
             while True:
-                await pacing.pause(self._timeouts.loop_interval_ms)
+                await pacing.tick(
+                    self._timeouts.loop_interval_ms if self._rate_mib_per_s() else POLICY_POLL_INTERVAL_MS
+                )
                 if not self._rate_mib_per_s():
                     self.hot_blocks = ""
                     self.report = None

@@ -9,6 +9,7 @@ import structlog
 
 from holdfast.api.service import AgentContext
 from holdfast.core.config.policy import Policy
+from holdfast.core.config.timeouts import POLICY_POLL_INTERVAL_MS
 from holdfast.core.model.errors import PostgresError
 from holdfast.health.tuning.workload.queries import list_client_sessions, stop_statement
 from holdfast.health.tuning.workload.resource_usage import ResourceUsageTracker
@@ -35,7 +36,8 @@ class ClassLimitEnforcer:
 
     async def run(self) -> None:
         while True:
-            await pacing.tick(self._timeouts.limit_check_interval_ms)
+            has_limits = self._agent.policy.has_session_limits
+            await pacing.tick(self._timeouts.limit_check_interval_ms if has_limits else POLICY_POLL_INTERVAL_MS)
             policy = self._agent.policy
             if policy.paused or not policy.has_session_limits or not self._agent.enforces_limits():
                 self._cancelled_at_ms.clear()

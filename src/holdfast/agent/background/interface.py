@@ -1,0 +1,190 @@
+"""Everything that passes between an agent and its background process, except HTTP requests.
+
+Both run the same code, because the child is forked, so these types are no stored format.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import socket
+from dataclasses import dataclass, field
+from typing import Final, Generic, TypeVar
+
+from pydantic import JsonValue
+
+from holdfast.backup.archiver import ArchiverView
+from holdfast.backup.archiver_client import EnableArchiving, WaitForArchive
+from holdfast.core.config.policy import Policy
+from holdfast.core.config.settings import PostgresSettings
+from holdfast.core.model.archive import DelayedStandbyReport
+from holdfast.core.model.cluster_config import ClusterConfig
+from holdfast.core.model.cluster_state import NodeRecord
+from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.findings import Finding
+from holdfast.core.model.node_report import CacheReport
+from holdfast.core.model.retention import RetentionSetting
+from holdfast.core.model.topology import ClusterTopology
+from holdfast.postgres.installation import Installation
+from holdfast.postgres.instance import Instance
+from holdfast.system.shared_value import SharedValue
+
+SentT = TypeVar("SentT")
+ReceivedT = TypeVar("ReceivedT")
+
+PROCESS_NAME: Final = "holdfast-bg"
+"""The name that ``ps -o comm`` and ``top`` show. The command line is the agent's."""
+REQUESTER_HEADER: Final = "X-Holdfast-Requester"
+"""The fields of the `Requester` that the agent has identified, as a JSON array."""
+METRICS_PATH: Final = "/metrics"
+_LENGTH_BYTES: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """The facts that permit actions; see `AgentContext`. The default permits none."""
+
+    serves_writes: bool = False
+    serves_reads: bool = False
+    enforces_limits: bool = False
+    is_policy_current: bool = False
+    is_upstream: bool = False
+    """True on the primary, and on the relay of a standby region."""
+    is_unused: bool = False
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class ServerAccess:
+    """The attributes of the agent's `Instance` that change, for example with a reload."""
+
+    postmaster_pid: int | None
+    settings: PostgresSettings
+    installation: Installation
+    password: str
+    cluster_config: ClusterConfig
+    node_parameters: dict[str, str]
+
+    @classmethod
+    def from_instance(cls, instance: Instance) -> ServerAccess:
+        return cls(
+            instance.postmaster_pid if instance.running else None,
+            instance.settings,
+            instance.installation,
+            instance.password,
+            instance.configuration.cluster_config,
+            instance.configuration.node_parameters,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentState:
+    """The agent's knowledge after its latest decision."""
+
+    epoch: int
+    role: Role
+    policy: Policy
+    topology: ClusterTopology
+    nodes: tuple[NodeRecord, ...]
+    leader: NodeRecord | None
+    remote_primary: NodeRecord | None
+    server: ServerAccess
+    archivers: tuple[ArchiverView, ...]
+    retention: RetentionSetting
+    backed_up_changes: int
+    is_short_of_resources: bool
+
+
+@dataclass(frozen=True, slots=True)
+class BackgroundReport:
+    """The child's parts of the `NodeReport`. Its publication is also the child's heartbeat."""
+
+    cache: CacheReport | None = None
+    delayed_standby: DelayedStandbyReport | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SetDumping:
+    """A call of `holdfast.backup.logical.set_dumping`, because only the agent writes the server's configuration."""
+
+    is_dumping: bool
+
+
+AgentRequest = EnableArchiving | WaitForArchive | SetDumping
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A request that the agent answers with a `Reply`."""
+
+    id: int
+    request: AgentRequest
+
+
+@dataclass(frozen=True, slots=True)
+class CancelCall:
+    """The end of the caller's interest in a `Call`."""
+
+    id: int
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """The result of a `Call`."""
+
+    id: int
+    value: object = None
+    error: HoldfastError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RecordEvent:
+    """A call of `EventLog.record`."""
+
+    kind: str
+    epoch: int
+    rule: str | None = None
+    detail: dict[str, JsonValue] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplaceFindings:
+    """A call of `HealthFindings.replace`."""
+
+    check: str
+    findings: tuple[Finding, ...]
+
+
+ChildMessage = Call | CancelCall | RecordEvent | ReplaceFindings
+
+
+@dataclass(frozen=True, slots=True)
+class ChildResources:
+    """The objects that a child inherits."""
+
+    state: SharedValue[AgentState]
+    report: SharedValue[BackgroundReport]
+    messages: socket.socket
+    listener: socket.socket
+    """Receives the HTTP requests that the agent has authorized."""
+
+
+class MessageStream(Generic[SentT, ReceivedT]):
+    """Messages on one end of a socket pair, to which no other process has access."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self.writer = writer
+
+    def send(self, message: SentT) -> None:
+        """Queue a message without waiting for the other process."""
+        content = pickle.dumps(message)
+        self.writer.write(len(content).to_bytes(_LENGTH_BYTES) + content)
+
+    async def receive(self) -> ReceivedT | None:
+        """Return the next message, or None once the other end is closed."""
+        try:
+            length = int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES))
+            message: ReceivedT = pickle.loads(await self._reader.readexactly(length))
+        except (asyncio.IncompleteReadError, ConnectionError):
+            return None
+        return message
