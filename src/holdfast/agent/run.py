@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import asyncio.sslproto
 import os
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -92,8 +91,6 @@ from holdfast.system.security.tokens import Tokens
 from holdfast.system.storage.encryption import Encryptor
 
 log = structlog.get_logger(__name__)
-
-_TLS_BUFFER_BYTES = 32 * 1024
 
 
 async def run_node(
@@ -519,8 +516,6 @@ async def _run_until_stopped(
     """Run the voter and optional ``services``, which are restarted if they fail. Return `should_reexecute`."""
     voter = process.voter
     pacing.current_pacer.set(voter.pacer if isinstance(voter, Agent) else None)
-    # asyncio keeps a buffer of this size, by default 256 kB, for each TLS connection and allocates one for each read.
-    asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
     api.server.site = build_site(_follow_topology(process.settings, voter), process.settings.api.scheme)
     await api.start()
     process.install_signal_handlers()

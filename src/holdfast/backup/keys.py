@@ -11,9 +11,7 @@ import base64
 import hashlib
 import os
 from collections.abc import Callable
-from typing import Any
-
-from cryptography.fernet import Fernet, InvalidToken
+from typing import TYPE_CHECKING, Any
 
 from holdfast.core.config.settings import BackupSettings
 from holdfast.core.model.errors import BackupError, ConfigurationError
@@ -22,6 +20,9 @@ from holdfast.system.commands import get_operator_environment
 from holdfast.system.files import read_secret
 from holdfast.system.storage.encryption import Readable, Writable, import_pyrage
 from holdfast.system.waiting import Wait
+
+if TYPE_CHECKING:
+    from cryptography.fernet import Fernet
 
 _KEY_COMMAND_TIMEOUT_S = 60
 _PBKDF2_ITERATIONS = 600_000
@@ -90,6 +91,8 @@ def generate_wrapped_key(passphrase: str) -> str:
 
 def unwrap_key(wrapped_key: str, passphrase: str) -> DataKey | None:
     """Return the data key, or None if the passphrase is wrong. Takes about 0.2 s."""
+    from cryptography.fernet import InvalidToken
+
     salt, _, token = wrapped_key.partition(":")
     try:
         return DataKey(_derive_cipher(passphrase, bytes.fromhex(salt)).decrypt(token).decode())
@@ -98,5 +101,7 @@ def unwrap_key(wrapped_key: str, passphrase: str) -> DataKey | None:
 
 
 def _derive_cipher(passphrase: str, salt: bytes) -> Fernet:
+    from cryptography.fernet import Fernet  # large, and needed only with a repository
+
     key = hashlib.pbkdf2_hmac("sha256", passphrase.encode(), salt, _PBKDF2_ITERATIONS)
     return Fernet(base64.urlsafe_b64encode(key))

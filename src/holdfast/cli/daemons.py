@@ -17,7 +17,7 @@ from holdfast import __version__
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import TerminatedError, run_async
 from holdfast.core.model.errors import ConfigurationError
-from holdfast.system import daemon
+from holdfast.system import daemon, memory
 from holdfast.system.clock import BootTimeLoop
 from holdfast.system.resolver import store_addresses
 
@@ -69,6 +69,7 @@ def _configure_logs(**context: str) -> None:
     finally:
         if sys.modules["rich"] is None:
             del sys.modules["rich"]
+    memory.limit_buffers()  # the log has the first thread
     configure_process_logs(**context)
 
 
@@ -150,6 +151,7 @@ def _run_voter(settings: NodeSettings | WitnessSettings, name: str, run: Callabl
             daemon.reexecute()  # before the event loop is closed, which restores the default action of SIGHUP
 
     store_addresses()
+    memory.finish_imports()
     with contextlib.suppress(TerminatedError):
         run_async(main(), BootTimeLoop)
 
@@ -182,6 +184,7 @@ async def _run_proxy(
     from holdfast.proxy.cluster_move import connect_dcs
     from holdfast.proxy.process import run_proxy
 
+    memory.finish_imports()
     if settings.proxy.workers > 1:
         from holdfast.proxy.workers.supervisor import supervise_workers
 
@@ -211,5 +214,6 @@ def vip(config: Path, check: bool) -> None:
     if check:
         run_async(check_host(settings))
         return
+    memory.finish_imports()
     with contextlib.suppress(TerminatedError):
         run_async(run_vip(partial(_load_settings, config, VipSettings)))

@@ -16,13 +16,13 @@ from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
 
-import aiohttp
 import structlog
 
 from holdfast.core.config.settings import VipSettings
 from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.deploy.vip import network, rules
+from holdfast.deploy.vip.health_request import request_page
 from holdfast.deploy.vip.keepalived import Keepalived, run_keepalived, write_priority
 from holdfast.deploy.vip.probes import PathProbes
 from holdfast.system import schedule
@@ -261,10 +261,10 @@ class Monitor:
         """Request the proxy's health like `_get`, but first with the files that a restarted service would read."""
         url = f"{self._settings.proxy_url}/health"
         try:
-            response = await _request(url, _TIMEOUTS.unhealthy_s, _load_ca(self._read_settings().ca_file))
+            response = await request_page(url, _TIMEOUTS.unhealthy_s, _load_ca(self._read_settings().ca_file))
         except ConfigurationError as error:
             self._file_problem = f"holdfast-vip.service could not start again: {error}"
-        except aiohttp.ClientSSLError as error:
+        except ssl.SSLError as error:
             self._file_problem = f"could not verify the proxy with {self._settings.ca_file}: {error}"
         else:
             self._file_problem = None
@@ -292,21 +292,7 @@ class Monitor:
 
     async def _get(self, url: str, timeout_s: float) -> tuple[int | None, bytes]:
         try:
-            return await _request(url, timeout_s, self._tls)
-        except aiohttp.ClientSSLError as error:
+            return await request_page(url, timeout_s, self._tls)
+        except ssl.SSLError as error:
             log.warning("vip.check_failed", error=str(error))
             return None, b""
-
-
-async def _request(url: str, timeout_s: float, tls: ssl.SSLContext) -> tuple[int | None, bytes]:
-    """Return the status, which is None without a response, and the start of the body. Raises `ClientSSLError`."""
-    try:
-        async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout_s), auto_decompress=False) as session,
-            session.get(url, ssl=tls, allow_redirects=False) as response,
-        ):
-            return response.status, await response.content.read(1024)
-    except aiohttp.ClientSSLError:
-        raise
-    except (aiohttp.ClientError, OSError):
-        return None, b""
