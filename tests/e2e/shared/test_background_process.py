@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
+from typing import Any
 
 import psutil
 import pytest
@@ -31,6 +33,19 @@ pytestmark = [
 def find_child(cluster: LocalCluster, node: str) -> psutil.Process:
     (child,) = children_named(process_of(cluster, node), PROCESS_NAME)
     return child
+
+
+async def test_child_collects_the_console_and_supplies_the_metrics(cluster: LocalCluster) -> None:
+    node = await current_leader(cluster)
+    client = cluster.agent_client(node)
+    sections: dict[str, Any] = {}
+    async with asyncio.timeout(TIMEOUT_S):
+        while not sections or any(sections[name]["data"] is None for name in ("status", "findings", "sessions")):
+            sections = (await client.get("/console/state", json.loads, 60_000))["sections"]
+            await asyncio.sleep(0.2)
+        while b"\nholdfast_node_xid_age " not in await client.get("/metrics", bytes, 60_000):  # noqa: ASYNC110
+            await asyncio.sleep(0.2)
+    assert not children_named(process_of(cluster, node), "collector")
 
 
 async def test_failover_completes_while_all_background_processes_are_stopped(cluster: LocalCluster) -> None:

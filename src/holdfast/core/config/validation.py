@@ -45,7 +45,7 @@ _BOUND_MESSAGES: Final = {
 class Section(BaseModel):
     """Base of all settings. The docstring of a field is its description for operators."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, defer_build=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
 
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
