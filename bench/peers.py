@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,6 +19,7 @@ PACKAGES = (
     "libopentracing1",
 )
 """Debian packages of the programs, and of the libraries that a minimal installation lacks."""
+_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 SYSTEM = Path("/")
 _BIN_DIRS = ("usr/local/sbin", "usr/sbin", "usr/bin", "sbin")
 
@@ -28,10 +30,16 @@ class PeerProgram:
 
     path: Path
     environment: dict[str, str] = field(default_factory=dict)
+    loader: tuple[str, ...] = ()
+    """The dynamic loader and its options, if the program needs another C library than the machine's."""
+
+    @property
+    def command(self) -> list[str]:
+        return [*self.loader, str(self.path)]
 
     def version(self) -> str:
         result = subprocess.run(
-            [self.path, "-v" if self.path.name == "haproxy" else "--version"],
+            [*self.command, "-v" if self.path.name == "haproxy" else "--version"],
             capture_output=True,
             text=True,
             env={**os.environ, **self.environment},
@@ -56,6 +64,38 @@ def fetch(cache: Path) -> None:
     _run(["apt-get", "download", *PACKAGES], cache)
     for package in sorted(cache.glob("*.deb")):
         _run(["dpkg", "-x", str(package), str(root)], cache)
+
+
+def fetch_pgbouncer(cache: Path, mirror: str, suite: str) -> PeerProgram:
+    """Unpack PgBouncer and its libraries from a Debian suite, unless they are cached. Raises SystemExit.
+
+    apt uses private package lists, and verifies the archive's signature.
+    """
+    root = cache / suite
+    if not root.exists():
+        cache.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=cache) as directory:
+            work = Path(directory)
+            _download_pgbouncer(work, mirror, suite)
+            for package in (*work.glob("archives/*lib*.deb"), *work.glob("archives/pgbouncer_*.deb")):
+                _run(["dpkg", "-x", str(package), "root"], work)
+            (work / "root").rename(root)
+    loader = next(root.glob("usr/lib/*-linux-*/ld-linux*.so.*"))
+    return PeerProgram(root / "usr/sbin/pgbouncer", loader=(str(loader), "--library-path", str(loader.parent)))
+
+
+def _download_pgbouncer(work: Path, mirror: str, suite: str) -> None:
+    (work / "lists/partial").mkdir(parents=True)
+    (work / "status").touch()
+    (work / "sources.list").write_text(f"deb [signed-by={_KEYRING} target=Packages] {mirror} {suite} main\n")
+    (work / "apt.conf").write_text(
+        '#clear APT::Update;\nAPT::Sandbox::User "root";\nDir::Etc::SourceParts "/dev/null";\n'
+        f'Dir::Etc::SourceList "{work}/sources.list";\nDir::Cache "{work}";\n'
+        f'Dir::State "{work}";\nDir::State::Status "{work}/status";\n'
+    )
+    apt = ["apt-get", "-c", "apt.conf"]
+    _run([*apt, "--error-on=any", "update"], work)
+    _run([*apt, "--download-only", "--no-install-recommends", "--yes", "install", "pgbouncer"], work)
 
 
 def find(name: str, cache: Path) -> PeerProgram | None:

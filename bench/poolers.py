@@ -45,6 +45,8 @@ class PoolerEnvironment:
     client_limit: int
     primary_socket: tuple[str, Path] | None = None
     """The primary's node name and socket directory, if poolers should connect through its Unix socket."""
+    scram_secret: str | None = None
+    """The application's stored secret. With the password instead, PgBouncer may derive keys at each login."""
 
 
 class Pooler:
@@ -236,7 +238,8 @@ class PoolerLauncher:
         users = directory / "users.txt"
         config = directory / "pgbouncer.ini"
         users.touch(0o600)
-        users.write_text(f'"{APP_USER}" "{pooler_env.cluster.layout.read_secret("app")}"\n')
+        secret = pooler_env.scram_secret or pooler_env.cluster.layout.read_secret("app")
+        users.write_text(f'"{APP_USER}" "{secret}"\n')
         host = LOOPBACK if pooler_env.primary_socket is None else pooler_env.primary_socket[1]
         config.write_text(
             f"[databases]\n{APP_DATABASE} = host={host} port={pooler_env.primary_port} dbname={APP_DATABASE}\n\n"
@@ -247,7 +250,7 @@ class PoolerLauncher:
             f"log_connections = 0\nlog_disconnections = 0\n{self._configure_pgbouncer_tls(directory)}"
         )
         user = prerequisites.find_server_user()  # PgBouncer refuses to run as root
-        return [str(self._programs[PGBOUNCER].path), *(("-u", user) if user is not None else ()), str(config)]
+        return [*self._programs[PGBOUNCER].command, *(("-u", user) if user is not None else ()), str(config)]
 
     def _configure_pgbouncer_tls(self, directory: Path) -> str:
         cluster = self._pooler_env.cluster
