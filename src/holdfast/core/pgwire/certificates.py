@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from functools import lru_cache
 from typing import Final
 
 from asn1crypto import parser, x509
@@ -27,6 +28,7 @@ def parse_expiry_s(certificate: bytes) -> float:
     return float(x509.Certificate.load(certificate).not_valid_after.timestamp())
 
 
+@lru_cache(maxsize=32)  # every login to a server needs it
 def compute_end_point_hash(certificate: bytes) -> bytes | None:
     """Return the hash of a DER certificate, or None if it is malformed or no hash is defined, as for Ed25519."""
     try:

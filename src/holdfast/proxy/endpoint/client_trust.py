@@ -132,7 +132,4 @@ def _load_trust(trust: ClientTrust, context: FrontendTlsContext) -> None:
     context.verify_mode = ssl.CERT_OPTIONAL
     if trust.checks_revocation:
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
-    # A resumed session is not verified again.
-    context.options |= ssl.OP_NO_TICKET
-    context.num_tickets = 0
     context.trust_digest = trust.digest

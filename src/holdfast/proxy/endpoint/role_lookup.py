@@ -45,6 +45,7 @@ class RoleLookupClient:
         self._routing = routing
         self._slow_until_s: dict[str, float] = {}
         self._http_session: aiohttp.ClientSession | None = None
+        self._last_role: tuple[bytes, RoleLookup | None] = (b"", None)
         self.last_error = ""
         """The errors of the most recent round of requests, or empty."""
 
@@ -73,7 +74,7 @@ class RoleLookupClient:
                     status, body = await self._request(url, request, token, allowed_s)
                     if status == 200:
                         self.last_error = ""
-                        return answer_type.model_validate_json(body)
+                        return self._parse(body, answer_type)
                     statuses.add(status)
                     problems.append(f"{url}: HTTP {status} {body[:200].decode(errors='replace')}")
                 except ValidationError:  # its text could contain the secret
@@ -89,6 +90,16 @@ class RoleLookupClient:
             if not retry:
                 raise RoleLookupError(self.last_error)
             await schedule.back_off(ProxyTimeouts.max_reconnect_delay_ms / 1000)
+
+    def _parse(self, body: bytes, answer_type: type[_Answer]) -> _Answer:
+        """Validate an answer. Consecutive logins mostly get the same one, whose networks are costly to parse."""
+        last_body, last_role = self._last_role
+        if body == last_body and isinstance(last_role, answer_type):
+            return last_role
+        answer = answer_type.model_validate_json(body)
+        if isinstance(answer, RoleLookup):
+            self._last_role = (body, answer)
+        return answer
 
     async def _request(self, url: str, request: AgentRequest, token: str, timeout_s: float) -> tuple[int, bytes]:
         """Ask one agent. The clients of a lost host log in just before its failover, and must not keep waiting."""

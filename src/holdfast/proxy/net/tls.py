@@ -98,6 +98,9 @@ def _create_certificate_context(
     context = FrontendTlsContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
+    # As in PostgreSQL. A resumed session's certificate is not verified again, and libpq never uses a ticket.
+    context.options |= ssl.OP_NO_TICKET
+    context.num_tickets = 0
     context.set_alpn_protocols([ALPN_PROTOCOL])
     try:
         context.load_cert_chain(certificate, key)
