@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hmac
+import json
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 from pydantic import BaseModel, ValidationError
@@ -37,14 +38,39 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
 
 _ROLE_QUERY: Final = """
-WITH RECURSIVE wanted AS (SELECT * FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
+WITH RECURSIVE wanted AS (SELECT *, xmin AS row_version FROM pg_authid WHERE rolname = %s::text AND rolcanlogin),
      groups (id) AS (SELECT oid FROM wanted UNION SELECT roleid FROM pg_auth_members JOIN groups ON member = id)
 SELECT rolpassword, extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_get_userbyid(id)::text FROM groups),
        ARRAY(SELECT datname::text FROM pg_database d WHERE NOT has_database_privilege(wanted.oid, d.oid, 'CONNECT')),
-       ARRAY(SELECT datname::text FROM pg_database WHERE NOT datallowconn)
+       ARRAY(SELECT datname::text FROM pg_database WHERE NOT datallowconn),
+       pg_conf_load_time()::text,
+       CASE WHEN rolconnlimit = -1 AND NOT pg_is_in_recovery()
+             AND NOT EXISTS (SELECT FROM pg_database WHERE datconnlimit >= 0)
+             AND NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)
+                                AND setconfig::text ~* '[{,"](role|session_authorization|seed|[a-z_]*libraries)=')
+            THEN concat_ws(':', oid, row_version,
+                           (SELECT sum(hashtext(xmin::text)) FROM pg_database),
+                           (SELECT sum(hashtext(xmin::text)) FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)))
+       END
   FROM wanted
 """
-"""Unlike pg_has_role(), HBA rules do not take a superuser for a member of every role."""
+"""Unlike pg_has_role(), HBA rules do not take a superuser for a member of every role.
+
+The last two columns form the login version. A database's row changes with its first login trigger. There is no version
+under a connection limit, towards which an idle connection would count, or with a default that a reset does not restore.
+"""
+_LOOKUP_QUERY: Final = f"""
+SELECT * FROM (SELECT coalesce(json_agg(rule)::text, '[]') FROM ({RULES_QUERY}) rule) rules
+  LEFT JOIN ({_ROLE_QUERY}) wanted ON true
+"""
+"""One statement, because every login waits for it."""
+_LIBRARIES_QUERY: Final = """
+SELECT current_setting('shared_preload_libraries')
+ UNION SELECT setting FROM pg_file_settings WHERE name ~* '^(session|local)_preload_libraries$'
+"""
+"""The agent's own session overrides the last two parameters."""
+_STATELESS_LIBRARIES: Final = frozenset(("", "pg_stat_statements", "auto_explain"))
+"""Libraries that neither act at login nor keep state that a session can observe."""
 _PRIVILEGE_QUERY: Final = f"SELECT {IS_PRIVILEGED_SQL} FROM pg_authid r WHERE rolname = %s::text"
 
 
@@ -53,32 +79,53 @@ class RoleReader:
 
     def __init__(self, get_session: Callable[[], SuperuserSession]) -> None:
         self._get_session = get_session
-        self._rows: list[tuple[Any, ...]] | None = None
+        self._rules_json: str | None = None
         self._rules: tuple[HbaRule, ...] = ()
+        self._configuration_time = ""
+        self._has_stateless_libraries = False
 
     async def read(self, name: str) -> RoleLookup:
         """Return the role's credentials and the rules. Raises `PostgresError`."""
-        session = self._get_session()
-        rows = await session.fetch(RULES_QUERY)
-        if all(row[1] is not None for row in rows):
-            if rows != self._rows or any(row[4] in ("samehost", "samenet") for row in rows):
-                self._rules = build_hba_rules(rows)
-                self._rows = rows
-        elif self._rows is None:  # otherwise keep the last valid rules, as the server does
-            raise PostgresError("pg_hba.conf has an invalid line: see the column error of pg_hba_file_rules")
-        roles = await session.fetch(_ROLE_QUERY, (name,))
-        secret, until_s, member_of, denied, closed = roles[0] if roles else (None, None, (), (), ())
+        (row,) = await self._get_session().fetch(_LOOKUP_QUERY, (name,))
+        rules_json, secret, until_s, member_of, denied, closed, configuration_time, catalog_version = row
+        rules = self._parse_rules(rules_json)
         access = RoleAccess(
-            member_of=member_of,
-            denied_databases=denied,
-            closed_databases=closed,
-            can_log_in=bool(roles),
+            member_of=member_of or (),
+            denied_databases=denied or (),
+            closed_databases=closed or (),
+            can_log_in=member_of is not None,
             has_md5_secret=is_md5_secret(secret),
         )
         if access.has_md5_secret:  # the hash is enough to log in, so only `check` reveals it
             secret = None
         until_s = None if until_s in (None, math.inf) else max(until_s, 0)  # JSON has no infinity
-        return RoleLookup(secret=secret, valid_until_s=until_s, access=access, hba_rules=self._rules)
+        version = await self._build_login_version(configuration_time, catalog_version)
+        return RoleLookup(secret=secret, valid_until_s=until_s, access=access, hba_rules=rules, login_version=version)
+
+    def _parse_rules(self, rules_json: str) -> tuple[HbaRule, ...]:
+        depends_on_interfaces = "samehost" in rules_json or "samenet" in rules_json
+        if rules_json == self._rules_json and not depends_on_interfaces:
+            return self._rules
+        rows = [
+            (*columns, file and bytes.fromhex(file.removeprefix("\\x")))
+            for *columns, file in (rule.values() for rule in json.loads(rules_json))
+        ]
+        if all(row[1] is not None for row in rows):
+            self._rules = build_hba_rules(rows)
+            self._rules_json = rules_json
+        elif self._rules_json is None:  # otherwise keep the last valid rules, as the server does
+            raise PostgresError("pg_hba.conf has an invalid line: see the column error of pg_hba_file_rules")
+        return self._rules
+
+    async def _build_login_version(self, configuration_time: str, catalog_version: str | None) -> str | None:
+        if catalog_version is None:
+            return None
+        if configuration_time != self._configuration_time:
+            rows = await self._get_session().fetch(_LIBRARIES_QUERY)
+            libraries = {name.strip(' "') for (names,) in rows for name in (names or "").split(",")}
+            self._has_stateless_libraries = libraries <= _STATELESS_LIBRARIES
+            self._configuration_time = configuration_time
+        return f"{configuration_time} {catalog_version}" if self._has_stateless_libraries else None
 
     async def read_trust(self, known_digest: str = "") -> ClientTrust:
         """Return the CAs and revocation lists, without their text if the caller has it. Raises `PostgresError`."""

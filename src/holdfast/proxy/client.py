@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar, cast
 import structlog
 
 from holdfast.core.config.policy import ReadRoute
-from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.config.timeouts import REUSE_IDLE_S, ProxyTimeouts
 from holdfast.core.model.client_errors import OTHER
 from holdfast.core.model.client_identity import ClientIdentity
 from holdfast.core.model.errors import ProtocolViolationError
@@ -57,6 +57,7 @@ from holdfast.proxy.net.limits import PENDING_BYTES_MAX, WRITE_BUFFER_BYTES
 from holdfast.proxy.net.preamble import PreambleReader, is_in_networks, parse_host
 from holdfast.proxy.net.streams import ByteSink, SocketTransport
 from holdfast.proxy.net.tls import ALPN_PROTOCOL, get_channel_binding_data, perform_handshake
+from holdfast.proxy.pool.reuse import ReuseCandidate
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.pool.users import ServerCredentials, UserCredentials, UserRegistry
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
@@ -163,6 +164,7 @@ class ProxyClient(asyncio.Protocol):
         self._preamble: PreambleReader | None = None
         self._user: UserCredentials | None = None  # keeps alive the SCRAM keys that server logins need
         self._credentials: ServerCredentials | None = None  # likewise for the other methods
+        self._login_version: str | None = None
         self.session: ClientHandler | None = None
         self.connected_at_s = time.time()
         self.output: ByteSink = self
@@ -325,6 +327,7 @@ class ProxyClient(asyncio.Protocol):
                 loss = classify_connection_loss(old.response_queue)
                 old.terminate(build_pinned_session_error(loss, reason, pins or ["a transaction is in progress"]))
                 old = None
+        self._login_version = None  # it describes the other cluster
         self._context = context
         self._endpoint = context.endpoints[self._endpoint.kind]
         self.restart_login()
@@ -556,7 +559,7 @@ class ProxyClient(asyncio.Protocol):
         users = self._context.users
         if login.database == CONSOLE_DATABASE and users.console_users and login.user in users.console_users:
             return users.console_users
-        await self._endpoint.auth_query.refresh_user(login.user, self._login_steps)
+        self._login_version = await self._endpoint.auth_query.refresh_user(login.user, self._login_steps)
         return users
 
     def _select_rule(self, attempt: LoginAttempt) -> HbaRule:
@@ -722,14 +725,17 @@ class ProxyClient(asyncio.Protocol):
         key_parameters = {name: value for name, value in login.parameters.items() if name != _APPLICATION_NAME}
         key = (self._endpoint.kind, tuple(sorted(key_parameters.items())))
         cached_parameters = context.get_cached_parameters(key)
-        server = None
+        candidate = self._consider_reuse(session)
+        server = None if candidate is None else self._endpoint.pools.reuse.take(candidate)
         needs_server = cached_parameters is None or (session.pool is None and self._endpoint.can_serve())
-        if needs_server:
+        if server is None and needs_server:
             with contextlib.suppress(ServerUnavailableError):
                 server = await self._endpoint.acquire(session, once=cached_parameters is not None, is_login=True)
         if server is not None and session.pool is None:
             process_id, secret = context.issue_cancel_key(login, server)
             session.set_cancel_key(process_id, secret)
+            if candidate is not None:
+                session.allow_reuse(candidate, server)
         if server is not None:
             parameters = dict(server.parameters)
             context.cache_parameters(key, parameters)
@@ -743,6 +749,17 @@ class ProxyClient(asyncio.Protocol):
             notices += warning.encode(m.NOTICE)
         self._send_login_response(parameters, process_id, secret, notices)
         self._activate_session(session, server, parameters)
+
+    def _consider_reuse(self, session: Session) -> ReuseCandidate | None:
+        """Return None unless the lookup for this login has covered all that the primary would check and apply."""
+        endpoint = self._endpoint
+        if self._login_version is None or self._credentials is not None or session.pool is not None:
+            return None
+        # A client that delays its password must not outlast a change of its role.
+        is_recent = time.time() - self.connected_at_s < REUSE_IDLE_S
+        if endpoint.kind is not EndpointKind.WRITE or not is_recent:
+            return None
+        return endpoint.pools.reuse.begin_session(session.server_parameters, self._login_version)
 
     async def _start_replication(self, login: StartupMessage) -> None:
         """Complete the login with a walsender of its own, so that the server checks the role's privileges."""

@@ -44,6 +44,14 @@ PROXY_CLIENT_COUNT_INTERVAL_S = 1
 """Interval at which a proxy compares the number of its clients with the one that it has published."""
 CLIENT_PORT_TIMEOUT_S = 4.0
 """Time in which a host's kernel must accept a connection to a proxy. It allows for two retransmissions."""
+REUSE_IDLE_S = 1.0
+"""Time for which session pooling keeps a connection without a client. DROP DATABASE waits 5 s for other backends."""
+REUSE_SESSION_S = 5.0
+"""Duration of a session beyond which its login was too small a part of its cost to reuse its connection."""
+REUSE_PAUSE_S = 10.0
+"""Shortest time between two reads of a catalog for reuse, and the pause after an obstacle on the server."""
+REUSE_UNSUITABLE_S = 300.0
+"""Longest time after which a database whose connections could not be reused is examined again."""
 BACKEND_REPORT_DELAY_S = 0.5
 """Time within which a proxy reports a new server connection to that server's agent."""
 BACKEND_REPORT_INTERVAL_S = 10.0

@@ -94,6 +94,7 @@ class _PendingAuthQuery:
     task: asyncio.Task[None]
     waiter_count = 0
     is_running = False
+    login_version: str | None = None
 
 
 class AuthQueryRunner:
@@ -116,19 +117,22 @@ class AuthQueryRunner:
     async def close(self) -> None:
         await self.agents.close()
 
-    async def refresh_user(self, name: str, login_steps: LoginSteps) -> None:
-        """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`."""
+    async def refresh_user(self, name: str, login_steps: LoginSteps) -> str | None:
+        """Update a user's credentials in the `UserRegistry`. Raises `HoldFailedError` or `ServerRefusedError`.
+
+        Return the `RoleLookup.login_version`, if an agent was asked after this call began. It is never cached.
+        """
         users = self._endpoint.users
         proxy = self._endpoint.settings.proxy
         if not self.is_enabled:
             users.clear_cache()
-            return
+            return None
         routing = self._endpoint.routing
         users.seed_mock_auth(proxy.auth_user or "", routing.auth_token)
         can_query = self._endpoint.can_serve() and not self._endpoint.databases.is_switching
         can_ask = can_query if routing.auth_token is None else routing.get_primary() is not None
         if name in users or (self._is_cached(name) and not can_ask):
-            return
+            return None
         query = self._unsent.get(name)
         if query is None:
             query = self._unsent[name] = _PendingAuthQuery()
@@ -142,6 +146,7 @@ class AuthQueryRunner:
                 self._mark_sent(name, query)
                 self._abandon(query)
         await login_steps.wait()  # one result may wake many logins
+        return query.login_version
 
     def _abandon(self, query: _PendingAuthQuery) -> None:
         """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""
@@ -188,6 +193,7 @@ class AuthQueryRunner:
                     role = await self.agents.fetch(name, token, timeout_ms, retry=not is_cached)
                     secret = role.secret
                     access = role.access
+                    query.login_version = role.login_version
                     valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
                     self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:

@@ -172,6 +172,7 @@ class Endpoint:
             lambda target, parameters, timeout_ms: log_in(self.reactor, target, parameters, self.users, timeout_ms),
         )
         self.throttle.get_timeouts = lambda: self.settings.timeouts
+        self.reclaimer.register_reuse(self.pools.reuse)
         self.auth_query = AuthQueryRunner(self)
         self.login_verifier = LoginVerifier(self, self.auth_query.agents)
         self.admission.is_server_unavailable = lambda: self.held_count > 0 or not self.has_target()

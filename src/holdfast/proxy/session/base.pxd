@@ -38,6 +38,7 @@ cdef class SessionBase(QueuedSession):
     cdef readonly object _phase_data
     cdef readonly object routed
     cdef readonly object attempt
+    cdef public object _reuse_candidate
     cdef readonly object _parked
     cdef tuple _primary_trackers
     cdef PoolHandle _standby_handle

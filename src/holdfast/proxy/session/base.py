@@ -16,6 +16,7 @@ from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.handle import PoolHandle
 from holdfast.proxy.pool.pool import QueuedSession
+from holdfast.proxy.pool.reuse import ReuseCandidate
 from holdfast.proxy.pool.rollback import roll_back_and_release
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.activity import UnverifiedStatements
@@ -62,6 +63,7 @@ class SessionBase(QueuedSession):
         *("_is_forwarding", "_parked", "_phase", "_phase_data", "_primary_trackers", "_standby_handle", "_stats"),
         *("activity", "attempt", "catalog", "client", "client_parser", "endpoint", "is_client_backlogged", "login"),
         *("permit", "permit_version", "pool_handle", "replies", "requests", "routed", "server", "state", "timer"),
+        "_reuse_candidate",
     )
 
     def __init__(self, client: ClientConnection, endpoint: Endpoint, login: StartupMessage) -> None:
@@ -92,6 +94,7 @@ class SessionBase(QueuedSession):
         self._phase_data: object = None
         self._is_forwarding = False  # the rest of a partly received message goes to the server
         self._parked: ServerConnection | None = None
+        self._reuse_candidate: ReuseCandidate | None = None
         self._primary_trackers = self.pool_handle, self.catalog, self.activity
         self._standby_handle: PoolHandle | None = None  # valid until a statement is prepared elsewhere
 
@@ -230,6 +233,22 @@ class SessionBase(QueuedSession):
             self._release_query_permits()
             self.endpoint.admission.release_unused(self.permit)
         self._switch_to_class_pool()
+
+    def allow_reuse(self, candidate: ReuseCandidate, server: ServerConnection) -> None:
+        """Record the client's input, so that ``server`` may serve another client after this session."""
+        candidate.record_login(server)
+        self._reuse_candidate = candidate
+
+    def _offer_for_reuse(self) -> None:
+        """Give up the connection of a client that is logging out, if it is idle and may serve another one."""
+        server = self.server
+        candidate = self._reuse_candidate
+        self._reuse_candidate = None
+        if server is None or candidate is None or self.is_client_backlogged or server.parked_statements is not None:
+            return
+        if self.replies.queue.is_idle and self._is_reusable():
+            self.server = None
+            self.endpoint.pools.reuse.offer(candidate, server)
 
     def _is_reusable(self) -> bool:
         """Return whether the state of the connection is known, and nothing is in transit in either direction."""

@@ -563,6 +563,8 @@ class Session(FastPath):
         self._is_forwarding = False
         if kind == m.TERMINATE:
             self._flush(outgoing)
+            if self.read_router is None and self.is_unblocked():  # routed input is not recorded
+                self._offer_for_reuse()
             self.terminate(None)
         elif isinstance(self._phase_data, m.ErrorReport):
             self._send_final_error()

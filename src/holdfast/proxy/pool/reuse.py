@@ -1,0 +1,253 @@
+"""Reuse of server connections in session pooling, for applications that connect for each request.
+
+A connection passes to the next client only if it is known to behave like a new one. Whatever is unknown or late closes
+it, which merely costs that client a login. See docs/internals/decisions/2027-01-01-connection-reuse.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from holdfast.core.config.timeouts import REUSE_IDLE_S, REUSE_PAUSE_S, REUSE_SESSION_S, REUSE_UNSUITABLE_S
+from holdfast.core.model.errors import ProtocolViolationError
+from holdfast.proxy.pool.pool import PoolLimits, PoolRules
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
+from holdfast.proxy.protocol import reuse_rules as rules
+from holdfast.proxy.protocol.state_base import BackendState
+
+log = structlog.get_logger(__name__)
+
+RECONNECTS_MIN: Final = 10
+"""Number of logins, each soon after the end of an equal session, with which reuse begins."""
+_KEPT_MAX: Final = 32
+_TRACKED_MAX: Final = 1000
+_SERVER_USE_MAX: Final = 0.75
+"""Fraction of ``max_connections`` above which no connection is kept."""
+
+
+@dataclass(slots=True, eq=False)
+class _LoginGroup:
+    """The sessions with equal startup parameters and an equal `RoleLookup.login_version`."""
+
+    version: str
+    reconnects: int = 0
+    ended_s: float = -math.inf
+    is_end_counted: bool = True
+    idle: dict[ServerConnection, None] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Database:
+    """Knowledge of a database, with monotonic times."""
+
+    names: rules.CatalogNames | None = None
+    read_s: float = math.inf
+    confirmed_s: float = -math.inf
+    next_read_s: float = -math.inf
+    read_pause_s: float = REUSE_PAUSE_S
+    """Doubled by each read of the names that does not allow reuse."""
+    server_checked_s: float = -math.inf
+
+
+@dataclass(slots=True)
+class ReuseCandidate:
+    """A session whose connection may be reused."""
+
+    group: _LoginGroup
+    began_s: float
+    input: bytearray | None
+    """A copy of the client's messages; None if the connection will not be reused."""
+    server: ServerConnection | None = None
+    parameters: dict[str, str] = field(default_factory=dict)
+    """The parameters that `server` reported at login."""
+
+    def record_login(self, server: ServerConnection) -> None:
+        if self.input is not None:
+            self.server = server
+            self.parameters = dict(server.parameters)
+
+    def record_input(self, data: bytes, now_s: float) -> bool:
+        """Copy the client's data; return False instead if the session has become too long for reuse."""
+        if self.input is not None:
+            if len(self.input) + len(data) > rules.INPUT_BYTES_MAX:
+                return False
+            self.input += data
+        return now_s - self.began_s <= REUSE_SESSION_S
+
+
+@dataclass(slots=True)
+class _IdleHandler:
+    """`ServerHandler` of an idle connection, which is closed if the server sends anything."""
+
+    close: Callable[[], None]
+
+    def on_server_data(self, data: bytes) -> None:
+        self.close()
+
+    def on_server_lost(self, server: ServerConnection, reason: str) -> None:
+        self.close()
+
+    def on_server_backpressure(self, is_backlogged: bool) -> None: ...
+
+
+class ConnectionReuse:
+    """The connections to the primary that one endpoint keeps between two sessions."""
+
+    def __init__(self, endpoint: PoolRules, get_limits: Callable[[], PoolLimits]) -> None:
+        self._endpoint = endpoint
+        self._get_limits = get_limits
+        self._groups: dict[tuple[tuple[str, str], ...], _LoginGroup] = {}
+        self._databases: dict[str, _Database] = {}
+        self._kept: dict[ServerConnection, tuple[_LoginGroup, asyncio.TimerHandle, asyncio.Task[None]]] = {}
+
+    @property
+    def is_resetting(self) -> bool:
+        return any(not task.done() for _, _, task in self._kept.values())
+
+    def begin_session(self, parameters: Mapping[str, str], login_version: str) -> ReuseCandidate | None:
+        """Record a login, for which an agent has just reported ``login_version``."""
+        key = tuple(parameters.items())
+        group = self._groups.get(key)
+        if group is None or group.version != login_version:
+            if not rules.has_plain_startup(parameters):
+                return None
+            if len(self._groups) >= _TRACKED_MAX:
+                self._groups.clear()
+                self._databases.clear()
+            group = self._groups[key] = _LoginGroup(login_version)
+        now_s = time.monotonic()
+        if now_s - group.ended_s > min(REUSE_IDLE_S, self._get_limits().idle_timeout_s):
+            group.reconnects = 0
+        elif not group.is_end_counted:  # an application's pool that reconnects as a whole counts once
+            group.reconnects += 1
+        group.is_end_counted = True
+        return ReuseCandidate(group, now_s, bytearray() if group.reconnects >= RECONNECTS_MIN else None)
+
+    def take(self, candidate: ReuseCandidate) -> ServerConnection | None:
+        """Return an idle connection for a new session, which must attach to it before awaiting."""
+        while candidate.group.idle:
+            server = next(reversed(candidate.group.idle))
+            if self._is_current(server):
+                self._forget(server)
+                server.detach()
+                return server
+            self._close(server)
+        return None
+
+    def offer(self, candidate: ReuseCandidate, server: ServerConnection) -> None:
+        """Take over the connection of a session that has ended outside a transaction, and reset or close it."""
+        group = candidate.group
+        group.ended_s = time.monotonic()
+        group.is_end_counted = False
+        # A backend acts on a cancel request some time after the postmaster has confirmed it.
+        is_plain = server is candidate.server and server.cancelled_s < 0 and not server.login_notices
+        if not (is_plain and len(self._kept) < _KEPT_MAX and self._is_current(server)):
+            server.close()
+            return
+        server.detach()
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(min(REUSE_IDLE_S, self._get_limits().idle_timeout_s), self._close, server)
+        self._kept[server] = (group, timer, loop.create_task(self._prepare(candidate, server)))
+
+    def close_idle(self, should_close: Callable[[ServerConnection], object]) -> bool:
+        """Close the selected connections, including those that are being reset. Return whether there were any."""
+        closing = list(filter(should_close, self._kept))
+        for server in closing:
+            self._close(server)
+        return bool(closing)
+
+    def _is_current(self, server: ServerConnection) -> bool:
+        if not server.is_open or server.is_outdated or server.has_unverified_state:
+            return False
+        return time.time() - server.connected_at_s < self._get_limits().lifetime_s and self._endpoint.is_usable(server)
+
+    def _forget(self, server: ServerConnection) -> None:
+        group, timer, task = self._kept.pop(server)
+        group.idle.pop(server, None)
+        timer.cancel()
+        task.cancel()
+
+    def _close(self, server: ServerConnection) -> None:
+        self._forget(server)
+        server.close()
+
+    async def _prepare(self, candidate: ReuseCandidate, server: ServerConnection) -> None:
+        database = self._databases.setdefault(server.database, _Database())
+        try:
+            is_like_new = await self._try_reset(candidate, server, database)
+        except (ServerUnavailableError, ProtocolViolationError) as error:
+            log.debug("server.reset_failed", database=server.database, reason=str(error))
+            database.names = None  # a missing privilege must not cause an error after every session
+            is_like_new = False
+        if not is_like_new or server.take_unread():
+            self._close(server)
+            return
+        state = BackendState(candidate.parameters.get("application_name", ""))
+        state.process_id = server.process_id
+        state.token_argument_count = server.backend_state.token_argument_count
+        server.backend_state = state
+        server.attach(_IdleHandler(lambda: self._close(server)))
+        candidate.group.idle[server] = None
+
+    async def _try_reset(self, candidate: ReuseCandidate, server: ServerConnection, database: _Database) -> bool:
+        """Return whether the connection now behaves like a new one. Raises `ServerUnavailableError`."""
+        now_s = time.monotonic()
+        names = database.names if now_s - database.confirmed_s < REUSE_UNSUITABLE_S else None
+        if candidate.input is None or (names is None and now_s < database.next_read_s):
+            return False
+        used = rules.scan_input(bytes(candidate.input))
+        if used is None:
+            return False
+        if names is None:
+            await self._read_names(server, database)
+            return False
+        # The names describe what the session has run only if the catalog had their version before it and after it.
+        if candidate.began_s < database.read_s or not names.allows(used):
+            return False
+        await server.query("DISCARD ALL")
+        ((version, is_clean, supports_tokens),) = await server.query(rules.BACKEND_SQL)
+        if version != names.version or not await self._check_server(server, database):
+            database.names = None
+            return False
+        database.confirmed_s = now_s
+        if server.backend_state.token_argument_count and supports_tokens != b"t":
+            return False
+        return is_clean == b"t" and database.names is names and dict(server.parameters) == candidate.parameters
+
+    async def _read_names(self, server: ServerConnection, database: _Database) -> None:
+        database.names = None
+        database.next_read_s = time.monotonic() + database.read_pause_s
+        database.read_pause_s = min(2 * database.read_pause_s, REUSE_UNSUITABLE_S)
+        await server.query("DISCARD ALL")
+        ((version, *_),) = await server.query(rules.BACKEND_SQL)
+        if version is None or rules.is_too_large(version):
+            return
+        database.names = rules.CatalogNames.from_rows(await server.query(rules.NAMES_SQL))
+        if database.names is not None:
+            database.read_s = time.monotonic()
+            database.confirmed_s = database.read_s
+            database.read_pause_s = REUSE_PAUSE_S
+            database.next_read_s = database.read_s + REUSE_PAUSE_S
+
+    async def _check_server(self, server: ServerConnection, database: _Database) -> bool:
+        """Return whether idle connections hinder no other client. The server is asked once in `REUSE_IDLE_S`.
+
+        DROP DATABASE blocks logins while it waits for the sessions to end. Reuse would let new ones begin forever.
+        """
+        now_s = time.monotonic()
+        if now_s - database.server_checked_s < REUSE_IDLE_S:
+            return True
+        database.server_checked_s = now_s
+        ((used, limit, is_locked),) = await server.query(rules.SERVER_SQL)
+        if is_locked == b"f" and int(used or 0) <= _SERVER_USE_MAX * int(limit or 0):
+            return True
+        database.next_read_s = now_s + REUSE_PAUSE_S
+        self.close_idle(lambda other: other is not server)
+        return False

@@ -1,0 +1,229 @@
+"""Rules that tell whether ``DISCARD ALL`` undoes everything that a session has done.
+
+It keeps loaded libraries and their state, the placeholders of custom settings, the random seed and the temporary
+schema, and PostgreSQL reports few of these. The rules therefore list what is known to leave none of them.
+See docs/internals/decisions/2027-01-01-connection-reuse.md.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from holdfast.core.model.role_lookup import NAME_BYTES_MAX
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.proxy.protocol.catalog_queries import LAST_BUILTIN_OID
+from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
+from holdfast.proxy.protocol.fast_batch import iter_messages
+
+INPUT_BYTES_MAX: Final = 64 * 1024
+"""Input of a session beyond which it is not examined."""
+_CATALOG_ROWS_MAX: Final = 20_000
+"""Size at which computing a catalog's version takes about as long as starting a backend."""
+
+_SETTING: Final = rb"""(?:
+    application_name|bytea_output|client_encoding|client_min_messages|datestyle|extra_float_digits|intervalstyle|jit
+    |(?:default_)?transaction_(?:isolation|read_only|deferrable)|(?:idle_in_transaction_session|lock|statement)_timeout
+    |search_path|standard_conforming_strings|synchronous_commit|timezone|work_mem)"""
+"""Parameters that every role may set, and that RESET restores without a trace."""
+_STARTUP_PARAMETER: Final = re.compile(rb"user|database|options|" + _SETTING, re.VERBOSE)
+_STARTUP_OPTIONS: Final = re.compile(
+    rb"(?:\s*+(?:-c\s*+|--)(?:%b|holdfast\.\w++)=[^\s\\]*+)*+\s*+" % _SETTING, re.VERBOSE
+)
+_COMMAND: Final = re.compile(
+    rb"""[\s(]*+(?:\Z
+    |(?:select|insert|update|delete|merge|with|values|table|show|lock|notify|begin|start|commit|end|rollback|abort
+       |savepoint|release|prepare|execute|deallocate|declare|fetch|move|close|discard)\b
+    |(?:re)?set\s++(?:(?:session|local)\s++)?
+       (?:%b|all|characteristics|constraints|names|role|time|transaction)(?![\w$]|\s*+\.))"""
+    % _SETTING,
+    re.VERBOSE,
+)
+# A nested comment or an unusual name does not match as a whole, and thus remains for `_UNKNOWN_SYNTAX`.
+_QUOTED: Final = re.compile(
+    rb"""'[^']*+'|--[^\n\r]*+|/\*(?:[^*/]|\*(?!/)|/(?!\*))*+\*/|"([a-z_]\w*+)"(?!")|(".*|/\*.*)""", re.DOTALL
+)
+_UNKNOWN_SYNTAX: Final = re.compile(rb"""[^\s!-~]|['"\\]|/\*|\$(?!\d)|\w\$""")
+_WORD: Final = re.compile(rb"[a-z_]\w*+")
+_CALL: Final = re.compile(rb"\b([a-z_]\w*+)\s*+\(")
+_OPERATOR: Final = re.compile(rb"[-+*/<>=~!@#%^&|`?]++")
+_MESSAGES_WITHOUT_CODE: Final = frozenset((m.BIND, m.DESCRIBE, m.EXECUTE, m.CLOSE, m.FLUSH, m.SYNC))
+
+# Creating or replacing any part of an object rewrites its rows in pg_depend. The other catalogs reveal renamings.
+_VERSION_SQL: Final = f"""(
+  SELECT pg_catalog.concat(pg_catalog.count(*), ':', pg_catalog.sum(pg_catalog.hashtext(xmin::pg_catalog.text))) FROM (
+    SELECT xmin FROM pg_catalog.pg_depend WHERE objid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
+    UNION ALL SELECT xmin FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
+    UNION ALL SELECT xmin FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
+    UNION ALL SELECT xmin FROM pg_catalog.pg_type WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
+    LIMIT {_CATALOG_ROWS_MAX}) AS objects)"""
+
+BACKEND_SQL: Final = f"""SELECT /* holdfast: reuse, backend */ {_VERSION_SQL},
+  pg_catalog.current_setting('plpgsql.print_strict_params', true) IS NULL
+  AND pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.=) '0'
+  AND pg_catalog.current_setting('idle_session_timeout') OPERATOR(pg_catalog.=) '0',
+  {TOKEN_SUPPORT_SQL}"""
+"""The catalog's version, whether the backend is like a new one, and whether it can write commit tokens."""
+
+SERVER_SQL: Final = """SELECT /* holdfast: reuse, server */
+  (SELECT pg_catalog.sum(pg_catalog.pg_stat_get_db_numbackends(oid)) FROM pg_catalog.pg_database),
+  pg_catalog.current_setting('max_connections'),
+  EXISTS (SELECT FROM pg_catalog.pg_lock_status() WHERE classid OPERATOR(pg_catalog.=) '1262'
+    AND mode OPERATOR(pg_catalog.=) ANY ('{ShareLock,AccessExclusiveLock}'))"""
+"""The used and the available connections, and whether a command needs a database without sessions (pg_database)."""
+
+# An object is unsafe if it has code that is not known to be harmless, if it uses an unsafe object, or if one of its
+# parts is unsafe. PL/pgSQL is left to `BACKEND_SQL`, which sees whether any has run. pg_depend has no rows for built-in
+# functions, so stored expressions are searched for their OIDs. Comparisons and casts need not be spelled out in a
+# statement, so they make the whole database unsafe, unless only a value of an extension's type can reach them.
+NAMES_SQL: Final = f"""SET /* holdfast: reuse */ search_path = pg_catalog, pg_temp;
+SET /* holdfast: reuse */ statement_timeout = '1s';
+SET /* holdfast: reuse */ jit = off;
+WITH /* holdfast: reuse, names */ RECURSIVE builtin AS (
+  SELECT oid, proname, (provolatile <> 'v' OR proname ~ '^pg_(try_)?advisory_' OR proname IN (
+      'nextval', 'currval', 'lastval', 'setval', 'random', 'gen_random_uuid', 'uuidv4', 'uuidv7', 'clock_timestamp',
+      'timeofday', 'pg_sleep', 'pg_notify', 'pg_is_in_recovery', 'pg_current_wal_lsn', 'pg_current_wal_insert_lsn'))
+    AND proname !~ 'to_xml|validator|_in$|^pg_input|^pg_get_.*(def|expr)$|^ts_(lexize|parse|debug|token)' AS is_safe
+  FROM pg_proc WHERE oid < 16384
+), base_types AS (SELECT oid FROM pg_type WHERE oid >= 16384 AND typtype = 'b' AND typcategory <> 'A'
+), expressions (class, object, tree) AS (
+  SELECT tableoid, oid, concat(ev_action, ev_qual) FROM pg_rewrite WHERE oid >= 16384
+  UNION ALL SELECT tableoid, oid, concat(polqual, polwithcheck) FROM pg_policy
+  UNION ALL SELECT tableoid, oid, adbin::text FROM pg_attrdef
+  UNION ALL SELECT tableoid, oid, conbin::text FROM pg_constraint
+  UNION ALL SELECT tableoid, oid, tgqual::text FROM pg_trigger
+  UNION ALL SELECT tableoid, oid, typdefaultbin::text FROM pg_type
+), uses (class, object, used_class, used) AS MATERIALIZED (
+  SELECT classid, objid, refclassid, refobjid FROM pg_depend WHERE objid >= 16384
+  UNION ALL SELECT refclassid, refobjid, classid, objid FROM pg_depend WHERE objid >= 16384 AND deptype IN ('a', 'i')
+    AND refclassid = ANY ('{{pg_class,pg_type,pg_opclass,pg_opfamily}}'::regclass[])
+  UNION ALL SELECT 'pg_class'::regclass, inhparent, 'pg_class'::regclass, inhrelid FROM pg_inherits
+  UNION ALL SELECT 'pg_class'::regclass, confrelid, tableoid, oid FROM pg_constraint WHERE contype = 'f'
+), unsafe (class, object) AS (
+  SELECT p.tableoid, p.oid FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+    WHERE p.oid >= 16384 AND (lanname <> 'plpgsql' OR proargdefaults IS NOT NULL OR prosupport <> 0)
+  UNION SELECT class, object FROM expressions, regexp_matches(tree, 'funcid ([0-9]+)', 'g') AS called
+    WHERE called[1]::oid IN (SELECT oid FROM builtin WHERE NOT is_safe)
+  UNION SELECT tableoid, oid FROM pg_class WHERE relkind = 'f' OR relname ~ '^pg_statistic'
+    OR relkind = 'v' AND oid < 16384
+      AND relname NOT IN ('pg_stat_activity', 'pg_stat_ssl', 'pg_locks', 'pg_prepared_statements', 'pg_cursors')
+  UNION SELECT tableoid, oid FROM pg_operator WHERE oid >= 16384
+  UNION SELECT tableoid, oid FROM pg_cast WHERE oid >= 16384 AND castfunc <> 0
+  UNION SELECT uses.class, uses.object FROM uses JOIN unsafe ON (used_class, used) = (unsafe.class, unsafe.object)
+), operators AS (
+  SELECT *, oprname ~ '^([<>]?=?|<>|!?~~?[*]?)$' AS is_implicit FROM pg_operator WHERE oid >= 16384
+)
+SELECT 'version', {_VERSION_SQL}
+UNION ALL SELECT 'callable', string_agg(name, ' ') FROM (
+  SELECT proname::text FROM builtin UNION SELECT word FROM pg_get_keywords()
+  UNION SELECT relname FROM pg_class UNION SELECT typname FROM pg_type) AS known (name) WHERE name !~ '[^!-~]'
+UNION ALL SELECT 'unsafe', string_agg(name, ' ') FROM (
+  SELECT proname FROM builtin WHERE NOT is_safe UNION SELECT proname FROM pg_proc WHERE oid >= 16384
+  UNION SELECT relname FROM pg_class WHERE (tableoid, oid) IN (TABLE unsafe)
+  UNION SELECT typname FROM pg_type WHERE (tableoid, oid) IN (TABLE unsafe)) AS found (name) WHERE name !~ '[^!-~]'
+UNION ALL SELECT 'operators', string_agg(DISTINCT oprname, ' ') FROM operators WHERE NOT is_implicit
+UNION ALL SELECT 'database', 'unsafe' WHERE EXISTS (
+  SELECT FROM pg_event_trigger WHERE evtevent = 'login'
+  UNION ALL SELECT FROM operators
+    WHERE is_implicit AND oprleft NOT IN (TABLE base_types) AND oprright NOT IN (TABLE base_types)
+  UNION ALL SELECT FROM pg_cast WHERE oid >= 16384 AND castfunc <> 0 AND castsource NOT IN (TABLE base_types)
+    AND (castcontext = 'i' OR casttarget NOT IN (TABLE base_types))
+  UNION ALL SELECT FROM unsafe WHERE class::regclass::text <> ALL ('{{pg_proc,pg_class,pg_type,pg_rewrite,pg_policy,
+    pg_attrdef,pg_constraint,pg_trigger,pg_operator,pg_cast,pg_am,pg_amop,pg_amproc,pg_opclass,pg_opfamily,pg_language,
+    pg_statistic_ext,pg_publication_rel,pg_foreign_data_wrapper,pg_foreign_server,pg_user_mapping,pg_ts_template,
+    pg_ts_dict}}'))"""
+"""The rows for `CatalogNames.from_rows`. This changes settings, so the connection must be closed afterwards."""
+
+
+@dataclass(slots=True)
+class SessionNames:
+    """The lower-case names in a session's statements, outside strings and comments."""
+
+    words: set[bytes] = field(default_factory=set)
+    calls: set[bytes] = field(default_factory=set)
+    operators: set[bytes] = field(default_factory=set)
+
+
+@dataclass(frozen=True, slots=True)
+class CatalogNames:
+    """The lower-case names in one version of a database's catalog, regardless of their schemas."""
+
+    version: bytes
+    callable: frozenset[bytes]
+    """Names that can precede a parenthesis. Any other may belong to a function that no longer exists."""
+    unsafe: frozenset[bytes]
+    unsafe_operators: frozenset[bytes]
+
+    @classmethod
+    def from_rows(cls, rows: Iterable[Sequence[bytes | None]]) -> CatalogNames | None:
+        """Convert the result of `NAMES_SQL`. Return None if any session of the database may run unknown code."""
+        values = {kind: (value or b"").lower() for kind, value in rows}
+        if b"database" in values or is_too_large(values[b"version"]):
+            return None
+        return cls(
+            values[b"version"],
+            frozenset(values[b"callable"].split()),
+            frozenset(values[b"unsafe"].split()),
+            frozenset(values[b"operators"].split()),
+        )
+
+    def allows(self, used: SessionNames) -> bool:
+        """Return whether statements with these names reach only harmless code, or PL/pgSQL."""
+        symbols = b" ".join(used.operators)  # a sequence of symbols can consist of several operators
+        if any(operator in symbols for operator in self.unsafe_operators):
+            return False
+        return used.calls <= self.callable and self.unsafe.isdisjoint(used.words)
+
+
+def is_too_large(version: bytes) -> bool:
+    """Return whether a version covers only a part of the catalog."""
+    return version.startswith(b"%d:" % _CATALOG_ROWS_MAX)
+
+
+def has_plain_startup(parameters: Mapping[str, str]) -> bool:
+    """Return whether the startup parameters need no privilege and run no code."""
+    if not all(_STARTUP_PARAMETER.fullmatch(name.encode(errors="replace").lower()) for name in parameters):
+        return False
+    return _STARTUP_OPTIONS.fullmatch(parameters.get("options", "").encode(errors="replace").lower()) is not None
+
+
+def scan_input(data: bytes) -> SessionNames | None:
+    """Return the names in a client's well-framed messages up to Terminate, or None if any may leave state."""
+    texts: set[bytes] = set()
+    for kind, start, end in iter_messages(data):
+        body = data[start + HEADER_BYTES : end]
+        if kind == m.TERMINATE:
+            break
+        if kind == m.QUERY:
+            texts.add(body[:-1])
+        elif kind == m.PARSE:
+            text, _, types = body.partition(b"\0")[2].partition(b"\0")
+            if len(types) % 4 != 2 or any(oid > LAST_BUILTIN_OID for (oid,) in struct.iter_unpack("!I", types[2:])):
+                return None
+            texts.add(text)
+        elif kind not in _MESSAGES_WITHOUT_CODE:
+            return None
+    names = SessionNames()
+    for text in texts:
+        code = _extract_known_code(text.lower())
+        if code is None:
+            return None
+        names.words.update(word[:NAME_BYTES_MAX] for word in _WORD.findall(code))
+        names.calls.update(_CALL.findall(code))
+        names.operators.update(_OPERATOR.findall(code))
+    return names
+
+
+def _extract_known_code(text: bytes) -> bytes | None:
+    """Remove strings, comments and quotes. Return None unless the syntax and all commands are known."""
+    # Without an escaped quote, a string ends at the same place with any settings and client encoding.
+    if b"\\'" in text or b"u&" in text:
+        return None
+    code = _QUOTED.sub(rb" \1\2 ", text)
+    if _UNKNOWN_SYNTAX.search(code) or not all(map(_COMMAND.match, code.split(b";"))):
+        return None
+    return code

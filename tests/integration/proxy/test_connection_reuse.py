@@ -1,0 +1,264 @@
+"""Reuse of server connections in session pooling, compared with new direct connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+import psycopg
+import pytest
+
+from holdfast.proxy import client as client_module
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.pool import reuse
+from holdfast.proxy.run import Proxy
+from holdfast.proxy.session.session import Session
+from tests.integration.proxy.test_role_lookup import NEWCOMER, AgentRoute, agent
+from tests.support.proxy.cluster import fetch, until
+from tests.support.proxy.fixtures import with_oldest_and_newest
+
+__all__ = ["agent"]
+pytestmark = [pytest.mark.live, with_oldest_and_newest]
+
+LEAK = "set_config('app.tenant', '7', true)"
+SCHEMA = f"""
+create extension citext; create extension pg_trgm; create extension dblink; create extension postgres_fdw;
+create server remote foreign data wrapper postgres_fdw; create foreign table distant (n int) server remote;
+set role newcomer;
+create table plain (id serial primary key, n int check (n > 0), at timestamptz default now());
+create view plain_view as select count(*) from plain;
+create function leak() returns text language sql as $$ select {LEAK} $$;
+create function member(plain) returns text language sql as $$ select {LEAK} $$;
+create function combine(int, int) returns text language sql as $$ select {LEAK} $$;
+create operator ### (function = combine, leftarg = int, rightarg = int);
+create function audit() returns trigger language plpgsql as $$ begin perform {LEAK}; return new; end $$;
+create table audited (n int); create trigger audit before insert on audited for each row execute function audit();
+create view inner_view as select {LEAK}; create view "Outer" as table inner_view;
+create table defaulted (t text default {LEAK});
+create domain checked as int check ({LEAK} <> ''); create table typed (n checked[]);
+create table secured as select 1 n; create policy own on secured using (leak() <> '');
+alter table secured enable row level security, force row level security;
+create table parent (n int) partition by list (n); create table child partition of parent (check ({LEAK} <> '')) default;
+create table referenced (n int primary key); insert into referenced values (1);
+create table referring (n int references referenced on update cascade check ({LEAK} <> ''));
+insert into referring values (1);
+create table indexed (t text); create index on indexed using gin (t gin_trgm_ops);
+create table people (name citext);
+"""
+UNDONE = (
+    "insert into plain (n) values (1)",
+    "select *, 'leak()' from plain_view, audited -- setseed",
+    "set work_mem = '9MB'; set time zone 'Asia/Tokyo'; set names 'latin1'; set application_name = 'other'",
+    "set role team; set search_path = ''; set session characteristics as transaction read only",
+    "prepare p as select 1; declare c cursor with hold for select 1; select pg_advisory_lock(1)",
+    "select 1 / 0",
+)
+LASTING = (
+    "set app.tenant = 7",
+    "reset app.tenant",
+    f"select {LEAK}",
+    "select leak()",
+    "select plain.member from plain",
+    "select 1 ### 2",
+    "insert into audited values (1)",
+    'table "Outer"',
+    "insert into defaulted default values",
+    "insert into typed values ('{1}')",
+    "table secured",
+    "insert into parent values (1)",
+    "update referenced set n = n + 1",
+    "insert into indexed values ('text')",
+    "select 'a' % 'b'::text",
+    "table people",
+    "table distant",
+    "select dblink_connect('host=/nonexistent')",
+    "select setseed(0)",
+    "set seed = 0",
+    "do 'begin end'",
+    "begin; insert into plain (n) values (1)",
+    "select 1 into temp scratch",
+)
+PROBES = (
+    "select name, setting, source from pg_settings where name !~ '^tcp_keepalives' order by 1",
+    "select current_setting('app.tenant', true), current_user, pg_my_temp_schema()",
+    "select name from pg_prepared_statements union all select name from pg_cursors",
+    "select count(*) from pg_locks where locktype = 'advisory'",
+    "select lastval()",
+    "select set_config('temp_buffers', '2MB', true)",
+)
+
+
+class Application:
+    """A client that connects for each request."""
+
+    def __init__(self, route: AgentRoute, proxy: Proxy) -> None:
+        self.server = route.server
+        self._cluster = route.cluster
+        self.proxy = proxy
+
+    async def connect(self, **options: Any) -> psycopg.AsyncConnection[tuple[Any, ...]]:
+        return await self._cluster.connect(**NEWCOMER | {"dbname": "shop"} | options)
+
+    async def settle(self) -> None:
+        kept = self.proxy.endpoints[EndpointKind.WRITE].pools.reuse
+        await until(lambda: not (self.proxy.clients or kept.is_resetting))
+
+    async def request(self, sql: str = "select 1") -> int:
+        """Run a statement in a session of its own, and return the backend's PID."""
+        client = await self.connect()
+        pid = client.info.backend_pid
+        with suppress(psycopg.DatabaseError):
+            await client.execute(sql.encode())
+        await client.close()
+        await self.settle()
+        return pid
+
+    async def warm_up(self) -> int | None:
+        """Return the PID of an idle backend that has been reused, or None if there is no reuse."""
+        previous = None
+        for _ in range(reuse.RECONNECTS_MIN + 5):
+            if (pid := await self.request()) == previous:
+                return pid
+            previous = pid
+        return None
+
+    async def observe(self, **options: Any) -> tuple[int | None, list[object]]:
+        """Return the PID of a new session, or None if it is refused, and its visible state."""
+        try:
+            client = await self.connect(**options)
+        except psycopg.OperationalError:
+            return None, []
+        state: list[object] = [client.info.parameter_status(name) for name in ("TimeZone", "is_superuser")]
+        async with client:
+            for probe in PROBES:
+                try:
+                    state.append(await (await client.execute(probe.encode())).fetchall())
+                except psycopg.DatabaseError as error:
+                    state.append(error.sqlstate)
+            pid = await fetch(client, "select pg_backend_pid()")
+        await self.settle()
+        return pid, state
+
+    async def compare_with_direct(self, **options: Any) -> int | None:
+        pid, state = await self.observe(**options)
+        assert state == (await self.observe(port=str(self.server.port), **options))[1]
+        return pid
+
+
+@pytest.fixture
+async def app(agent: AgentRoute, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Application]:
+    """Provide an application whose connections are reused sooner than usual, and however slow the machine is."""
+    for name, value in {"RECONNECTS_MIN": 1, "REUSE_PAUSE_S": 0, "REUSE_IDLE_S": 60, "REUSE_SESSION_S": 60}.items():
+        monkeypatch.setattr(reuse, name, value)
+    monkeypatch.setattr(client_module, "REUSE_IDLE_S", 60)
+    agent.server.query("create database shop owner newcomer")
+    yield Application(agent, await agent.start_proxy())
+    agent.server.query("drop database if exists shop with (force)")
+
+
+async def test_next_client_sees_the_state_of_a_direct_connection(app: Application) -> None:
+    app.server.query(SCHEMA, "shop")
+    assert await app.warm_up()
+    for sql in (*UNDONE, *LASTING):
+        assert await app.warm_up(), sql
+        pid = await app.request(sql)
+        assert (await app.compare_with_direct() == pid) == (sql in UNDONE), sql
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "alter role newcomer set work_mem = '7MB'",
+        "alter database shop set app.tenant = '3'",
+        "alter role newcomer superuser",
+        "alter role newcomer nologin",
+        "alter role newcomer password 'second'",
+        "alter role newcomer connection limit 0",
+        "alter database shop connection limit 0",
+        "revoke connect on database shop from public, newcomer",
+        "select pg_terminate_backend(pid, 30000) from pg_stat_activity where datname = 'shop'",
+    ],
+)
+async def test_change_while_a_connection_is_idle_applies_to_the_next_login(app: Application, change: str) -> None:
+    assert (pid := await app.warm_up())
+    app.server.query(change)
+    assert await app.compare_with_direct() != pid
+
+
+async def test_other_startup_options_get_another_backend(app: Application) -> None:
+    assert (pid := await app.warm_up())
+    assert await app.compare_with_direct(options="-c work_mem=5MB") != pid
+    assert await app.compare_with_direct() == pid
+
+
+async def test_view_replaced_during_a_session_prevents_reuse(app: Application) -> None:
+    app.server.query("create view v as select '' t; grant select on v to public", "shop")
+    assert (pid := await app.warm_up())
+    async with await app.connect() as client:
+        app.server.query(f"create or replace view v as select {LEAK} t", "shop")
+        assert await fetch(client, "table v") == "7"
+        app.server.query("create or replace view v as select '' t", "shop")
+    await app.settle()
+    assert await app.compare_with_direct() != pid
+
+
+async def test_login_trigger_fires_for_every_client(app: Application) -> None:
+    if app.server.query("select current_setting('server_version_num')::int < 170000") == [(True,)]:
+        pytest.skip("not applicable: login triggers need PostgreSQL 17")
+    assert (pid := await app.warm_up())
+    app.server.query(
+        f"create function greet() returns event_trigger language plpgsql as $$ begin perform {LEAK}; end $$;"
+        "create event trigger greet on login execute function greet()",
+        "shop",
+    )
+    assert await app.compare_with_direct() != pid
+    assert await app.warm_up() is None
+
+
+@pytest.mark.parametrize("clause", ["connection limit 50", "set session_preload_libraries = auto_explain"])
+async def test_role_with_a_limit_or_a_library_gets_new_backends(app: Application, clause: str) -> None:
+    app.server.query(f"alter role newcomer {clause}")
+    assert await app.warm_up() is None
+
+
+async def test_cancel_requests_do_not_reach_the_next_client(app: Application) -> None:
+    assert (pid := await app.warm_up())
+    async with await app.connect():
+        (session,) = (client.session for client in app.proxy.clients)
+        assert isinstance(session, Session)
+    await app.settle()
+    is_blocked = f"select cardinality(pg_blocking_pids({pid})) > 0"
+    with app.server.session("shop") as holder:
+        holder.execute("select pg_advisory_lock(1)")
+        async with await app.connect() as second:
+            waiting = asyncio.create_task(second.execute("select pg_advisory_lock(1)"))
+            await asyncio.to_thread(app.server.wait_for, is_blocked)
+            await app.proxy.begin_cancel(session.process_id, session.cancel_key)
+            assert app.server.query(is_blocked) == [(True,)]
+            await second.cancel_safe()
+            with pytest.raises(psycopg.errors.QueryCanceled):
+                await waiting
+    await app.settle()
+    assert await app.request() != pid
+
+
+@pytest.mark.parametrize("has_traffic", [False, True])
+async def test_kept_connection_does_not_prevent_drop_database(
+    app: Application, monkeypatch: pytest.MonkeyPatch, has_traffic: bool
+) -> None:
+    assert (pid := await app.warm_up())
+    monkeypatch.undo()
+    monkeypatch.setattr(reuse, "RECONNECTS_MIN", 0)
+    assert await app.request() == pid
+    dropping = asyncio.create_task(asyncio.to_thread(app.server.query, "drop database shop"))
+    with suppress(psycopg.OperationalError):
+        while has_traffic and not dropping.done():
+            await app.request()
+    await dropping
+
+
+async def test_occasional_sessions_get_new_backends(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    assert len({await app.request() for _ in range(8)}) == 8
