@@ -122,7 +122,8 @@ async def main() -> None:
         if sources is None:
             raise SystemExit("the proxy could not be compiled")
         limit = 100 + arguments.clients  # PgBouncer keeps its connections while the proxy is measured
-        async with temporary_cluster(nodes=3, parameters={"max_connections": str(limit)}, tls=True) as cluster:
+        parameters = {"max_connections": str(limit)}
+        async with temporary_cluster(nodes=3, progress=print, parameters=parameters, tls=True) as cluster:
             leader = await wait_for_primary(cluster)
             port = (await cluster.node_records())[leader].postgres_port
             await asyncio.to_thread(Pgbench(cluster).run, port, "-i", "-q", "-s", str(arguments.scale))
