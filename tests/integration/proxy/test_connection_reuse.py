@@ -111,6 +111,8 @@ class Application:
         pid = client.info.backend_pid
         with suppress(psycopg.DatabaseError):
             await client.execute(sql.encode())
+        if sql.startswith("prepare"):  # the proxy is still describing the statement
+            await client.execute("select 1")
         await client.close()
         await self.settle()
         return pid
@@ -160,11 +162,19 @@ async def app(agent: AgentRoute, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 async def test_next_client_sees_the_state_of_a_direct_connection(app: Application) -> None:
     app.server.query(SCHEMA, "shop")
-    assert await app.warm_up()
-    for sql in (*UNDONE, *LASTING):
+    _, expected = await app.observe(port=str(app.server.port))
+
+    async def is_reused_after(sql: str) -> bool:
         assert await app.warm_up(), sql
         pid = await app.request(sql)
-        assert (await app.compare_with_direct() == pid) == (sql in UNDONE), sql
+        next_pid, state = await app.observe()
+        assert state == expected, sql
+        return next_pid == pid
+
+    for sql in UNDONE:  # a connection is also closed if its client leaves during a catalog check
+        assert await is_reused_after(sql) or await is_reused_after(sql), sql
+    for sql in LASTING:
+        assert not await is_reused_after(sql), sql
 
 
 @pytest.mark.parametrize(
