@@ -70,6 +70,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
     from holdfast_lab.drill.response.lag_rising import LAG_RISING
     from holdfast_lab.drill.soak.isolation import ISOLATION
     from holdfast_lab.drill.soak.scenario import SOAK_DRILLS
+    from holdfast_lab.drill.starvation.saturated_primary import SATURATED_PRIMARY
     from holdfast_lab.drill.starvation.scenario import CPU_STARVATION
 
     single = (
@@ -81,6 +82,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         DISK_FILLING,
         LAG_RISING,
         CPU_STARVATION,
+        SATURATED_PRIMARY,
         GAME_DAY,
         LATENT_FAULTS,
         MAJORITY_LOSS,

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from holdfast.backup.engines.programs import FETCHED_DIR, find_program
-from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.errors import ConfigurationError, HostEnvironmentError
 from holdfast.postgres.installation import (
     ENVIRONMENT_VARIABLE,
     Installation,
@@ -23,6 +23,7 @@ from holdfast.postgres.installation import (
 )
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.cleanup import claim_directory, list_cgroups, remove_leftovers
+from holdfast_lab.drill.hosts.cpu_groups import create_cpu_group
 from holdfast_lab.drill.hosts.disk import LAB_DIR, PACKAGE_DIR, copy_disk, create_disk, list_program_paths
 from holdfast_lab.drill.hosts.host import SUBSTITUTE_COMMAND, BootOptions, Host, ServiceManager
 from holdfast_lab.sandbox.etcd_installation import find_etcd
@@ -72,6 +73,15 @@ class Bed:
             self.install_script("pgbackrest", f'exec {shlex.quote(program)} "$@"')
         else:
             subprocess.run(["install", program, self.shared / "bin/pgbackrest"], check=True)
+
+    def enable_cpu_groups(self) -> None:
+        """Give each host that is created later an equal share of the CPUs, which its systemd divides by weight.
+
+        Raises `HostEnvironmentError`.
+        """
+        if self.manager is not ServiceManager.SYSTEMD:
+            raise HostEnvironmentError("CPU weights require systemd on the hosts: run as root, with systemd-container")
+        self._options = replace(self._options, cpu_group=create_cpu_group(self.root))
 
     def install_script(self, name: str, script: str) -> None:
         """Install a shell script in /usr/local/bin of all hosts."""

@@ -336,6 +336,7 @@ async def host_cluster(
     proxy_workers: int | None = None,
     with_vip: bool = False,
     with_link_delay: bool = False,
+    with_cpu_groups: bool = False,
     home: HostCluster | None = None,
 ) -> AsyncIterator[HostCluster]:
     """Provide a healthy cluster with the hosts n1, n2 and so on, on a new test bed. Raises `HoldfastError`.
@@ -345,10 +346,13 @@ async def host_cluster(
     With `separate_proxies`, the proxies run on `PROXY_HOSTS` instead of the
     nodes. With `home`, the cluster is to become its standby region. `volumes` require `namespaces.enter_namespace`.
     `with_vip` gives the proxies a virtual address, which a host other than the primary holds at first.
+    For `with_cpu_groups`, see `Bed.enable_cpu_groups`.
     """
     async with contextlib.AsyncExitStack() as stack:
         bed = stack.enter_context(open_bed(progress, region=int(home is not None)))
         directory = bed.root / "cluster"
+        if with_cpu_groups:
+            bed.enable_cpu_groups()
 
         def create_hosts(names: Sequence[str]) -> list[Host]:
             return [bed.create_host(name, _get_next_address(bed), uses_tap=with_link_delay) for name in names]

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.hosts.cleanup import list_cgroups
+from holdfast_lab.drill.hosts.cpu_groups import VERSION_1_HIERARCHY, build_entry_script
 from holdfast_lab.drill.hosts.disk import SHARED_DIR
 from holdfast_lab.drill.hosts.namespaces import NamespaceHost
 from holdfast_lab.sandbox.processes import ProcessHandle
@@ -60,6 +61,8 @@ class BootOptions:
     environment: Mapping[str, str]
     mounts_usr: bool = True
     """True if the host uses /usr of this machine."""
+    cpu_group: Path | None = None
+    """The parent of the hosts' CPU control groups, if they have any."""
 
 
 class Host(NamespaceHost):
@@ -133,14 +136,20 @@ class Host(NamespaceHost):
         lines = []
         for cgroup in list_cgroups(options.root):
             # systemd manages the control group in which it starts, so each boot needs a new one.
-            lines += [f"mkdir -p {cgroup}/$$", f"echo $$ > {cgroup}/$$/cgroup.procs"]
+            lines.append(build_entry_script(f"{cgroup}/$$"))
         nspawn = [
-            *("exec", "systemd-nspawn", "--quiet", "--boot", f"--directory={self.disk}", f"--hostname={self.name}"),
+            *("exec", "systemd-nspawn", "--quiet", f"--directory={self.disk}", f"--hostname={self.name}"),
             *("--register=no", "--keep-unit", "--link-journal=no", "--resolv-conf=off", "--timezone=off"),
             *("--console=pipe", f"--network-namespace-path={self._netns}", f"--bind={options.shared}:{SHARED_DIR}"),
             "--capability=CAP_NET_ADMIN",  # for a virtual address in the host's own network namespace
             *(f"--bind-ro={path}" for path in options.programs),
         ]
+        if options.cpu_group is not None and options.cpu_group.parent == VERSION_1_HIERARCHY:
+            lines.append(build_entry_script(f"{options.cpu_group}/$$"))
+            # systemd-nspawn mounts the controllers of version 1 read-only. The mount shows only the host's own group.
+            nspawn += ["sh", "-ec", f"mount -o remount,bind,rw {VERSION_1_HIERARCHY}; exec /usr/lib/systemd/systemd"]
+        else:
+            nspawn.append("--boot")
         if options.mounts_usr:
             lines.append("mount --bind -o ro /usr usr")
         lines.append("mount -t tmpfs tmpfs /run")  # systemd-nspawn leaves files there when it is killed
@@ -193,7 +202,12 @@ class Host(NamespaceHost):
     def build_shell_command(self) -> list[str]:
         """Return the command line that runs its further argument as a script on this boot of the host."""
         namespaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--root", "--wd")
-        return ["nsenter", f"--target={self._require_init().pid}", *namespaces, "env", "--chdir=/root", "bash", "-ec"]
+        command = ["nsenter", f"--target={self._require_init().pid}", *namespaces, "env", "--chdir=/root"]
+        if self._options.cpu_group is not None and self._launcher is not None:
+            # Like a login in user.slice, the script competes with the services for the host's share of the CPUs.
+            script = build_entry_script(self._options.cpu_group / str(self._launcher.pid) / "login")
+            command = ["sh", "-ec", f'{script}\nexec "$@"', "sh", *command]
+        return [*command, "bash", "-ec"]
 
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
         """Run a shell script as root in /root, until its first command fails."""

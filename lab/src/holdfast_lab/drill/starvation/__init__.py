@@ -1,1 +1,1 @@
-"""The drill `cpu-starvation`."""
+"""The drills `cpu-starvation` and `saturated-primary`."""

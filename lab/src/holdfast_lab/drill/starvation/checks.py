@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
@@ -9,6 +10,7 @@ from holdfast.core.model.event import Event
 from holdfast.ha.health_checks import HealthCondition
 from holdfast.ha.repair_ladder import REPAIR_EVENT
 from holdfast_lab.drill.checks.false_alarms import COMPONENT_CODES
+from holdfast_lab.drill.starvation.browser import ConsoleView
 
 _INTERVENTIONS: Final = (
     "postgres.killed",
@@ -35,6 +37,20 @@ def find_interventions(events: Iterable[Event]) -> Iterator[str]:
     for event in events:
         if event.kind in _INTERVENTIONS:
             yield f"{event.source} recorded {event.kind} (rule {event.rule}) although its server was working"
+
+
+def find_console_gaps(view: ConsoleView, primary: str) -> Iterator[str]:
+    """Describe each part of the console that lacks data while ``primary`` serves. Data with an age is not a gap."""
+    if view.headline in ("", "Connecting", "State unknown") or "has failed" in view.headline:
+        yield f'the headline of the console was "{view.headline}"'
+    if primary not in view.topology:
+        yield "the console did not show the primary"
+    for name, text in (("findings", view.findings), ("sessions", view.sessions)):
+        # Only a card with data has an age.
+        if re.search(r"\bold\b", text) is None or "cannot be shown" in text:
+            yield f"the console had no {name}"
+    if f"{primary} is not included" in view.sessions:
+        yield "the console had no sessions of the primary"
 
 
 def _check_status(status: Output, primary: str) -> Iterator[str]:
