@@ -16,6 +16,7 @@ from holdfast.api.agent_client import CHUNK_BYTES, READ_ONLY_WORKER_PATH, WORKER
 from holdfast.api.service import ServiceRoute, WorkerEnvironment, build_error_response
 from holdfast.core.config.timeouts import WORKER_CLEANUP_TIMEOUT_S, WORKER_KEEPALIVE_S
 from holdfast.core.model.errors import HoldfastError
+from holdfast.system.priority import Subgroup, apply_priority
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
@@ -68,6 +69,7 @@ async def _run_worker(socket: web.WebSocketResponse, environment: WorkerEnvironm
         cwd="/",
         start_new_session=True,
     )
+    apply_priority(process.pid, Subgroup.BACKGROUND)
     assert process.stdin is not None
     assert process.stdout is not None
     output = asyncio.create_task(_relay_output(process.stdout, socket))

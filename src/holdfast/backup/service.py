@@ -327,7 +327,8 @@ class BackupService:
             instance.password,
             instance.installation.major,
         )
-        backup = await engine.backup(source, kind, partial(progress, "copying files"))
+        with low_priority():  # only the copy: the archiver, which this waits for, is a child of the server
+            backup = await engine.backup(source, kind, partial(progress, "copying files"))
         progress("archiving the backup's WAL", None)
         archive = await self._archiver.wait_until_archived(backup.stop_lsn)
         if any(gap.end_lsn > backup.start_lsn and gap.start_lsn < backup.stop_lsn for gap in archive.gaps):

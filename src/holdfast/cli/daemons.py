@@ -97,6 +97,10 @@ def agent(config: Path, bootstrap: bool, supervised: bool, check: bool) -> None:
     if supervised and not check:
         _become_supervisor(settings)
     _configure_logs(node=settings.node.name)
+    if not check:
+        from holdfast.system.priority import reserve_capacity
+
+        reserve_capacity()  # before the slow imports, which would compete with every backend of a running server
     from holdfast.agent.persistent_state import PersistentStateFile
     from holdfast.agent.run import run_node
     from holdfast.system.disk import DiskExecutor

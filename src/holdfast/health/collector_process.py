@@ -15,6 +15,7 @@ from holdfast.core.config.timeouts import (
     CONSOLE_IDLE_S,
 )
 from holdfast.core.model.topology import ClusterTopology
+from holdfast.system.priority import apply_priority
 from holdfast.system.tasks import cancel_and_wait
 
 log = structlog.get_logger(__name__)
@@ -77,6 +78,7 @@ class Collector:
                 limit=MAX_RESULT_BYTES,
                 start_new_session=True,
             )
+            apply_priority(process.pid)
             assert process.stdout is not None
             writer = asyncio.create_task(self._write(process, requests))
             while True:

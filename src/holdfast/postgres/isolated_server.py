@@ -24,6 +24,7 @@ from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.disk import DiskExecutor
 from holdfast.system.files import write_atomically
+from holdfast.system.priority import Subgroup
 from holdfast.system.waiting import Wait
 
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
@@ -89,8 +90,9 @@ class IsolatedServer:
         command = [self.installation.get_program_path("postgres"), "-D", str(self.data_dir)]
         command += [*(f"--{name}={value}" for name, value in merged.items()), *options]
         variables = {} if self.may_connect else _NO_CONNECTIONS
+        environment = build_environment(**variables)
         self.postmaster = Postmaster.spawn(
-            command, self.log_file, self.user, self.data_dir, asyncio.Event(), build_environment(**variables)
+            command, self.log_file, self.user, self.data_dir, asyncio.Event(), environment, Subgroup.BACKGROUND
         )
         return self.postmaster
 

@@ -24,7 +24,7 @@ from holdfast.system import linux
 from holdfast.system.account import OsUser
 from holdfast.system.cpu_wait import list_process_tree
 from holdfast.system.disk import BOOT_ID, DiskExecutor, DiskTimeoutError
-from holdfast.system.priority import apply_priority
+from holdfast.system.priority import Subgroup, apply_priority
 from holdfast.system.procfs import read_counters, read_kernel_file, read_process_state
 from holdfast.system.waiting import Wait
 
@@ -100,6 +100,7 @@ class Postmaster:
         working_dir: Path,
         exited: asyncio.Event,
         environment: Mapping[str, str],
+        subgroup: Subgroup = Subgroup.POSTGRESQL,
     ) -> Postmaster:
         """Start a postmaster in a new process session, with only ``environment``. Raises `HostEnvironmentError`."""
         try:
@@ -119,7 +120,7 @@ class Postmaster:
                 os.close(descriptor)
         except OSError as error:
             raise HostEnvironmentError(f"cannot start {arguments[0]}: {error}") from error
-        apply_priority(child.pid)
+        apply_priority(child.pid, subgroup)
         return cls(psutil.Process(child.pid), child, exited)
 
     @classmethod

@@ -33,7 +33,7 @@ def read_memory_budget(pid: int | None = None) -> MemoryBudget:
     total_kib, available_kib = read_counters(f"{_PROC}/meminfo", b"MemTotal:", b"MemAvailable:")
     total_bytes = 1024 * total_kib
     available_bytes = 1024 * available_kib
-    for group in _list_groups(pid, "memory"):
+    for group in list_groups(pid, "memory"):
         for name, counters in _MEMORY_FILES.items():
             with suppress(OSError, ValueError):  # there is no limit at this level
                 if (limit_bytes := int(read_kernel_file(f"{group}/{name}"))) < 1024 * total_kib:
@@ -46,7 +46,7 @@ def read_memory_budget(pid: int | None = None) -> MemoryBudget:
 def count_cpus(pid: int | None = None) -> float:
     """Return the CPUs that the affinity and the quotas allow a process, by default this one. Raises `OSError`."""
     cpus: float = len(os.sched_getaffinity(pid or 0))
-    for group in _list_groups(pid, "cpu"):
+    for group in list_groups(pid, "cpu"):
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
             with suppress(OSError, ValueError):  # there is no limit at this level
                 text = b" ".join(read_kernel_file(f"{group}/{name}") for name in names)
@@ -56,7 +56,8 @@ def count_cpus(pid: int | None = None) -> float:
     return cpus
 
 
-def _list_groups(pid: int | None, controller: str) -> tuple[str, ...]:
+def list_groups(pid: int | None, controller: str) -> tuple[str, ...]:
+    """Return the directories of a process's group and of its ancestors, in the hierarchy that has ``controller``."""
     try:
         return _locate_groups(read_kernel_file(f"{_PROC}/{pid or 'self'}/cgroup"), controller)
     except OSError:

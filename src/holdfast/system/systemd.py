@@ -35,9 +35,10 @@ _report_to_main: Callable[[str], object] | None = None
 def runs_in_unit(unit: str) -> bool:
     """Return whether this process belongs to the system service ``unit``, given without its suffix."""
     try:
-        return f"/system.slice/{unit}.service\n" in Path("/proc/self/cgroup").read_text()
+        lines = Path("/proc/self/cgroup").read_text().splitlines()
     except OSError:
         return False
+    return any(f"/system.slice/{unit}.service/" in f"{line}/" for line in lines)  # the agent is in a subgroup
 
 
 def is_enabled(unit: str) -> bool:

@@ -34,6 +34,7 @@ from holdfast.health.checks.types import SCHEDULED_CHECKS_PATH, HealthReport, Sc
 from holdfast.health.collector_process import Collector, SectionSource
 from holdfast.incident.forensics.capture.symptoms import encode_symptoms
 from holdfast.system import schedule
+from holdfast.system.priority import low_priority
 
 _EVENT_INTERVAL_S: Final = 600
 """Interval at which a lasting finding is recorded again, so that the period of an incident report includes it."""
@@ -117,7 +118,8 @@ class CheckScheduler:
         started_s = time.monotonic()
         collector = Collector(self._agent.settings, SCHEDULED_CHECKS_TIMEOUT_S)
         try:
-            is_ok, value = await asyncio.shield(collector.request("scheduled", self._get_topology()))
+            with low_priority():
+                is_ok, value = await asyncio.shield(collector.request("scheduled", self._get_topology()))
         finally:
             await collector.close()  # releases the memory that the facts of all databases take
         if is_ok:

@@ -23,6 +23,7 @@ from holdfast.incident.forensics.redaction import redact_text
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system.priority import AGENT_UNIT
 from holdfast.system.tasks import cancel_and_wait
 
 _MAX_ROWS = 2000
@@ -199,6 +200,8 @@ def _read_cgroup() -> JsonValue:
     if line is None:
         return {"groups": membership}
     cgroup = Path("/sys/fs/cgroup") / line.removeprefix("0::").lstrip("/")
+    if cgroup.parent.name == AGENT_UNIT:  # PostgreSQL is in another subgroup
+        cgroup = cgroup.parent
     return {"group": line, **{name: text for name in _CGROUP_FILES if (text := _read_text(cgroup / name)) is not None}}
 
 
