@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from holdfast_lab.drill.hosts.cpu_groups import VERSION_1_HIERARCHY
+from holdfast_lab.drill.hosts.cpu_groups import list_version_1_groups
 from holdfast_lab.sandbox.processes import ProcessHandle
 
 DIRECTORY_PREFIX = "holdfast-drill-"
@@ -75,7 +75,7 @@ def remove_bed(root: Path) -> int:
         mount_point = line.split()[1].replace("\\040", " ")
         if mount_point.startswith(f"{root}/"):
             subprocess.run(["umount", "--lazy", mount_point], capture_output=True, check=False)
-    for cgroup in (*list_cgroups(root), VERSION_1_HIERARCHY / root.name):
+    for cgroup in (*list_cgroups(root), *list_version_1_groups(root)):
         for directory, _, _ in os.walk(cgroup, topdown=False):
             with contextlib.suppress(OSError):
                 os.rmdir(directory)

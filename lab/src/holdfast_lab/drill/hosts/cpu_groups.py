@@ -7,17 +7,23 @@ from typing import Final
 
 from holdfast.core.model.errors import HostEnvironmentError
 
-VERSION_1_HIERARCHY: Final = Path("/sys/fs/cgroup/cpu")
+_VERSION_1_HIERARCHY: Final = Path("/sys/fs/cgroup/cpu")
 _VERSION_2_HIERARCHY: Final = Path("/sys/fs/cgroup")
 _HOSTS: Final = 3
 """Weight of a test bed, in multiples of that of the operator's session."""
 
 
+def list_version_1_groups(root: Path) -> list[Path]:
+    """Return the test bed's groups for the weights of version 1. systemd uses ``cpu`` only with ``cpuacct``."""
+    hierarchies = {_VERSION_1_HIERARCHY.with_name(name).resolve() for name in ("cpu", "cpuacct", "blkio")}
+    return [hierarchy / root.name for hierarchy in sorted(hierarchies) if (hierarchy / "tasks").exists()]
+
+
 def create_cpu_group(root: Path) -> Path:
     """Create and return the parent of the hosts' groups for the test bed in ``root``. Raises `HostEnvironmentError`."""
     try:
-        if (VERSION_1_HIERARCHY / "cpu.shares").exists():
-            group = VERSION_1_HIERARCHY / root.name
+        if (_VERSION_1_HIERARCHY / "cpu.shares").exists():
+            group = _VERSION_1_HIERARCHY / root.name
             group.mkdir()
             (group / "cpu.shares").write_text(str(1024 * _HOSTS))
         else:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from holdfast.core.model.errors import HostEnvironmentError
 from holdfast_lab.drill.hosts.cleanup import list_cgroups
-from holdfast_lab.drill.hosts.cpu_groups import VERSION_1_HIERARCHY, build_entry_script
+from holdfast_lab.drill.hosts.cpu_groups import build_entry_script, list_version_1_groups
 from holdfast_lab.drill.hosts.disk import SHARED_DIR
 from holdfast_lab.drill.hosts.namespaces import NamespaceHost
 from holdfast_lab.sandbox.processes import ProcessHandle
@@ -144,10 +144,11 @@ class Host(NamespaceHost):
             "--capability=CAP_NET_ADMIN",  # for a virtual address in the host's own network namespace
             *(f"--bind-ro={path}" for path in options.programs),
         ]
-        if options.cpu_group is not None and options.cpu_group.parent == VERSION_1_HIERARCHY:
-            lines.append(build_entry_script(f"{options.cpu_group}/$$"))
+        if options.cpu_group is not None and (groups := list_version_1_groups(options.root)):
+            lines += [build_entry_script(f"{group}/$$") for group in groups]
             # systemd-nspawn mounts the controllers of version 1 read-only. The mount shows only the host's own group.
-            nspawn += ["sh", "-ec", f"mount -o remount,bind,rw {VERSION_1_HIERARCHY}; exec /usr/lib/systemd/systemd"]
+            remounts = [f"mount -o remount,bind,rw {group.parent}" for group in groups]
+            nspawn += ["sh", "-ec", "\n".join([*remounts, "exec /usr/lib/systemd/systemd"])]
         else:
             nspawn.append("--boot")
         if options.mounts_usr:

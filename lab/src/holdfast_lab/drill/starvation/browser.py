@@ -135,7 +135,8 @@ async def _relay_agents(cluster: HostCluster) -> AsyncIterator[str]:
     client_context = get_client_context(tls)
 
     async def relay(address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(OSError), contextlib.closing(writer):
+        # asyncio logs a traceback if the task of a connection ends by cancellation.
+        with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
             agent_reader, agent_writer = await asyncio.open_connection(address, API_PORT, ssl=client_context)
             await asyncio.gather(_copy(reader, agent_writer), _copy(agent_reader, writer))
 

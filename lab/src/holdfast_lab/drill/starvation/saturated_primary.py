@@ -153,7 +153,7 @@ class _SaturationRun:
         self._record("backend_cpu_share_percent", share_percent)
         if share_percent > _MAX_SHARE_PERCENT:
             raise FaultInjectionError("the backends did not saturate the CPUs: use taskset to run the drill on fewer")
-        report = await cluster.agent_client(trial.primary).fetch_report()
+        report = await cluster.agent_client(trial.primary).fetch_report(1000 * _MAX_ANSWER_S)
         if report.health is None or report.health.agent_slowdown is None:
             self._expect(False, f"the agent of {trial.primary} has no reserved capacity")
         else:
