@@ -17,14 +17,24 @@ from typing import Final
 from holdfast.core.model.dcs_keys import PROXY_SOURCE_PREFIX
 from holdfast.core.model.event import Event
 from holdfast.core.model.formatting import format_duration
+from holdfast.core.model.node_report import HealthState
 from holdfast.incident.failover_history import FailoverHistory
 
 MAX_COMMIT_INTERVAL_MS: Final = 250
 """Longest mean interval between commits at which the last commit marks the time of the failure."""
+_MAX_SLOW_COMMIT_INTERVAL_MS: Final = 800
+"""The same for a long outage. The proxies count each interval as at most 1 s, so a mean near that proves no traffic."""
 DETECTION_MARGIN_MS: Final = 2000
-"""Time by which a failure may precede the agents' first evidence of it, which comes from periodic probes."""
+"""Time by which a failure may precede the agents' first evidence of it, which comes from periodic probes.
+
+Whatever makes a failover take longer than this also delays the probes, so the margin is then its duration.
+"""
 _MAX_CORRECTION_INTERVALS: Final = 8
 """Number of a proxy's commit intervals by which the commits of other proxies may shorten the pause that it measured."""
+_MIN_MISSED_COMMITS: Final = 8
+"""Number of commits that would have fallen into a pause, from which the pause is not one of the clients' own."""
+_CONTACT_INTERVAL_MS: Final = 500
+"""Time for which a primary may have worked after a voter's last contact with it."""
 _PROMPT_DELAY_MS: Final = 500
 """Time within which a working proxy normally sees a new primary."""
 _SYMPTOM_DURATION: Final = re.compile(r"\bfor (\d+) ms")
@@ -119,8 +129,11 @@ def measure_outage(history: FailoverHistory, events: Sequence[Event], longest_ho
     # Clients keep working during the first part of a switchover.
     estimate_ms = (longest_hold_ms or observed_ms) if history.switchover else max(longest_hold_ms, observed_ms)
     # The rate of a proxy whose clients had stopped writing says nothing about the time of the failure.
-    recent = [gap for gap in gaps if -gap.last_ms <= estimate_ms + DETECTION_MARGIN_MS]
-    is_busy = sum(MAX_COMMIT_INTERVAL_MS / gap.interval_ms for gap in recent) >= 1
+    recent = [gap for gap in gaps if -gap.last_ms <= estimate_ms + max(DETECTION_MARGIN_MS, estimate_ms)]
+    is_busy = _has_steady_commits(recent, first_ms - last_ms)
+    if not history.switchover:
+        # A proxy that is short of CPU time reads the last responses of a primary long after its failure.
+        last_ms = min(last_ms, _find_latest_failure_ms(history, events) - serving_ms)
     if is_busy and first_ms < math.inf:
         basis = OutageBasis.COMMITS
         last_ms = min(last_ms, first_ms - _compute_min_pause_ms(recent, first_ms))
@@ -133,7 +146,7 @@ def measure_outage(history: FailoverHistory, events: Sequence[Event], longest_ho
     else:
         basis = OutageBasis.FEW_COMMITS if gaps else OutageBasis.NO_COMMITS
         start_ms = last_ms if is_busy else max(last_ms, -estimate_ms)
-        end_ms = 0
+        end_ms = min((gap.seen_ms for gap in recent), default=0)  # until then, their clients could not commit
     ms = max(0, round(end_ms - start_ms))
     max_ms = max(ms, round(first_ms - last_ms)) if first_ms - last_ms < math.inf else None
     min_ms = max(0, min(ms, serving_ms - (history.opened_ms or 0)))
@@ -147,6 +160,32 @@ def find_lost_proxies(history: FailoverHistory, events: Sequence[Event]) -> tupl
     losses = _list_events(history, events, "proxy.lost")
     proxies = (LostProxy(str(e.detail.get("proxy")), round(_get_value(e, "clients", 0))) for e in losses)
     return tuple(proxy for proxy in proxies if PROXY_SOURCE_PREFIX + proxy.name not in working)
+
+
+def _has_steady_commits(recent: Sequence[_CommitGap], pause_ms: float) -> bool:
+    """Return whether commits were frequent, either absolutely or, as on a saturated host, compared with the pause."""
+    if sum(MAX_COMMIT_INTERVAL_MS / gap.interval_ms for gap in recent) >= 1:
+        return True
+    missed = sum(pause_ms / gap.interval_ms for gap in recent if gap.interval_ms <= _MAX_SLOW_COMMIT_INTERVAL_MS)
+    return missed >= _MIN_MISSED_COMMITS
+
+
+def _find_latest_failure_ms(history: FailoverHistory, events: Sequence[Event]) -> float:
+    """Return a time, relative to the start of the incident, by which the voters agree that the primary was gone.
+
+    It is infinite after other failures, such as a hang, during which single commits can still succeed.
+    """
+    times_ms = []
+    for event in events:
+        offset_ms = round(event.time_ms) - round(history.began_at_ms)
+        if event.kind != "health_status.changed" or not 0 <= offset_ms <= (history.opened_ms or 0):
+            continue
+        silence = _SYMPTOM_DURATION.search(str(event.detail.get("evidence")))
+        if event.detail.get("state") == HealthState.DEAD:
+            times_ms.append(offset_ms)
+        elif event.detail.get("state") == HealthState.UNREACHABLE and silence is not None:
+            times_ms.append(offset_ms - int(silence[1]) + _CONTACT_INTERVAL_MS)
+    return max(times_ms, default=math.inf)
 
 
 def _compute_min_pause_ms(recent: Sequence[_CommitGap], first_ms: float) -> float:

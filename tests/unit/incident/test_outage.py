@@ -68,6 +68,26 @@ def test_outage_includes_time_until_proxies_saw_new_primary() -> None:
     assert (outage.ms, outage.basis, outage.began_ms) == (7500, OutageBasis.COMMITS, -2610)
 
 
+def test_slow_commits_of_saturated_host_still_measure_outage() -> None:
+    gaps = [seen(proxy, 900, before_ms=4000, interval_ms=600, after_ms=2000) for proxy in ("p2", "p3")]
+    outage = measure(*gaps, events=detected_after(2800))
+    assert (outage.ms, outage.basis) == (6000, OutageBasis.COMMITS)
+
+
+def test_late_evidence_of_slow_agents_does_not_shorten_outage() -> None:
+    outage = measure(seen("p2", 0, before_ms=7000, interval_ms=50, after_ms=1000), events=detected_after(3800))
+    assert (outage.ms, outage.basis) == (8000, OutageBasis.COMMITS)
+
+
+def test_response_that_slow_proxy_reads_after_failure_does_not_shorten_outage() -> None:
+    events = [health_event(-4000, "n1", "dead"), *FAILOVER[2:]]
+    assert measure(seen("p2", 0, before_ms=2000, interval_ms=150, after_ms=100), events=events).ms == 4290
+
+
+def test_estimate_lasts_until_a_proxy_has_seen_new_primary() -> None:
+    assert measure(seen("p2", 3000, before_ms=3500, interval_ms=9)).ms == 3500
+
+
 def test_quick_commit_of_late_proxy_does_not_shorten_outage() -> None:
     late = seen("p1", 40_000, before_ms=40_500, interval_ms=9, after_ms=5)
     assert measure(seen("p2", 0, before_ms=500, interval_ms=9, after_ms=900), late).ms == 1400
