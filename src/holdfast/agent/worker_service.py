@@ -69,7 +69,8 @@ async def _run_worker(socket: web.WebSocketResponse, environment: WorkerEnvironm
         cwd="/",
         start_new_session=True,
     )
-    apply_priority(process.pid, Subgroup.BACKGROUND)
+    # Clients may be waiting for an operator's worker, as in the cutover of an upgrade.
+    apply_priority(process.pid, Subgroup.BACKGROUND if environment.is_read_only else Subgroup.POSTGRESQL)
     assert process.stdin is not None
     assert process.stdout is not None
     output = asyncio.create_task(_relay_output(process.stdout, socket))

@@ -46,6 +46,16 @@ def test_slowdown_of_a_silent_peer_expires() -> None:
     assert find_slowdown(None, peers, limit_ms + 1, TIMEOUTS) == 1
 
 
+@pytest.mark.parametrize("agent_slowdown", [1, 3])
+def test_busy_backends_do_not_explain_silence_of_agent_with_reserved_capacity(agent_slowdown: int) -> None:
+    silent = peer(N1, health=NodeHealth(slowdown=10, agent_slowdown=agent_slowdown))
+    limit_ms = NOW_MS + agent_slowdown * TIMEOUTS.unreachable_timeout_ms
+    assert find_slowdown(None, [silent], limit_ms - 1, TIMEOUTS) == 10
+    assert find_slowdown(None, [silent], limit_ms, TIMEOUTS) == 1
+    restarting = replace(silent, refused_ms=NOW_MS + 1)
+    assert find_slowdown(None, [restarting], limit_ms, TIMEOUTS) == 10
+
+
 def test_leases_and_confirmed_hangs_are_not_scaled() -> None:
     scaled = scale_timeouts(TIMEOUTS, 5)
     assert scaled.walsender_kill_timeout_ms == 5 * TIMEOUTS.walsender_kill_timeout_ms
