@@ -32,6 +32,7 @@ from holdfast.backup.metrics import BACKUP_METRICS
 from holdfast.core.config.policy import NodeTags, Policy
 from holdfast.core.config.settings import ClientApiSettings, NodeSettings, ProxySettings, WitnessSettings
 from holdfast.core.config.traffic_classes import BUILT_IN_CLASSES, TrafficClass
+from holdfast.core.config.validation import Section
 from holdfast.core.model.api_version import API_PREFIX
 from holdfast.health.checks.metrics import FINDING_METRICS, TOLERANCE_METRICS
 from holdfast.health.export.rendering import ExportOptions, render_shared_files
@@ -239,7 +240,8 @@ def describe_settings(prefix: str, model: type[BaseModel]) -> dict[str, tuple[st
     for name, field in model.model_fields.items():
         if model is Policy and name in ("nodes", "classes", "format"):
             continue
-        text = field.description
+        assert issubclass(model, Section)
+        text = model.describe_field(name)
         if not text:
             raise SystemExit(f"{model.__name__}.{name} has no description")
         key = prefix + name

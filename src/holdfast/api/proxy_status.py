@@ -23,6 +23,7 @@ class ProxyResponse:
     problem: str = ""
     was_queried: bool = True
     """False if the proxy's settings put its API out of this host's reach, or if it serves another cluster."""
+    serves_other_cluster: bool = False
 
 
 async def query_proxies(cluster: ClusterClient) -> list[ProxyResponse]:
@@ -53,5 +54,6 @@ async def query_proxy(cluster: ClusterClient, proxy: ProxyRecord) -> ProxyRespon
     except AgentUnavailableError as error:
         return ProxyResponse(proxy, problem=f"does not respond ({error})")
     if (served := status.get("cluster", cluster.name)) != cluster.name:
-        return ProxyResponse(proxy, problem=f"serves cluster {served} after a major upgrade", was_queried=False)
+        problem = f"serves cluster {served} after a major upgrade"
+        return ProxyResponse(proxy, problem=problem, was_queried=False, serves_other_cluster=True)
     return ProxyResponse(proxy, status)

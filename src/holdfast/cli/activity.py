@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from dataclasses import asdict, replace
+from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.events import parse_time_ms
 from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.imports import suspend_garbage_collection
 from holdfast.cli.output import cluster_options, echo, expand_commands, json_option, print_json
 from holdfast.core.model.formatting import fold_statement
+
+if TYPE_CHECKING:
+    from holdfast.api.client import ClusterClient
+    from holdfast.incident.activity.types import ActivityReport, CurrentSessions
 
 _DEFAULT_PERIOD_MS = 900_000
 _AROUND_MS = 300_000
@@ -39,7 +46,6 @@ def activity(
     has an offset (03:10+01:00). Without --at and --until, the current lock queues and oldest transactions follow.
     The exit status is 1 if a node does not answer or cannot store its history.
     """
-    from holdfast.incident.activity.operations import read_activity, read_current_sessions
     from holdfast.incident.activity.text import format_current, format_report
 
     if at_ms is not None:
@@ -49,8 +55,17 @@ def activity(
         until_ms = at_ms + _AROUND_MS
     end_ms = time.time() * 1000 if until_ms is None else until_ms
     start_ms = end_ms - _DEFAULT_PERIOD_MS if since_ms is None else since_ms
-    report = run_with_cluster(lambda cluster: read_activity(cluster, int(start_ms / 1000), int(end_ms / 1000), node))
-    current = run_with_cluster(lambda cluster: read_current_sessions(cluster, node)) if until_ms is None else None
+
+    async def read(cluster: ClusterClient) -> tuple[ActivityReport, CurrentSessions | None]:
+        from holdfast.incident.activity.operations import read_activity, read_current_sessions
+
+        history = read_activity(cluster, int(start_ms / 1000), int(end_ms / 1000), node)
+        if until_ms is not None:
+            return await history, None
+        return await asyncio.gather(history, read_current_sessions(cluster, node))
+
+    with suspend_garbage_collection():
+        report, current = run_with_cluster(read, is_view=True)
     if as_json:
         print_json({**asdict(report), "current": current and asdict(current)})
     else:

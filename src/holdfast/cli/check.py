@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import click
 
 from holdfast.cli.cluster_lookup import read_voter_settings, run_with_cluster
 from holdfast.cli.exit_status import EXIT_BAD_INPUT, EXIT_FAILED
-from holdfast.cli.output import cluster_options, echo, expand_commands, format_finding, json_option, print_json
+from holdfast.cli.health_text import format_counts, format_coverage
+from holdfast.cli.output import cluster_options, echo, format_finding, json_option, print_json
 from holdfast.core.model.finding_codes import Area
 from holdfast.core.model.findings import Finding, Severity
-from holdfast.core.model.formatting import format_period, pluralize
-from holdfast.health.checks.types import CLUSTER_CREATING, HealthReport
+from holdfast.health.checks.types import CLUSTER_CREATING
 from holdfast.health.tuning.advisor.facts import Check
 
 
@@ -124,19 +123,3 @@ def _print_findings(findings: Sequence[Finding], *, as_json: bool, show_passed: 
         elif show_passed:
             echo(format_finding(finding), wrap=False)
     echo(f"total: {format_counts(findings)}" if findings else "no problem was found")
-
-
-def format_counts(findings: Sequence[Finding]) -> str:
-    counts = Counter(finding.severity for finding in findings)
-    adjectives = Severity.UNKNOWN, Severity.PASSED
-    return ", ".join(f"{counts[s]} {s}" if s in adjectives else pluralize(counts[s], s) for s in Severity if counts[s])
-
-
-def format_coverage(report: HealthReport) -> Iterator[str]:
-    """Yield the age of the scheduled checks' results, and the commands that list the omitted ones."""
-    if report.scheduled_age_s is not None:
-        yield f"the setup and the tuning were checked {format_period(report.scheduled_age_s)} ago"
-    elif report.ready:
-        yield expand_commands("the setup and the tuning have not been checked on this primary yet (`holdfast check`)")
-    for area, count in report.omitted.items():
-        yield expand_commands(f"`holdfast check {area}` lists {pluralize(count, 'further finding')}")

@@ -11,6 +11,7 @@ import click
 
 from holdfast.cli.exit_status import run_async
 from holdfast.cli.extension import has_local_clusters
+from holdfast.cli.imports import import_aiohttp, import_structlog
 from holdfast.cli.local_clusters import load_local_clusters
 from holdfast.cli.output import CONFIG_ENV_VAR, DEFAULT_CONFIG, DEFAULT_DIRECTORY, get_cluster_option
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
@@ -46,17 +47,25 @@ PRIMARY_REGION_COMMANDS = frozenset(
 """The commands that a standby or fenced region refuses before they begin. Agents refuse requests themselves."""
 
 
-def run_with_cluster(operation: Callable[[ClusterClient], Awaitable[T]], *, discover: bool = True) -> T:
+def run_with_cluster(
+    operation: Callable[[ClusterClient], Awaitable[T]], *, discover: bool = True, is_view: bool = False
+) -> T:
     """Discover the cluster that the command's `cluster_options` select, and run ``operation`` with a client for it.
 
+    With ``is_view``, it connects only to the cluster, and waits for a slow source only for a limited time.
     Raises `ConfigurationError` if there is no cluster, and `HoldfastError` if it is stopped and the DCS is needed, or
     if the command is one of `PRIMARY_REGION_COMMANDS` and the other region has the primary.
     """
+    import_structlog()
+    from holdfast.core.config.timeouts import STATUS_WAIT_S
     from holdfast.system.logging_setup import configure_quiet_logs
 
     configure_quiet_logs()
     source, path = _select_source()
     cluster = _open_cluster(source, path)
+    if is_view:
+        import_aiohttp(cluster.settings)
+        cluster.wait_limit_s = STATUS_WAIT_S
     command = _get_command_name()
 
     async def run() -> T:

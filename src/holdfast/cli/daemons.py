@@ -16,6 +16,7 @@ import click
 from holdfast import __version__
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import TerminatedError, run_async
+from holdfast.cli.imports import import_structlog
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system import daemon, memory
 from holdfast.system.clock import BootTimeLoop
@@ -62,13 +63,9 @@ def _load_settings(path: Path, settings_type: type[SettingsT]) -> SettingsT:
 
 
 def _configure_logs(**context: str) -> None:
-    # structlog imports rich and Pygments if it can, which take 5 MB and would only add color to tracebacks.
-    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]
-    try:
-        from holdfast.system.logging_setup import configure_process_logs
-    finally:
-        if sys.modules["rich"] is None:
-            del sys.modules["rich"]
+    import_structlog()
+    from holdfast.system.logging_setup import configure_process_logs
+
     memory.limit_buffers()  # the log has the first thread
     configure_process_logs(**context)
 

@@ -28,12 +28,12 @@ def show(as_json: bool) -> None:
     if as_json:
         print_json(current.model_dump(mode="json"))
         return
-    for name, field in Policy.model_fields.items():
+    for name in Policy.model_fields:
         if name not in ("nodes", "classes", "format"):
-            echo(f"{name:30} {_format_value(getattr(current, name)):14} {field.description}")
+            echo(f"{name:30} {_format_value(getattr(current, name)):14} {Policy.describe_field(name)}")
     for node, tags in sorted(current.nodes.items()):
-        for name, field in type(tags).model_fields.items():
-            echo(f"{node + '.' + name:30} {_format_value(getattr(tags, name)):14} {field.description}")
+        for name in type(tags).model_fields:
+            echo(f"{node + '.' + name:30} {_format_value(getattr(tags, name)):14} {tags.describe_field(name)}")
     for name, traffic_class in current.get_traffic_classes().items():
         values = traffic_class.model_dump(mode="json")
         summary = "  ".join(f"{key}={json.dumps(value)}" for key, value in values.items() if value != [])

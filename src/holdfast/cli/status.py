@@ -14,9 +14,10 @@ import click
 from holdfast.api.procedure.rules import describe_status
 from holdfast.api.procedure.types import ProcedureState
 from holdfast.cli.backup import format_backup_status
-from holdfast.cli.check import format_counts, format_coverage
 from holdfast.cli.cluster_lookup import run_with_cluster
 from holdfast.cli.exit_status import EXIT_FAILED
+from holdfast.cli.health_text import format_counts, format_coverage
+from holdfast.cli.imports import suspend_garbage_collection
 from holdfast.cli.layout import format_table, get_width, wrap_text
 from holdfast.cli.output import cluster_options, expand_commands, format_finding, json_option, print_json
 from holdfast.core.model.components import LossForecast
@@ -41,17 +42,16 @@ if TYPE_CHECKING:
 def status(ctx: click.Context, watch: bool, as_json: bool) -> None:
     """Show the nodes, the findings and the fault tolerance. Exit with status 1 if the cluster is unhealthy."""
     if watch:
-        run_with_cluster(lambda cluster: _watch(cluster, as_json))
-    snapshot, report = run_with_cluster(_collect)
-    _show(snapshot, report, as_json)
+        run_with_cluster(lambda cluster: _watch(cluster, as_json), is_view=True)
+    with suspend_garbage_collection():
+        snapshot, report = run_with_cluster(_collect, is_view=True)
+        _show(snapshot, report, as_json)
     ctx.exit(0 if report.healthy else EXIT_FAILED)
 
 
 async def _collect(cluster: ClusterClient) -> tuple[ClusterStatus, HealthReport]:
-    from holdfast.core.config.timeouts import STATUS_WAIT_S
     from holdfast.health.checks.operations import collect_findings
 
-    cluster.wait_limit_s = STATUS_WAIT_S
     return await collect_findings(cluster)
 
 

@@ -36,6 +36,15 @@ def test_causes_precede_symptoms_and_advice() -> None:
     assert sort_findings(reversed(expected)) == expected
 
 
+@pytest.mark.parametrize("code", ["not_examined", "proxy_not_checked", "scheduled_checks"])
+def test_cluster_is_not_healthy_without_the_data_of_a_source(code: str) -> None:
+    assert not HealthReport(True, (Finding(code, Severity.UNKNOWN, ""),)).healthy
+
+
+def test_earlier_results_of_the_scheduled_checks_are_enough_for_health() -> None:
+    assert HealthReport(True, (Finding("scheduled_checks", Severity.UNKNOWN, ""),), scheduled_age_s=4000).healthy
+
+
 def test_findings_of_other_versions_are_read() -> None:
     sent = {"code": "unheard_of", "severity": "alarm", "message": "m", "detail": "", "hint": "", "added": 1}
     assert get_adapter(Finding).validate_python(sent).to_dict()["hint"]

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from holdfast.api.client import ClusterClient
-from holdfast.api.proxy_status import ProxyResponse, query_proxies, query_proxy
+from holdfast.api.proxy_status import ProxyResponse, query_proxy
 from holdfast.api.requests import record_audit_event
 from holdfast.core.config.timeouts import CLIENT_PORT_TIMEOUT_S, COMMAND_DCS_TIMEOUT_MS
 from holdfast.core.model.components import Component, ProxyHost, identify_host, parse_hostname
@@ -37,16 +37,21 @@ class ComponentSurvey:
 
 
 async def survey_components(
-    cluster: ClusterClient, reports: NodeReports, proxy_hosts: Mapping[str, ProxyHost], *, serving: bool
+    cluster: ClusterClient,
+    reports: NodeReports,
+    answers: Sequence[ProxyResponse],
+    proxy_hosts: Mapping[str, ProxyHost],
+    *,
+    serving: bool,
 ) -> ComponentSurvey:
-    """Query the proxies, and compare them and the voters' ``reports`` with what is declared.
+    """Compare the proxies' ``answers`` and the voters' ``reports`` with what is declared.
 
     ``serving`` is true if the cluster has a primary. The proxy of a removed host counts for as long as it responds.
     """
     topology = cluster.topology
     removed_hosts = {host for host, record in proxy_hosts.items() if record.is_removed}
     removed = tuple(proxy for proxy in topology.proxies if find_proxy_host(topology, proxy) in removed_hosts)
-    responses = tuple(r for r in await query_proxies(cluster) if r.status is not None or r.proxy not in removed)
+    responses = tuple(r for r in answers if r.status is not None or r.proxy not in removed)
     closed = await _find_closed_addresses(responses)
     proxies = [assess_proxy(response, closed, serving=serving) for response in responses]
     components = list_components(topology, reports, proxies, proxy_hosts.keys() - removed_hosts, cluster.report_errors)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
 from holdfast.api.events import read_events
+from holdfast.api.proxy_status import query_proxies
 from holdfast.cluster.ops.components import survey_components
 from holdfast.core.config.timeouts import COMMAND_DCS_TIMEOUT_MS, Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
@@ -52,7 +53,8 @@ async def forecast_failover(
         raise HoldfastError("the DCS has no cluster state: see `holdfast status`")
     snapshot = ClusterSnapshot(cluster_state, reports, await cluster.read_policy(), rto)
     proxy_hosts = await read_proxy_hosts(cluster.dcs(), DcsKeys(cluster.name))
-    survey = await survey_components(cluster, reports, proxy_hosts, serving=cluster_state.leader is not None)
+    answers = await query_proxies(cluster)
+    survey = await survey_components(cluster, reports, answers, proxy_hosts, serving=cluster_state.leader is not None)
     tolerance = assess_tolerance(snapshot, survey.components)
     essential = {node for host in tolerance.hosts if host.problems for node in host.nodes}
     forecast = build_forecast(snapshot)

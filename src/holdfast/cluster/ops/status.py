@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -12,7 +13,7 @@ from typing import Any, NamedTuple
 from holdfast.api.client import ClusterClient
 from holdfast.api.procedure.runner import list_procedures
 from holdfast.api.procedure.types import ProcedureStatus
-from holdfast.api.proxy_status import ProxyResponse
+from holdfast.api.proxy_status import ProxyResponse, query_proxies
 from holdfast.backup.operations import read_backup_status
 from holdfast.backup.summary import BackupStatus
 from holdfast.cluster.ops.components import ComponentSurvey, is_reconnecting, survey_components
@@ -20,6 +21,7 @@ from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.cluster.ops.switchover import read_scheduled_switchover
 from holdfast.core.config.connection_strings import ConnectionStrings, build_connection_strings
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
+from holdfast.core.config.timeouts import STATUS_MAX_DCS_AGE_S
 from holdfast.core.model.archive import DelayedStandbyReport
 from holdfast.core.model.client_errors import ClientErrors
 from holdfast.core.model.cluster_state import NO_QUORUM, ClusterState, NodeRecord, Quorum
@@ -210,6 +212,24 @@ async def _read_dcs(cluster: ClusterClient) -> _DcsContents:
     return read
 
 
+async def _read_sources(cluster: ClusterClient) -> tuple[dict[str, NodeReport | None], _DcsContents, ComponentSurvey]:
+    """Query the agents, the DCS and the proxies concurrently, so that their delays do not add up."""
+
+    async def read_dcs() -> tuple[_DcsContents, float]:
+        return await _read_dcs(cluster), time.monotonic()
+
+    reports, (first, read_s), answers = await asyncio.gather(
+        cluster.fetch_voter_reports(), read_dcs(), query_proxies(cluster)
+    )
+    stored = first
+    if first.reachable and time.monotonic() - read_s > STATUS_MAX_DCS_AGE_S:  # a failover may have happened meanwhile
+        stored = await _read_dcs(cluster)
+    # A proxy may have answered at any time between the reads, so it needs a route only to a primary that both show.
+    before, after = (read.cluster_state and read.cluster_state.leader for read in (first, stored))
+    serving = after is not None and before == after
+    return reports, stored, await survey_components(cluster, reports, answers, stored.proxy_hosts, serving=serving)
+
+
 class _Operations(NamedTuple):
     backups: BackupStatus | None = None
     procedures: tuple[ProcedureStatus, ...] = ()
@@ -236,9 +256,13 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     """Query the DCS, the agents and the proxies. An unavailable component is reported in the result, not raised."""
     supervised = cluster.is_supervised()
     running = cluster.is_running()
-    reports = await cluster.fetch_voter_reports()  # first, so that a slow agent cannot make the DCS data stale
-    stored = await _read_dcs(cluster) if running else _DcsContents()
-    cluster_state, records, policy, plan, lease, proxy_hosts, reachable = stored
+    if running:
+        reports, stored, survey = await _read_sources(cluster)
+    else:
+        reports = await cluster.fetch_voter_reports()
+        stored = _DcsContents()
+        survey = ComponentSurvey()
+    cluster_state, records, policy, plan, lease, _, reachable = stored
     addresses = cluster.topology.addresses
     nodes = tuple(
         _build_node_status(n, records.get(n), cluster_state, reports, addresses.get(n)) for n in cluster.nodes
@@ -250,9 +274,6 @@ async def read_status(cluster: ClusterClient) -> ClusterStatus:
     snapshot = ClusterSnapshot(cluster_state, reports, policy, lease=lease) if cluster_state else None
     prediction = build_forecast(snapshot) if snapshot else None
     quorum = cluster_state.committed.quorum if cluster_state and not is_following else None
-    survey = ComponentSurvey()
-    if running:
-        survey = await survey_components(cluster, reports, proxy_hosts, serving=leader is not None)
     responses = survey.responses
     topology = replace(cluster.topology, proxies=tuple(p for p in cluster.topology.proxies if p not in survey.removed))
     tolerance = assess_tolerance(snapshot, survey.components) if snapshot else _assess_without_cluster_state(reports)
@@ -445,7 +466,8 @@ _PROXY_RECONNECTING = Finding(
 def _describe_proxy_warnings(response: ProxyResponse) -> Iterator[Finding]:
     if not response.was_queried:
         detail = f"It {response.problem}."
-        yield Finding("proxy_not_checked", Severity.UNKNOWN, "the proxy cannot be checked from here", detail)
+        severity = Severity.NOTICE if response.serves_other_cluster else Severity.UNKNOWN
+        yield Finding("proxy_not_checked", severity, "the proxy cannot be checked from here", detail)
     if response.status is None:
         return
     if is_reconnecting(response.status):

@@ -25,6 +25,8 @@ COMMAND_REQUEST_TIMEOUT_S = 2.0
 """Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
 STATUS_WAIT_S = 15.0
 """Time after which a view of the status no longer extends the timeout of a request to a live agent or proxy."""
+STATUS_MAX_DCS_AGE_S = 0.5
+"""Time for which the status may wait for an agent or proxy without reading etcd again afterwards."""
 COMMAND_DCS_TIMEOUT_MS = 10_000
 """Timeout of a request to etcd without which a command fails."""
 PROXY_STATUS_TIMEOUT_MS = 5000

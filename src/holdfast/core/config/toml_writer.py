@@ -15,9 +15,8 @@ def to_toml(settings: BaseModel, title: str) -> str:
         document.add(tomlkit.comment(line))
     for section, values in settings.model_dump(mode="json", exclude_unset=True, exclude_none=True).items():
         table = tomlkit.table()
-        fields = type(getattr(settings, section)).model_fields
         for name, value in values.items():
-            if description := fields[name].description:
+            if description := getattr(settings, section).describe_field(name):
                 table.add(tomlkit.comment(description))
             if isinstance(value, dict):  # inline, so that it stays next to its description
                 inline = tomlkit.inline_table()

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import ast
 import difflib
+import inspect
+import sys
 from collections.abc import Mapping, Sequence
+from functools import cache
+from itertools import pairwise
 from typing import Any, Final, get_args
 
-from pydantic import BaseModel, ConfigDict, ValidationInfo, field_validator
-from pydantic_core import PydanticCustomError
+from pydantic import BaseModel, ConfigDict, GetJsonSchemaHandler, ValidationInfo, field_validator
+from pydantic_core import CoreSchema, PydanticCustomError
 
 SETTINGS_PAGE: Final = "`holdfast manual reference/settings`"
 CLUSTER_NAME_PATTERN: Final = r"\A[a-z][a-z0-9-]{0,31}\z"
@@ -45,12 +50,39 @@ _BOUND_MESSAGES: Final = {
 class Section(BaseModel):
     """Base of all settings. The docstring of a field is its description for operators."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
+    model_config = ConfigDict(extra="forbid", frozen=True)
 
     @classmethod
-    def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
-        for field in cls.model_fields.values():
-            field.description = " ".join((field.description or "").split())
+    def describe_field(cls, name: str) -> str:
+        """Return the description of a field, on one line.
+
+        It is read on demand, because pydantic's ``use_attribute_docstrings`` parses the sources in every process.
+        """
+        for base in cls.__mro__:
+            if issubclass(base, Section) and (text := _read_docstrings(base.__module__).get((base.__name__, name))):
+                return text
+        return ""
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: GetJsonSchemaHandler, /) -> dict[str, Any]:
+        result = handler(schema)
+        for name, field in handler.resolve_ref_schema(result).get("properties", {}).items():
+            if description := cls.describe_field(name):
+                field["description"] = description
+        return result
+
+
+@cache
+def _read_docstrings(module: str) -> dict[tuple[str, str], str]:
+    """Return the docstrings of the attributes in a module's classes, by the names of the class and the attribute."""
+    docstrings = {}
+    for node in ast.parse(inspect.getsource(sys.modules[module])).body:
+        if isinstance(node, ast.ClassDef):
+            for pair in pairwise(node.body):
+                match pair:
+                    case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                        docstrings[node.name, name] = " ".join(text.split())
+    return docstrings
 
 
 class DynamicSettings(Section):

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from holdfast.core.model.components import LossForecast
-from holdfast.core.model.findings import Finding
+from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.json_record import JsonRecord
 
 SCHEDULED_CHECKS_PATH: Final = "/checks"
@@ -39,7 +39,14 @@ class HealthReport(JsonRecord):
     @property
     def healthy(self) -> bool:
         """False also if a source was not examined, because its data could have shown an error."""
-        return self.ready and not any(finding.is_serious or finding.code == "not_examined" for finding in self.findings)
+        return self.ready and not any(finding.is_serious or self._lacks_data(finding) for finding in self.findings)
+
+    def _lacks_data(self, finding: Finding) -> bool:
+        if finding.code == "scheduled_checks":
+            return self.scheduled_age_s is None  # otherwise, the earlier results are shown with their age
+        if finding.code == "proxy_not_checked":
+            return finding.severity is Severity.UNKNOWN
+        return finding.code == "not_examined"
 
     @property
     def is_creating(self) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
@@ -23,7 +23,9 @@ from holdfast.incident.activity.types import (
     CurrentSessions,
     StopRequest,
 )
-from holdfast.incident.failover_history import FailoverHistory
+
+if TYPE_CHECKING:
+    from holdfast.incident.failover_history import FailoverHistory
 
 T = TypeVar("T")
 BEFORE_INCIDENT_S: Final = 600
