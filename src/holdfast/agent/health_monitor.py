@@ -22,8 +22,6 @@ from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.slowdown import SlowdownEstimator
 from holdfast.system import pacing, schedule
 from holdfast.system.clock import monotonic_ms
-from holdfast.system.cpu_wait import CpuWaitMeter
-from holdfast.system.priority import has_reserved_capacity
 
 log = structlog.get_logger(__name__)
 
@@ -190,8 +188,6 @@ class HealthMonitor:
         self._process_stall = StallTracker(timeouts.loop_interval_ms)
         self._postmaster_cpu = CpuBusyTracker()
         self._slowdown = SlowdownEstimator()
-        self._agent_slowdown = SlowdownEstimator() if has_reserved_capacity() else None
-        self._agent_wait = CpuWaitMeter()
         self._load = LoadTracker()
         self._view: ServerView | None = None
         self._position: WalPosition | None = None
@@ -257,7 +253,6 @@ class HealthMonitor:
             quorum_heartbeat_age_ms=ages[1],
             load=self._load.compute_load(local, quorum) if self._serves_writes() else None,
             slowdown=self._slowdown.slowdown,
-            agent_slowdown=None if self._agent_slowdown is None else self._agent_slowdown.slowdown,
         )
 
     def start_first_heartbeats(self) -> None:
@@ -333,8 +328,6 @@ class HealthMonitor:
         step_s = elapsed_ms / 1000 / steps
         for later_steps in reversed(range(steps)):
             self._slowdown.observe(step_s, min(step_s, max(0.0, waited_s - later_steps * step_s)))
-        if self._agent_slowdown is not None:
-            self._agent_slowdown.observe(elapsed_ms / 1000, self._agent_wait.measure_wait_s(elapsed_ms / 1000))
 
     async def _probe_storage(self) -> None:
         while True:

@@ -39,6 +39,7 @@ class PeerMonitor:
         self._records = records
         self._on_update = on_update
         self._poll_tasks: dict[str, asyncio.Task[None]] = {}
+        self._host_checks: dict[str, asyncio.Task[None]] = {}
         self._has_voted = False
         self.states: dict[str, PeerState] = {}
         self.fast_polling = False
@@ -61,10 +62,30 @@ class PeerMonitor:
         for name in self.states.keys() - self._records().keys():
             del self.states[name]
         for name, record in self._records().items():
+            if self._needs_host_check(name):
+                self._host_checks[name] = asyncio.create_task(self._check_host(name, record.api_url))
             if name != self._node and name not in self._poll_tasks and name not in omitted:
                 task = asyncio.create_task(self._poll(name, record.api_url), name=f"poll-{name}")
                 self._poll_tasks[name] = task
                 task.add_done_callback(partial(self._on_poll_done, name))
+
+    def _needs_host_check(self, name: str) -> bool:
+        """Return whether a peer's response is overdue, and its slowdown would extend the timeouts."""
+        peer = self.states.get(name)
+        if peer is None or peer.report is None or peer.report.health is None or name in self._host_checks:
+            return False
+        return peer.report.health.slowdown > 1 and (name in self._poll_tasks or not peer.last_poll_succeeded)
+
+    async def _check_host(self, name: str, api_url: str) -> None:
+        started_ms = monotonic_ms()
+        try:
+            is_silent = await self._client.is_host_silent(api_url)
+        finally:
+            del self._host_checks[name]
+        peer = self.states.get(name)
+        if peer is not None and peer.is_host_silent != is_silent and (peer.responded_ms or 0) <= started_ms:
+            self.states[name] = replace(peer, is_host_silent=is_silent)
+            self._on_update()
 
     def _on_poll_done(self, name: str, task: asyncio.Task[None]) -> None:
         self._poll_tasks.pop(name, None)
@@ -85,7 +106,7 @@ class PeerMonitor:
         return len(known) == len(records) and all(granted)
 
     async def close(self) -> None:
-        for task in list(self._poll_tasks.values()):
+        for task in (*self._poll_tasks.values(), *self._host_checks.values()):
             task.cancel()
         await self._client.close()
 
@@ -98,7 +119,8 @@ class PeerMonitor:
         except (OSError, TimeoutError, StoredStateError):
             pass
         finally:  # any error counts as a failed poll
-            self.states[name] = replace(peer, polled_ms=monotonic_ms())
+            is_host_silent = not peer.last_poll_succeeded and self.states.get(name, peer).is_host_silent
+            self.states[name] = replace(peer, polled_ms=monotonic_ms(), is_host_silent=is_host_silent)
         self._on_update()
 
     async def _fetch_state(self, name: str, state: PeerState, api_url: str) -> PeerState:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
+from urllib.parse import urlsplit
 
 import aiohttp
 import psycopg
@@ -51,6 +53,9 @@ class PeerClient(Protocol):
         Raises OSError or TimeoutError without a response, and StoredStateError for an unreadable one.
         """
 
+    async def is_host_silent(self, api_url: str) -> bool:
+        """Return whether a TCP connection is neither accepted nor refused, either of which the kernel does alone."""
+
     async def request_lease_grant(self, api_url: str, leader: Member, epoch: int) -> bool:
         """Return whether the node promises this leader to join no election for the duration of a lease."""
 
@@ -91,6 +96,16 @@ class HttpPeerClient:
         self._log_limit = LogRateLimiter(lines=1)
         self._retry_timeouts: dict[str, Backoff] = {}
         self._session: aiohttp.ClientSession | None = None
+
+    async def is_host_silent(self, api_url: str) -> bool:
+        url = urlsplit(api_url)
+        try:
+            async with Wait(self._timeouts.unreachable_timeout_ms / 2000):
+                _, writer = await asyncio.open_connection(url.hostname, url.port or url.scheme)
+        except OSError as error:  # a local failure, such as a lack of descriptors, says nothing about the host
+            return isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH
+        writer.transport.abort()
+        return False
 
     async def fetch_report(self, api_url: str) -> NodeReport:
         url = build_api_url(api_url, "/node")

@@ -86,6 +86,8 @@ class PeerState:
     seen_busy_ms: int | None = None
     """Time at which it last reported any other rule than that of a serving primary."""
     last_poll_succeeded: bool = False
+    is_host_silent: bool = False
+    """True if the peer was slow, has stopped responding, and not even its kernel has answered the last connection."""
 
 
 @dataclass(frozen=True, slots=True)

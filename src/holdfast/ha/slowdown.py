@@ -7,7 +7,6 @@ HA rules need: they keep no state, and judge processes on other hosts.
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
@@ -72,13 +71,9 @@ def find_slowdown(local: NodeHealth | None, peers: Iterable[PeerState], now_ms: 
         health = None if peer.report is None else peer.report.health
         if health is None or peer.responded_ms is None:
             continue
-        silent_ms = now_ms - peer.responded_ms
-        # Busy backends do not silence an agent with reserved capacity. But a host that refuses connections to its
-        # agent is running, and then only the slow server can answer.
-        may_be_lost = not peer.last_poll_succeeded and (peer.refused_ms or 0) < peer.responded_ms
-        if may_be_lost and silent_ms >= (health.agent_slowdown or math.inf) * timeouts.unreachable_timeout_ms:
-            continue
-        if silent_ms <= health.slowdown * timeouts.hang_timeout_ms:
+        if peer.is_host_silent and now_ms - peer.responded_ms >= timeouts.unreachable_timeout_ms:
+            continue  # the kernel does not wait for a CPU behind other processes
+        if now_ms - peer.responded_ms <= health.slowdown * timeouts.hang_timeout_ms:
             slowdown = max(slowdown, health.slowdown)
     return slowdown
 

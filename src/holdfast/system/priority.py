@@ -45,7 +45,6 @@ _IO_FILES: Final = {"io.weight": 1, "io.bfq.weight": 1, "blkio.weight": 1, "blki
 """The same for I/O. Which of these exist depends on the kernel's configuration."""
 
 _is_low = ContextVar("is_low_priority", default=False)
-_is_reserved = False
 
 
 def reserve_capacity() -> None:
@@ -53,21 +52,16 @@ def reserve_capacity() -> None:
 
     A failure is only logged, because the agent also works without control groups.
     """
-    global _is_reserved
+    is_reserved = False
     for unit in _find_delegated_groups():
         try:
-            _is_reserved |= divide_group(unit)
+            is_reserved |= _divide_group(unit)
         except OSError as error:
             log.warning("capacity.not_reserved", group=str(unit), error=str(error))
-    log.info("capacity.checked", is_reserved=_is_reserved)
+    log.info("capacity.checked", is_reserved=is_reserved)
 
 
-def has_reserved_capacity() -> bool:
-    """Return whether `reserve_capacity` has given this process a CPU weight above that of PostgreSQL."""
-    return _is_reserved
-
-
-def divide_group(unit: Path) -> bool:
+def _divide_group(unit: Path) -> bool:
     """Divide the unit's group in one hierarchy, and return whether that controls the CPU. Raises `OSError`."""
     for subgroup in Subgroup:
         (unit / subgroup).mkdir(exist_ok=True)

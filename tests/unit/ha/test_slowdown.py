@@ -1,10 +1,12 @@
 """Longer timeouts while a node is short of CPU time."""
 
+import socket
 from dataclasses import replace
 
 import pytest
 
 from holdfast.agent.observation_builder import Observer
+from holdfast.agent.probes import HttpPeerClient
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.server_view import ServerStatus, ServerView
 from holdfast.ha.actions import KillPostgres
@@ -46,14 +48,22 @@ def test_slowdown_of_a_silent_peer_expires() -> None:
     assert find_slowdown(None, peers, limit_ms + 1, TIMEOUTS) == 1
 
 
-@pytest.mark.parametrize("agent_slowdown", [1, 3])
-def test_busy_backends_do_not_explain_silence_of_agent_with_reserved_capacity(agent_slowdown: int) -> None:
-    silent = peer(N1, health=NodeHealth(slowdown=10, agent_slowdown=agent_slowdown))
-    limit_ms = NOW_MS + agent_slowdown * TIMEOUTS.unreachable_timeout_ms
-    assert find_slowdown(None, [silent], limit_ms - 1, TIMEOUTS) == 10
-    assert find_slowdown(None, [silent], limit_ms, TIMEOUTS) == 1
-    restarting = replace(silent, refused_ms=NOW_MS + 1)
-    assert find_slowdown(None, [restarting], limit_ms, TIMEOUTS) == 10
+def test_slowdown_does_not_explain_the_silence_of_a_kernel() -> None:
+    slow = peer(N1, health=NodeHealth(slowdown=10))
+    lost = replace(slow, is_host_silent=True)
+    limit_ms = NOW_MS + TIMEOUTS.unreachable_timeout_ms
+    assert find_slowdown(None, [slow], limit_ms, TIMEOUTS) == 10
+    assert find_slowdown(None, [lost], limit_ms - 1, TIMEOUTS) == 10
+    assert find_slowdown(None, [lost], limit_ms, TIMEOUTS) == 1
+
+
+async def test_host_is_silent_only_if_it_neither_accepts_nor_refuses() -> None:
+    client = HttpPeerClient(TIMEOUTS, "token")
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        assert not await client.is_host_silent(url)  # although no process calls accept
+        assert await client.is_host_silent(url)  # the queue is full now, so the kernel drops the packets
+    assert not await client.is_host_silent(url)
 
 
 def test_leases_and_confirmed_hangs_are_not_scaled() -> None:

@@ -230,6 +230,9 @@ class SimulatedPeerClient:
         self._timeout_s = timeouts.peer_timeout_ms / 1000
         self._lease_ms = timeouts.leader_lease_ms
 
+    async def is_host_silent(self, api_url: str) -> bool:
+        return not self._host.peers[api_url.removeprefix("http://").partition(":")[0]].up
+
     async def fetch_report(self, api_url: str) -> NodeReport:
         env = self._host.env
         target = self._host.peers[api_url.removeprefix("http://").partition(":")[0]]

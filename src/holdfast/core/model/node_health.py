@@ -95,8 +95,6 @@ class NodeHealth:
     """Factor by which waiting for a CPU delays the agent or the server processes that answer it."""
     login_error: str | None = None
     """The message with which the agent's test logins keep failing."""
-    agent_slowdown: int | None = None
-    """The slowdown of the agent alone; None unless it has CPU time reserved ahead of the server."""
 
 
 @dataclass(frozen=True, slots=True)

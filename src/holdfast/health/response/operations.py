@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from dataclasses import replace
 
 from holdfast.api.client import ClusterClient
 from holdfast.cluster.ops.status import ClusterStatus, read_status
 from holdfast.core.config.policy import DEFAULT_POLICY
-from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import ACTIVITY_REQUEST_TIMEOUT_MS, Timeouts
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.findings import Finding, Severity
+from holdfast.core.model.formatting import fold_statement
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.health.response.rules import ClusterFacts, NodeFacts, find_problems
@@ -38,6 +41,9 @@ async def diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, tuple[Finding
                 unchecked.append((member.name, f"the server was not sampled: {node.evidence.server_error}"))
     finally:
         await cancel_and_wait(*samples.values())
+    alive = {node.name for node in status.nodes if node.agent_alive}
+    loads = await asyncio.gather(*(_read_recorded_load(cluster, name) for name, _ in unchecked if name in alive))
+    details = dict(loads)
     primary = status.primary
     lag_ms = status.policy.get("max_read_lag_ms", DEFAULT_POLICY.max_read_lag_ms)
     if status.running and not status.dcs_reachable:
@@ -51,7 +57,8 @@ async def diagnose(cluster: ClusterClient) -> tuple[ClusterStatus, tuple[Finding
     wait_reason = status.wait_reason if status.running else "the cluster is stopped: start it with `holdfast up`"
     findings = status.list_findings()
     findings += diagnose_procedures(status.procedures)
-    findings += (Finding("not_examined", Severity.UNKNOWN, text, subject=name) for name, text in unchecked)
+    for name, text in unchecked:
+        findings.append(Finding("not_examined", Severity.UNKNOWN, text, details.get(name, ""), subject=name))
     cluster_facts = ClusterFacts(
         primary,
         nodes,
@@ -72,6 +79,24 @@ def _find_failure(status: ClusterStatus) -> tuple[str, str] | None:
     if not voters or (status.primary is not None and status.primary_lost is None):
         return None
     return voters[0].health_status or "", voters[0].evidence
+
+
+async def _read_recorded_load(cluster: ClusterClient, name: str) -> tuple[str, str]:
+    """Return the node's name and its busiest statement, if any, from the activity history, which needs no login."""
+    from holdfast.incident.activity.types import RECENT_PATH, IntervalList
+
+    try:
+        agent = replace(cluster.agent_client(name), is_alive=None)  # the viewer has already waited for this node
+        recent = await agent.get(f"{RECENT_PATH}?since_s=0", IntervalList.from_json, ACTIVITY_REQUEST_TIMEOUT_MS)
+    except HoldfastError:
+        return name, ""
+    if not recent.intervals or not recent.intervals[-1].queries:
+        return name, ""
+    interval = recent.intervals[-1]
+    query = interval.queries[0]
+    age_s = max(0, time.time() - interval.start_s)
+    sessions = f"{query.total_s / interval.observed_s:.1f} sessions of {query.user} in {query.database}"
+    return name, f"Up to {age_s:.0f} s ago, an average of {sessions} ran: {fold_statement(query.text)}"
 
 
 async def _read_node(cluster: ClusterClient, name: str) -> NodeFacts | str:

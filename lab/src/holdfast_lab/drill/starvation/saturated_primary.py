@@ -15,6 +15,8 @@ import psycopg
 from holdfast.core.model.errors import HoldfastError
 from holdfast.incident.analysis import build_incidents
 from holdfast.postgres.session import connect
+from holdfast.system.cgroups import list_groups
+from holdfast.system.priority import Subgroup
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.drill.campaign import archive_logs
 from holdfast_lab.drill.checks.history_checker import check_history
@@ -41,7 +43,7 @@ _MAX_ANSWER_S: Final = 30
 """Time after which a command counts as not having answered."""
 _VIEW_INTERVAL_S: Final = 0.5
 _ONSET_S: Final = 10
-"""Time within which the statement must appear in the views. The activity history is stored every five seconds."""
+"""Time within which the statement must appear, except in ``status``. The history is stored every five seconds."""
 _MAX_SHARE_PERCENT: Final = 50
 """Share of a CPU above which a backend had too few competitors, so that the run proves nothing."""
 _TARGET_STALL_RATIO: Final = 1.5
@@ -153,12 +155,8 @@ class _SaturationRun:
         self._record("backend_cpu_share_percent", share_percent)
         if share_percent > _MAX_SHARE_PERCENT:
             raise FaultInjectionError("the backends did not saturate the CPUs: use taskset to run the drill on fewer")
-        report = await cluster.agent_client(trial.primary).fetch_report(1000 * _MAX_ANSWER_S)
-        if report.health is None or report.health.agent_slowdown is None:
-            self._expect(False, f"the agent of {trial.primary} has no reserved capacity")
-        else:
-            self._record("server_slowdown", report.health.slowdown)
-            self._record("agent_slowdown", report.health.agent_slowdown)
+        is_separate = list_groups(backend.pid, "cpu")[0].endswith(f"/{Subgroup.POSTGRESQL}")
+        self._expect(is_separate, f"PostgreSQL has no control group of its own on {trial.primary}")
 
     async def _wait_for_console(self, page: ConsolePage, trial: _Trial) -> None:
         async def is_complete() -> bool:
@@ -191,7 +189,7 @@ class _SaturationRun:
             # Status 1 is an answer too: the cluster is not healthy.
             if done.returncode not in (0, 1) or not done.stdout:
                 self._expect(False, f"`holdfast {command}` did not answer (status {done.returncode}): {done.stderr}")
-            elif started_s >= named_from_s and QUERY_MARKER not in done.stdout:
+            elif (started_s >= named_from_s or command == "status") and QUERY_MARKER not in done.stdout:
                 self._report(done.stdout)
                 self._expect(False, f"`holdfast {command}` did not name the query")
             await asyncio.sleep(max(0, min(_COMMAND_INTERVAL_S, until_s - time.monotonic())))
@@ -216,7 +214,11 @@ class _SaturationRun:
         state = await self._cluster.read_cluster_state()
         if state is None or state.epoch != trial.epoch:
             raise HoldfastError("an election was held although the primary was working")
-        self.result.problems += find_interventions(e for e in await self._cluster.events() if e.time_ms >= started_ms)
+        events = [event for event in await self._cluster.events() if event.time_ms >= started_ms]
+        self.result.problems += find_interventions(events)
+        for event in events:
+            is_vote = event.kind == "health_status.changed" and event.detail.get("state") == "unreachable"
+            self._expect(not is_vote, f"{event.source} considered the working primary unreachable")
         history = trial.load.history
         failed = history.errors + history.unknown
         self._expect(failed == 0, f"{failed} writes failed before the power loss")
@@ -257,6 +259,9 @@ class _SaturationRun:
         self._expect(checked.is_clean, "the rows or the reads contradict what the clients were told")
         self._expect(checked.rto_ms <= MAX_STALL_MS, f"writes stalled for {checked.rto_ms:.0f} ms")
         self._record(f"{trial.name}_stall_ms", checked.rto_ms)
+        # The stall begins at the fault, but the reported outage at the last commit.
+        last_ms = max((at_ms for at_ms in load.history.acknowledged_at_ms() if at_ms <= fault_ms), default=fault_ms)
+        self._record(f"{trial.name}_last_commit_before_fault_ms", fault_ms - last_ms)
         self._record(f"{trial.name}_reported_outage_ms", incident.outage.ms)
         error_percent = round(100 * abs(incident.outage.ms / checked.rto_ms - 1), 1)
         name = f"error of the reported outage ({trial.name} host)"
