@@ -5,10 +5,10 @@ from __future__ import annotations
 import ast
 import difflib
 import inspect
-import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import pairwise
+from types import ModuleType
 from typing import Any, Final, get_args
 
 from pydantic import BaseModel, ConfigDict, GetJsonSchemaHandler, ValidationInfo, field_validator
@@ -59,7 +59,8 @@ class Section(BaseModel):
         It is read on demand, because pydantic's ``use_attribute_docstrings`` parses the sources in every process.
         """
         for base in cls.__mro__:
-            if issubclass(base, Section) and (text := _read_docstrings(base.__module__).get((base.__name__, name))):
+            module = inspect.getmodule(base) if issubclass(base, Section) else None
+            if module is not None and (text := _read_docstrings(module).get((base.__name__, name))):
                 return text
         return ""
 
@@ -73,10 +74,10 @@ class Section(BaseModel):
 
 
 @cache
-def _read_docstrings(module: str) -> dict[tuple[str, str], str]:
+def _read_docstrings(module: ModuleType) -> dict[tuple[str, str], str]:
     """Return the docstrings of the attributes in a module's classes, by the names of the class and the attribute."""
     docstrings = {}
-    for node in ast.parse(inspect.getsource(sys.modules[module])).body:
+    for node in ast.parse(inspect.getsource(module)).body:
         if isinstance(node, ast.ClassDef):
             for pair in pairwise(node.body):
                 match pair:
