@@ -128,12 +128,14 @@ class PeerMonitor:
         if report.node != name:  # another node has taken over the address, and its vote must not count twice
             return state
         now_ms = monotonic_ms()
+        # An agent may have been busy until just before its first report that says otherwise.
+        is_steady = report.rule == SERVING_RULE and state.report is not None and state.report.rule == SERVING_RULE
         return replace(
             state,
             report=report,
             responded_ms=now_ms,
             seen_primary_ms=now_ms if report.status is ServerStatus.PRIMARY else state.seen_primary_ms,
-            seen_busy_ms=state.seen_busy_ms if report.rule == SERVING_RULE else now_ms,
+            seen_busy_ms=state.seen_busy_ms if is_steady else now_ms,
             last_poll_succeeded=True,
         )
 

@@ -26,6 +26,7 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH, RegionReport
 from holdfast.core.model.requester import CLOCK_HEADER
 from holdfast.core.model.server_view import Upstream
+from holdfast.ha.failure_detection import BARRIER_REASON
 from holdfast.postgres.schema import FIRST_NORMAL_OID
 from holdfast.postgres.session import connect
 from holdfast.postgres.tls import build_verification_options
@@ -256,9 +257,13 @@ class SqlProbe:
         """Check through the persistent connection whether logins are waiting for a lock."""
         self._login_blocked = False
         if self._kept_connection is not None and _is_same_server(self._kept_connection[0], record):
+            connection = self._kept_connection[1]
             with contextlib.suppress(psycopg.Error):
-                cursor = await self._kept_connection[1].execute(_LOGIN_WAITS_FOR_LOCK.encode())
-                self._login_blocked = await cursor.fetchone() == (True,)
+                cursor = await connection.execute(_LOGIN_WAITS_FOR_LOCK.encode())
+                if await cursor.fetchone() == (True,):
+                    # This counts as a new response, which must not repeat the finding of the last login.
+                    self.unwritable_reason = await _find_unwritable_reason(connection)
+                    self._login_blocked = True
         return self._login_blocked
 
     async def _try_login(self, record: NodeRecord) -> bool:
@@ -299,7 +304,7 @@ async def _find_unwritable_reason(connection: psycopg.AsyncConnection[tuple[obje
     cursor = await connection.execute("SHOW synchronous_standby_names")
     if connection.info.parameter_status("in_hot_standby") == "on":
         return "runs as a standby"
-    return "has the barrier set" if BARRIER_NAME in str(await cursor.fetchone()) else None
+    return BARRIER_REASON if BARRIER_NAME in str(await cursor.fetchone()) else None
 
 
 def _is_same_server(first: NodeRecord, second: NodeRecord) -> bool:

@@ -37,6 +37,9 @@ SWITCHOVER_GOAL = "switchover"
 """Value of `GoalState.SWITCHOVER`."""
 SERVING_RULE = "serve.steady"
 """The rule of an agent that finds nothing to correct in its primary."""
+BARRIER_REASON = "has the barrier set"
+_OPENING_FACTOR = 5
+"""Multiple of `hang_timeout_ms` for which an agent that has yet to remove the barrier may be silent."""
 _NO_SPACE = ("No space left on device", "Disk quota exceeded")
 
 
@@ -219,10 +222,19 @@ def _check_not_primary(case: DetectionInput) -> str | None:
         return None
     # A probe from the time when the agent was stopping or opening the server can be the latest one afterwards.
     unnoticed_since_ms = max(s.sql.unwritable_since_ms, s.since_ms, s.resumed_ms, s.agent.seen_busy_ms or 0)
-    duration_ms = s.sql.responded_ms - unnoticed_since_ms
-    if duration_ms < case.timeouts.hang_timeout_ms:
+    probed_ms = s.sql.responded_ms - (s.sql.latency_ms or 0)  # a slow probe may describe the time of its start
+    duration_ms = probed_ms - unnoticed_since_ms
+    factor = _OPENING_FACTOR if _may_be_opening(s) else 1
+    if duration_ms < factor * case.timeouts.hang_timeout_ms:
         return None
     return f"its PostgreSQL {s.sql.unwritable_reason}, which its agent has not corrected in {duration_ms} ms"
+
+
+def _may_be_opening(s: HealthEvidence) -> bool:
+    """Return whether the barrier is expected, and the agent may be too starved to report its slowdown."""
+    if s.sql.unwritable_reason != BARRIER_REASON or _was_refused_last(s.agent.refused_ms, s.agent.responded_ms):
+        return False
+    return s.agent.report is None or s.agent.report.rule != SERVING_RULE
 
 
 def _check_starting(case: DetectionInput) -> str | None:

@@ -148,6 +148,24 @@ async def test_probe_succeeds_when_login_waits_for_catalog_lock(lab: Lab) -> Non
         await probe.close()
 
 
+async def test_probe_sees_the_removal_of_the_barrier_while_logins_wait(lab: Lab) -> None:
+    primary = await lab.primary("a", quorum=None)
+    settings = lab.settings_of("a")
+    record = NodeRecord(Member("a", new_incarnation()), NodeState.PRIMARY, 1, settings.host, settings.port, "")
+    probe, admin = SqlProbe(settings.replication_password_file), await lab.connect("a")
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            assert await probe.check_new_connection(record)
+            assert probe.unwritable_reason == "has the barrier set"
+            await primary.set_quorum(NO_QUORUM)
+            async with admin.transaction(force_rollback=True):
+                await admin.execute("LOCK pg_authid")
+                while probe.unwritable_reason:
+                    assert await probe.check_new_connection(record)
+    finally:
+        await probe.close()
+
+
 async def test_primary_at_the_barrier_recreates_dropped_slots(lab: Lab) -> None:
     candidate = await lab.primary("a", quorum=None)
     await candidate.ensure_slots(["a", "b"])

@@ -317,6 +317,25 @@ def test_time_in_which_the_agent_closed_its_server_does_not_count_as_unnoticed(
     assert (status.rule == "health.not-primary") is is_hung
 
 
+@pytest.mark.parametrize(
+    ("rule", "silent_ms", "refused_ms", "latency_ms", "is_hung"),
+    [
+        pytest.param("serve.wait", 8000, None, 0, False, id="slow agent"),
+        pytest.param("serve.wait", 16_000, None, 0, True, id="frozen agent"),
+        pytest.param("serve.wait", 4000, NOW_MS, 0, True, id="dead agent"),
+        pytest.param(SERVING_RULE, 4000, None, 0, True, id="unexpected barrier"),
+        pytest.param(SERVING_RULE, 4000, None, 2500, False, id="slow probe"),
+    ],
+)
+def test_barrier_is_no_failure_while_a_slow_agent_may_still_remove_it(
+    rule: str, silent_ms: int, refused_ms: int | None, latency_ms: int, is_hung: bool
+) -> None:
+    since_ms = NOW_MS - silent_ms
+    sql = SqlProbeState(NOW_MS, None, latency_ms, unwritable_reason="has the barrier set", unwritable_since_ms=since_ms)
+    agent = peer(N1, since_ms, status=ServerStatus.PRIMARY, rule=rule)
+    assert assess(replace(agent, seen_busy_ms=since_ms, refused_ms=refused_ms), sql).requires_failover is is_hung
+
+
 def test_leader_stopped_for_switchover_is_not_dead() -> None:
     stopped = peer(N1, status=ServerStatus.STOPPED, goal_state=GoalState.SWITCHOVER.value)
     assert assess_state(stopped, SqlProbeState(refused_ms=NOW_MS)) is HealthState.UNKNOWN
