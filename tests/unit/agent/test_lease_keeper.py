@@ -14,6 +14,7 @@ from holdfast.system.clock import monotonic_ms
 from holdfast_lab.memory_dcs import MemoryBackend, MemoryDcs
 from holdfast_lab.sim.loop import SimulatedLoop, SimulatedProcess
 from tests.support.ha.builders import N1, TIMEOUTS
+from tests.support.simulated_time import in_simulated_time, running
 
 
 async def test_acquire_returns_with_a_lease_although_a_renewal_is_in_progress() -> None:
@@ -78,3 +79,35 @@ def test_busy_host_renews_before_the_watchdog_kills_the_server(start_s: float, a
     assert task.cancelled()
     assert len(margins_ms) >= 5
     assert min(margins_ms) > 0
+
+
+@pytest.mark.parametrize(
+    ("delays_s", "is_kept"),
+    [([1.1] * 99, True), ([1.8, 1.8], True), ([600], True), ([600] * 99, False)],
+    ids=["slow", "stall", "lost request", "outage"],
+)
+@in_simulated_time
+async def test_lease_outlasts_a_slow_dcs_while_a_voter_is_lost(delays_s: list[float], is_kept: bool) -> None:
+    keys, dcs = DcsKeys("main"), MemoryDcs("main", MemoryBackend())
+    delays = iter([0, *delays_s])
+    requested_ms: list[int] = []
+
+    async def write_slowly(key: str, value: bytes, revision: int) -> int | None:
+        started_ms = monotonic_ms()
+        await asyncio.sleep(next(delays, 0))
+        if (result := await dcs.compare_and_swap(key, value, revision)) is not None:
+            requested_ms.append(started_ms)
+        return result
+
+    slow_dcs = Mock(compare_and_swap=write_slowly, get=dcs.get)
+    peers = Mock(request_lease_grants=lambda *_: asyncio.sleep(TIMEOUTS.peer_timeout_ms / 1000, False))
+    keeper = LeaseKeeper(AsyncMock(), slow_dcs, DcsCache(dcs, keys, lambda: None), keys, TIMEOUTS, peers, lambda: None)
+    keeper.set_desired_holder(LeaseHolder(N1, 1, None, ("n1", "n2", "n3")))
+    was_valid = True
+    async with running(keeper.run()):
+        for _ in range(500):
+            await asyncio.sleep(0.02)
+            expires_ms = keeper.expires_at_ms(N1, 1) or 0
+            assert expires_ms <= requested_ms[-1] + TIMEOUTS.leader_lease_ms - TIMEOUTS.lease_margin_ms
+            was_valid &= monotonic_ms() < expires_ms
+    assert was_valid is is_kept

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import structlog
@@ -183,19 +184,9 @@ class LeaseKeeper:
             except (PostgresError, OSError) as error:
                 log.warning("lease.watchdog_failed", error=str(error))
                 return
-        started_ms = monotonic_ms()
-        duration_ms = self._duration_ms
-        extended = await self._try_renew_in_dcs(holder, duration_ms) if self._trusts_dcs else None
-        if extended is None:  # grants can extend a lease that the DCS gave, but not start one
-            started_ms = monotonic_ms()
-            duration_ms = self._timeouts.leader_lease_ms
-            extended = self._remaining_ms(holder) > 0 and await self._peers.request_lease_grants(
-                (self._desired_holder or holder).voters,
-                *_holder_key(holder),  # a node may have been added meanwhile
-            )
-        if not extended:
+        until_ms = await (self._renew_by_any_means(holder) if self._trusts_dcs else self._renew_by_grants(holder))
+        if until_ms is None:
             return
-        until_ms = started_ms + duration_ms - self._timeouts.lease_margin_ms
         try:
             await self._server.arm_watchdog(until_ms, _format_holder(*_holder_key(holder)))
         except (PostgresError, OSError) as error:
@@ -208,14 +199,45 @@ class LeaseKeeper:
     def _remaining_ms(self, holder: LeaseHolder) -> int:
         return (self.expires_at_ms(*_holder_key(holder)) or 0) - monotonic_ms()
 
-    async def _try_renew_in_dcs(self, holder: LeaseHolder, duration_ms: int) -> bool | None:
-        """Return whether the lease was renewed, or None if the DCS is unavailable."""
+    async def _renew_by_any_means(self, holder: LeaseHolder) -> int | None:
+        """Return the deadline from the first renewal that succeeds, or None.
+
+        A slow request to the DCS is not abandoned. It is the best chance after a failover, when the lost primary
+        cannot grant the lease. A second one may reach another member; compare-and-swap orders the two.
+        """
+        patience_s = 2 * self._timeouts.heartbeat_interval_ms / 1000
+        duration_ms = self._duration_ms  # the second request must not record a shorter lease than the first
+        first = asyncio.create_task(self._renew_in_dcs(holder, duration_ms))
+        attempts = [first]
         try:
-            async with asyncio.timeout(2 * self._timeouts.heartbeat_interval_ms / 1000):
-                return await self._renew(holder, duration_ms)
-        except (DcsUnavailableError, TimeoutError) as error:
-            log.warning("lease.dcs_unavailable", error=str(error))
-            return None
+            await asyncio.wait(attempts, timeout=patience_s)
+            if first.done() and not isinstance(first.exception(), DcsUnavailableError):
+                return first.result()
+            log.warning("lease.dcs_unavailable", error=str(first.exception()) if first.done() else "no response yet")
+            attempts.append(asyncio.create_task(self._renew_by_grants(holder)))
+            if not first.done() and self._trusts_dcs and self._is_desired(holder):
+                attempts.append(asyncio.create_task(self._renew_in_dcs(holder, duration_ms)))
+            return await _wait_for_first_deadline(attempts, patience_s)
+        finally:
+            for attempt in attempts:
+                if not attempt.cancel() and not attempt.cancelled():
+                    attempt.exception()  # otherwise asyncio would log it
+
+    def _is_desired(self, holder: LeaseHolder) -> bool:
+        return self._desired_holder is not None and _holder_key(self._desired_holder) == _holder_key(holder)
+
+    async def _renew_by_grants(self, holder: LeaseHolder) -> int | None:
+        """Return the new deadline, or None. Grants can extend a lease that the DCS gave, but not start one."""
+        until_ms = monotonic_ms() + self._timeouts.leader_lease_ms - self._timeouts.lease_margin_ms
+        voters = (self._desired_holder or holder).voters  # a node may have been added meanwhile
+        if self._remaining_ms(holder) > 0 and await self._peers.request_lease_grants(voters, *_holder_key(holder)):
+            return until_ms
+        return None
+
+    async def _renew_in_dcs(self, holder: LeaseHolder, duration_ms: int) -> int | None:
+        """Return the new deadline, which counts from before the request, or None. Raises `DcsUnavailableError`."""
+        until_ms = monotonic_ms() + duration_ms - self._timeouts.lease_margin_ms
+        return until_ms if await self._renew(holder, duration_ms) else None
 
     async def _renew(self, holder: LeaseHolder, duration_ms: int) -> bool:
         record = self._dcs_cache.lease
@@ -236,6 +258,20 @@ class LeaseKeeper:
             self._dcs_cache.update_lease(entry)
         self._wake.set()
         return False
+
+
+async def _wait_for_first_deadline(attempts: list[asyncio.Task[int | None]], timeout_s: float) -> int | None:
+    """Return the first result other than None, unless all attempts fail or time out."""
+    pending = set(attempts)
+    with suppress(TimeoutError):
+        async with Wait.fixed(timeout_s):
+            while pending:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                for attempt in done:
+                    with suppress(DcsUnavailableError):
+                        if (until_ms := attempt.result()) is not None:
+                            return until_ms
+    return None
 
 
 def _holder_key(holder: LeaseHolder) -> tuple[Member, int]:
