@@ -120,3 +120,27 @@ def test_valid_lease_always_has_a_record_whatever_interrupts_a_change(setup: Set
         setup.dcs.delay_s = 0
         setup.run(9)
         assert setup.list_epochs() == [setup.epoch]
+
+
+@pytest.mark.parametrize("delay_s", [0.6, 1.0, 1.5])
+def test_lease_becomes_continuous_on_a_slow_dcs_and_short_again_afterwards(setup: Setup, delay_s: float) -> None:
+    setup.promote(N1)
+    setup.run(2)
+    setup.dcs.delay_s = delay_s
+    setup.run(Timeouts().hold_timeout_ms / 1000)
+    assert setup.run(60)
+    setup.dcs.delay_s = 0
+    assert setup.run(25)
+    setup.loop.freeze(setup.process)
+    setup.run(1)
+    assert setup.list_epochs() == []
+
+
+def test_one_suspension_does_not_cause_a_long_lease(setup: Setup) -> None:
+    setup.promote(N1)
+    for _ in range(4):
+        setup.run(2)
+        setup.loop.freeze(setup.process)
+        setup.run(2.1)
+        assert setup.list_epochs() == []
+        setup.loop.thaw(setup.process)

@@ -142,6 +142,12 @@ def build_no_server_error(server_role: str, hold_timeout_ms: int, state: Cluster
     return _build_retryable_error(CANNOT_CONNECT_NOW, text, advice)
 
 
+def build_lease_expired_error(hold_timeout_ms: int) -> m.ErrorReport:
+    text = f"could not confirm within {hold_timeout_ms} ms that the primary has not been replaced"
+    advice = "Neither etcd nor the primary's agent has renewed the proxy's read lease in time. See `holdfast status`."
+    return _build_retryable_error(CANNOT_CONNECT_NOW, text, advice)
+
+
 def build_pool_exhausted_error(size: int, hold_timeout_ms: int) -> m.ErrorReport:
     text = f"all {size} server connections for this user and database were in use for {hold_timeout_ms} ms"
     return _build_retryable_error("53300", text, "Increase proxy.default_pool_size, or shorten transactions.")

@@ -39,6 +39,7 @@ from holdfast.proxy.errors import (
     build_connection_limit_error,
     build_credentials_refused_error,
     build_database_paused_error,
+    build_lease_expired_error,
     build_no_server_error,
     build_pool_exhausted_error,
 )
@@ -433,6 +434,9 @@ class Endpoint:
             return build_connection_limit_error(limit_error, hold_timeout_ms if pool is None else queue_timeout_ms)
         if pool is not None and self.can_serve():
             return build_pool_exhausted_error(self.pools.limits.size, queue_timeout_ms)
+        has_primary = self.routing.get_primary() is not None and not self.routing.is_standby_region
+        if self.kind is EndpointKind.WRITE and has_primary and self.is_lease_expired():
+            return build_lease_expired_error(hold_timeout_ms)
         server_role = "primary" if self.kind is EndpointKind.WRITE else "server"
         return build_no_server_error(server_role, hold_timeout_ms, self.routing.cluster_state)
 

@@ -7,7 +7,8 @@ primary is serving. The other region's candidate does not see these records, so 
 extends the lease.
 
 The proxy on the primary's host is lost together with the primary. It uses a lease that expires while that failure is
-being detected, unless its renewals are too slow for one.
+being detected, unless its renewals are too slow for one. A proxy whose lease keeps lapsing although the DCS responds
+requests a longer one, for which a candidate then waits.
 """
 
 from __future__ import annotations
@@ -43,6 +44,9 @@ _UNUSED_RENEWAL_FRACTION = 0.42
 """The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
 _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the other region, relative to ``read_lease_ms``."""
+_LONG_LEASE_FACTOR = 4
+_LAPSES_BEFORE_LONG_LEASE = 4
+"""Consecutive signs that the lease is too short. A single outage or suspension causes up to three."""
 
 
 @dataclass(slots=True)
@@ -92,6 +96,10 @@ class ReadLease:
         self._replaced: _EpochRecord | None = None
         """The previous record, on which the deadline may rest until the current one has been renewed."""
         self._slow_until_s = -math.inf
+        self._long_until_s = -math.inf
+        self._renewed_until_s = math.inf
+        """Expiry according to the last renewal in the DCS."""
+        self._lapses = 0
         self._http_session: aiohttp.ClientSession | None = None
         self._agent_timeout = Backoff(timeouts.read_lease_ms / 1000)
         """A late response extends nothing, but abandoning the request would cost a slow agent another TLS handshake."""
@@ -110,7 +118,7 @@ class ReadLease:
         while True:
             started_s = self.deadline.now_s()
             try:
-                async with asyncio.timeout(timeout.current_s):
+                async with Wait.fixed(self._long_ttl_s if self._needs_long_lease else timeout.current_s):
                     record = await self._renew()
                     await self._rely_on(record, started_s)
             except (DcsUnavailableError, TimeoutError) as error:
@@ -121,6 +129,8 @@ class ReadLease:
                 continue
             now_s = self.deadline.now_s()
             timeout.record_response(now_s - started_s)
+            if self._needs_long_lease and now_s - due_s > self._timeouts.proxy_lease_s / 4:
+                self._prefer_long_lease()
             if now_s - due_s > self._timeouts.short_proxy_lease_s / 3:
                 self._slow_until_s = now_s + self._timeouts.slow_renewal_period_s
             interval_s = record.lease.ttl_s * (_RENEWAL_FRACTION if self._has_clients() else _UNUSED_RENEWAL_FRACTION)
@@ -135,9 +145,27 @@ class ReadLease:
             except TimeoutError:
                 pass
 
+    @property
+    def _long_ttl_s(self) -> int:
+        return _LONG_LEASE_FACTOR * self._timeouts.proxy_lease_s
+
+    @property
+    def _needs_long_lease(self) -> bool:
+        return self.deadline.now_s() < self._long_until_s
+
+    def _prefer_long_lease(self) -> None:
+        self._long_until_s = self.deadline.now_s() + 2 * self._long_ttl_s
+
+    def _record_lapse(self) -> None:
+        self._lapses += 1
+        if self._lapses >= _LAPSES_BEFORE_LONG_LEASE:
+            self._prefer_long_lease()
+
     def _choose_ttl_s(self) -> int:
         if self._record is not None and (self._replaced is not None or self._routing.get_primary() is None):
             return self._record.requested_ttl_s  # one change at a time, and none that would delay a failover
+        if self._needs_long_lease:
+            return self._long_ttl_s
         if self._routing.is_lost_with_primary(self._host) and self.deadline.now_s() >= self._slow_until_s:
             return self._timeouts.short_proxy_lease_s
         return self._timeouts.proxy_lease_s
@@ -145,6 +173,11 @@ class ReadLease:
     async def _rely_on(self, record: _EpochRecord, started_s: float) -> None:
         """Extend the deadline after a renewal that began at ``started_s``, and give up the previous record."""
         expires_s = started_s + CLOCK_DRIFT_FACTOR * record.lease.ttl_s
+        if self.deadline.now_s() > self._renewed_until_s:
+            self._record_lapse()
+        else:
+            self._lapses = 0
+        self._renewed_until_s = expires_s
         if not self._routing.is_standby_region:
             self._extend_deadline(expires_s)
         if self._replaced is not None:
@@ -194,7 +227,8 @@ class ReadLease:
         if self._record is not None and not await self._dcs.keep_alive(self._record.lease):
             self._record = None
             self._slow_until_s = self.deadline.now_s() + self._timeouts.slow_renewal_period_s
-            ttl_s = self._timeouts.proxy_lease_s
+            self._record_lapse()
+            ttl_s = self._choose_ttl_s()
         if self._record is None:
             lease = await self._dcs.grant_lease(ttl_s)
             self._record = _EpochRecord(f"{self._keys.proxy_epoch(self._name)}/{lease.id:x}", lease, ttl_s)
