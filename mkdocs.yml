@@ -153,6 +153,7 @@ nav:
       - internals/health-checks.md
       - internals/incident-analysis.md
       - internals/simulator.md
+      - internals/waiting.md
       - internals/isolation-checker.md
       - internals/generated-sessions.md
       - internals/drills.md

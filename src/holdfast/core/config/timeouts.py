@@ -724,7 +724,6 @@ class ProcedureTimeouts:
     """Time for which a killed command keeps its claim to a procedure."""
     dcs_outage_ms: int = 60_000
     """Time for which a procedure tries to record its progress."""
-    poll_interval_ms: int = 200
     report_interval_ms: int = 2000
     drain_timeout_ms: int = 100
     """Default time for which a hold waits for open transactions."""

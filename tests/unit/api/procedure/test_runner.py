@@ -67,7 +67,7 @@ class Operator:
 
 @pytest.fixture
 def operator(monkeypatch: pytest.MonkeyPatch) -> Operator:
-    timeouts: dict[str, Any] = {"lease_s": 0.02, "poll_interval_ms": 1}
+    timeouts: dict[str, Any] = {"lease_s": 0.02}
     monkeypatch.setattr(runner, "_TIMEOUTS", ProcedureTimeouts(**timeouts))
     return Operator()
 
