@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from typing import Any
 
+import psycopg
 import pytest
 
 from holdfast.dcs.interface import KeyDeleted, KeyPut
@@ -127,3 +128,13 @@ async def test_retried_renewal_writes_its_record_before_reading_the_cluster_stat
     await cluster.start()
     await wait_for_acknowledgment(cluster, 1)
     assert written[:3] == [b"0", b"0", b"1"]
+
+
+async def test_error_names_the_lease_if_the_primary_may_be_reachable(cluster: Cluster, shared_primary: Server) -> None:
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start(proxy_lease_s=1, hold_timeout_ms=100)
+    await until(lambda: proxy.routing.get_primary() is not None)
+    cluster.dcs.set_fault(DcsFault.REFUSED)
+    await until(lambda: not proxy._read_lease.deadline.is_valid())
+    with pytest.raises(psycopg.OperationalError, match=r"could not confirm .* that the primary has not been replaced"):
+        await cluster.connect()
