@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from holdfast.postgres.process import read_child_titles
 from holdfast.system.cgroups import list_groups
 from holdfast_lab.drill.hosts.cluster import host_cluster
 from holdfast_lab.drill.hosts.probes import wait_until
-from holdfast_lab.sandbox.processes import ProcessHandle, find_descendants
+from holdfast_lab.sandbox.processes import ProcessHandle
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
@@ -37,8 +38,10 @@ async def test_server_keeps_running_in_its_subgroup_after_a_crash_of_the_agent()
             server = find_group(postmaster)
             assert (agent.name, server.name) == ("agent", "postgresql")
             assert read_weight(agent) > read_weight(server) > read_weight(server.with_name("background"))
-            children = {group for pid in find_descendants(postmaster.pid) for group in list_groups(pid, "cpu")[:1]}
-            assert str(agent) not in children
+            (checkpointer,) = (
+                pid for pid, title in read_child_titles(postmaster.pid).items() if "checkpointer" in title
+            )
+            assert list_groups(checkpointer, "cpu")[0] == str(server)
             for service in (cluster.dcs_member("n1"), cluster.proxy("n1")):
                 assert read_weight(find_group(service)) > read_weight(server.parent)
 

@@ -25,6 +25,8 @@ COMMAND_REQUEST_TIMEOUT_S = 2.0
 """Time after which a command waits for an agent or for etcd only if there is other evidence that it is alive."""
 STATUS_WAIT_S = 15.0
 """Time after which a view of the status no longer extends the timeout of a request to a live agent or proxy."""
+EVIDENCE_SHARING_S = 2.0
+"""Age up to which a running sample of a server also answers later requests."""
 STATUS_MAX_DCS_AGE_S = 0.5
 """Time for which the status may wait for an agent or proxy without reading etcd again afterwards."""
 COMMAND_DCS_TIMEOUT_MS = 10_000

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from holdfast.core.model.quoting import quote_literal
@@ -14,6 +15,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system.priority import Subgroup, apply_priority
 
 EXAMINED_WAITERS_MAX: Final = 50
 """Calls of pg_blocking_pids in one sample. Each one locks the whole lock table."""
@@ -79,9 +81,18 @@ def _get_session(instance: Instance) -> SuperuserSession:
     return instance.get_session("activity", settings=NO_LOCK_WAIT)
 
 
+@lru_cache(maxsize=1)
+def _prioritize(pid: int) -> None:
+    """Let the sampler's backend run ahead of those that it observes. The cache avoids a move for each sample."""
+    apply_priority(pid, Subgroup.AGENT)
+
+
 async def list_backends(instance: Instance, pids: Iterable[int] = ()) -> dict[int, BackendRow]:
     """Return, by PID, the backends that are not idle, and those in ``pids``."""
-    rows = await _get_session(instance).fetch(_BACKENDS_QUERY, (list(pids),))
+    session = _get_session(instance)
+    rows = await session.fetch(_BACKENDS_QUERY, (list(pids),))
+    for pid in session.list_pids():
+        _prioritize(pid)
     return {row[0]: BackendRow(*row) for row in rows}
 
 

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from holdfast.api.monitoring.exposition import render_metrics
 from holdfast.api.service import AgentContext, NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import Timeouts
+from holdfast.core.config.timeouts import EVIDENCE_SHARING_S, Timeouts
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import Finding, Severity
 from holdfast.core.model.first_response import IncidentKind, WriteRestriction
@@ -78,6 +78,7 @@ class FirstResponder:
         self._restriction: WriteRestriction | None = None
         self._usage = UsageHistory(instance)
         self._collection: asyncio.Task[NodeEvidence] | None = None
+        self._collection_started_s = 0.0
 
     def get_write_restriction(self) -> WriteRestriction | None:
         return self._restriction
@@ -285,7 +286,10 @@ class FirstResponder:
 
     async def collect_evidence(self) -> NodeEvidence:
         """Sample the server. Concurrent requests share one connection and one result."""
+        if self._collection is not None and time.monotonic() - self._collection_started_s > EVIDENCE_SHARING_S:
+            await asyncio.wait([self._collection])  # its samples may precede the incident that has delayed it
         if self._collection is None or self._collection.done():
+            self._collection_started_s = time.monotonic()
             self._collection = asyncio.create_task(self._collect())
         return await asyncio.shield(self._collection)
 
