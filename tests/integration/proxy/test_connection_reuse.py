@@ -40,7 +40,8 @@ create table defaulted (t text default {LEAK});
 create domain checked as int check ({LEAK} <> ''); create table typed (n checked[]);
 create table secured as select 1 n; create policy own on secured using (leak() <> '');
 alter table secured enable row level security, force row level security;
-create table parent (n int) partition by list (n); create table child partition of parent (check ({LEAK} <> '')) default;
+create table parent (n int) partition by list (n);
+create table child partition of parent (check ({LEAK} <> '')) default;
 create table referenced (n int primary key); insert into referenced values (1);
 create table referring (n int references referenced on update cascade check ({LEAK} <> ''));
 insert into referring values (1);
@@ -192,20 +193,23 @@ async def test_next_client_sees_the_state_of_a_direct_connection(app: Applicatio
     ],
 )
 async def test_change_while_a_connection_is_idle_applies_to_the_next_login(app: Application, change: str) -> None:
-    assert (pid := await app.warm_up())
+    pid = await app.warm_up()
+    assert pid
     app.server.query(change)
     assert await app.compare_with_direct() != pid
 
 
 async def test_other_startup_options_get_another_backend(app: Application) -> None:
-    assert (pid := await app.warm_up())
+    pid = await app.warm_up()
+    assert pid
     assert await app.compare_with_direct(options="-c work_mem=5MB") != pid
     assert await app.compare_with_direct() == pid
 
 
 async def test_view_replaced_during_a_session_prevents_reuse(app: Application) -> None:
     app.server.query("create view v as select '' t; grant select on v to public", "shop")
-    assert (pid := await app.warm_up())
+    pid = await app.warm_up()
+    assert pid
     async with await app.connect() as client:
         app.server.query(f"create or replace view v as select {LEAK} t", "shop")
         assert await fetch(client, "table v") == "7"
@@ -217,7 +221,8 @@ async def test_view_replaced_during_a_session_prevents_reuse(app: Application) -
 async def test_login_trigger_fires_for_every_client(app: Application) -> None:
     if app.server.query("select current_setting('server_version_num')::int < 170000") == [(True,)]:
         pytest.skip("not applicable: login triggers need PostgreSQL 17")
-    assert (pid := await app.warm_up())
+    pid = await app.warm_up()
+    assert pid
     app.server.query(
         f"create function greet() returns event_trigger language plpgsql as $$ begin perform {LEAK}; end $$;"
         "create event trigger greet on login execute function greet()",
@@ -234,7 +239,8 @@ async def test_role_with_a_limit_or_a_library_gets_new_backends(app: Application
 
 
 async def test_cancel_requests_do_not_reach_the_next_client(app: Application) -> None:
-    assert (pid := await app.warm_up())
+    pid = await app.warm_up()
+    assert pid
     async with await app.connect():
         (session,) = (client.session for client in app.proxy.clients)
         assert isinstance(session, Session)
@@ -258,7 +264,8 @@ async def test_cancel_requests_do_not_reach_the_next_client(app: Application) ->
 async def test_kept_connection_does_not_prevent_drop_database(
     app: Application, monkeypatch: pytest.MonkeyPatch, has_traffic: bool
 ) -> None:
-    assert (pid := await app.warm_up())
+    pid = await app.warm_up()
+    assert pid
     monkeypatch.undo()
     monkeypatch.setattr(reuse, "RECONNECTS_MIN", 0)
     assert await app.request() == pid
