@@ -46,7 +46,7 @@ create table referenced (n int primary key); insert into referenced values (1);
 create table referring (n int references referenced on update cascade check ({LEAK} <> ''));
 insert into referring values (1);
 create table indexed (t text); create index on indexed using gin (t gin_trgm_ops);
-create table people (name citext);
+create table customers (name citext);
 """
 UNDONE = (
     "insert into plain (n) values (1)",
@@ -72,7 +72,7 @@ LASTING = (
     "update referenced set n = n + 1",
     "insert into indexed values ('text')",
     "select 'a' % 'b'::text",
-    "table people",
+    "table customers",
     "table distant",
     "select dblink_connect('host=/nonexistent')",
     "select setseed(0)",

@@ -53,7 +53,7 @@ REUSE_IDLE_S = 1.0
 REUSE_SESSION_S = 5.0
 """Duration of a session beyond which its login was too small a part of its cost to reuse its connection."""
 REUSE_PAUSE_S = 10.0
-"""Shortest time between two reads of a catalog for reuse, and the pause after an obstacle on the server."""
+"""Shortest time between two reads of a catalog for reuse, and the pause if a server is nearly full or locked."""
 REUSE_UNSUITABLE_S = 300.0
 """Longest time after which a database whose connections could not be reused is examined again."""
 BACKEND_REPORT_DELAY_S = 0.5
