@@ -43,6 +43,7 @@ from holdfast.agent.region_lag_monitor import RegionLagMonitor
 from holdfast.agent.rehearsals import LocalServerRehearsals, RehearsalService, build_profile_route
 from holdfast.agent.role_lookup import build_role_routes
 from holdfast.agent.role_repair_service import RoleRepairService
+from holdfast.agent.stateful_code import StatefulCodePublisher
 from holdfast.agent.subscription_service import SubscriptionService
 from holdfast.agent.wal_sample_route import build_wal_sample_route
 from holdfast.agent.witness import Witness
@@ -168,7 +169,13 @@ async def run_node(
         game_days,
         rehearsals,
         ProbationMemoryLimiter(agent, instance, server.crashes, agent.dcs_cache.quarantined_queries),
-        DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
+        DurabilityMonitor(
+            server.durability,
+            agent,
+            agent.event_log,
+            settings.timeouts,
+            StatefulCodePublisher(dcs, settings.cluster.name),
+        ),
     )
     routes = build_service_routes(
         settings,

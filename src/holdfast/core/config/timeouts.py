@@ -337,6 +337,8 @@ class Timeouts(Section):
     """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
     durability_check_interval_ms: ClassVar[int] = 1000
     """Interval at which an agent checks the settings that affect durability."""
+    stateful_code_compare_interval_ms: ClassVar[int] = 60_000
+    """Interval at which a primary makes sure that the DCS still has its unchanged report on stateful code."""
     limit_check_interval_ms: ClassVar[int] = 500
     """Interval at which agents and proxies enforce the time and resource limits of traffic classes."""
     cancel_grace_ms: ClassVar[int] = 3000
@@ -643,6 +645,10 @@ class ProxyTimeouts:
     """Time without a TCP acknowledgement after which a server's host is considered dead."""
     catalog_check_interval_ms: ClassVar[int] = 500
     """Interval at which a busy database is checked for new objects that change session state."""
+    drain_check_window_ms: ClassVar[int] = 10_000
+    """Time after the announcement of a move in which a session's state is verified whenever it is in doubt."""
+    drain_survey_age_ms: ClassVar[int] = 2000
+    """Age up to which a survey of the catalog serves further sessions that are about to move."""
     switchover_idle_threshold_ms: ClassVar[int] = 150
     """Idle time after which a server connection is closed once a switchover is announced."""
     release_window_ms: ClassVar[int] = 250
