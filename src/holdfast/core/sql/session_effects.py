@@ -20,6 +20,7 @@ class PinReason(StrEnum):
     CURSOR = "it has WITH HOLD cursors"
     ADVISORY_LOCK = "it took session-level advisory locks"
     SETTING = "it changed a setting in a DO block, or by set_config() with unknown values"
+    DATE_STYLE = "it changed DateStyle, and the server has not reported the result"
     UNNAMED_SETTING = "it ran code that may have changed the random seed or a setting whose name is computed"
     PRIVILEGED_SETTING = "a function changed a setting that requires privileges"
     PREPARED = "it has statements that were prepared by a function"
@@ -97,7 +98,7 @@ def _analyze_set(statement: Statement) -> list[SessionEffect]:
     )
     if key == "seed":  # replaying it would restart the random sequence
         return [SessionEffect(EffectKind.PIN, pin=PinReason.UNNAMED_SETTING)]
-    if statement.has_word("from") or _depends_on_settings(key, statement.text):
+    if statement.has_word("from") or _depends_on_settings(statement.text):
         # The pin makes the proxy ask the server for the value.
         return [
             SessionEffect(EffectKind.SET, key, statement.text),
@@ -107,13 +108,12 @@ def _analyze_set(statement: Statement) -> list[SessionEffect]:
     return [SessionEffect(EffectKind.RESET, key) if is_default else SessionEffect(EffectKind.SET, key, statement.text)]
 
 
-def _depends_on_settings(key: str, text: str) -> bool:
+def _depends_on_settings(text: str) -> bool:
     """Return whether a SET command may yield another value when it is replayed with other settings.
 
-    ``DateStyle`` keeps the part that is not given. Literals depend on ``standard_conforming_strings`` and
-    ``client_encoding``.
+    Literals depend on ``standard_conforming_strings`` and ``client_encoding``.
     """
-    return key == "datestyle" or "\\" in text or not text.isascii()
+    return "\\" in text or not text.isascii()
 
 
 def _set_characteristics(statement: Statement) -> Iterator[SessionEffect]:
@@ -245,10 +245,13 @@ def _analyze_select(statement: Statement, values: Sequence[bytes | None] = ()) -
 def _analyze_set_config(tokens: Sequence[SqlToken], values: Sequence[bytes | None]) -> SessionEffect:
     """Analyze a `set_config()` call. Only `set_config('name', 'value' or $n, false)` can be replayed."""
     arguments: list[list[SqlToken]] = [[]]
+    depth = 0
     for token in tokens:
-        if token == (TokenKind.SYMBOL, ")"):
+        if token.kind is TokenKind.SYMBOL:
+            depth += (token.text in ("(", "[")) - (token.text in (")", "]"))
+        if depth < 0:
             break
-        if token == (TokenKind.SYMBOL, ","):
+        if not depth and token == (TokenKind.SYMBOL, ","):
             arguments.append([])
         else:
             arguments[-1].append(token)

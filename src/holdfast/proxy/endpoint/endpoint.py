@@ -709,6 +709,7 @@ class Endpoint:
             async with asyncio.timeout(timeout_ms / 1000):
                 with abort_on_reroute(self, server):
                     await server.finish_rollback()  # of a parked connection
+                    await requester.approve_server(server)
                     requester.mark_stale(await server.replay(requester.get_replay_steps(server)))
         except (TimeoutError, ProtocolViolationError) as error:
             server.drop()

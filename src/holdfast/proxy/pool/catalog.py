@@ -3,6 +3,8 @@
 The whole catalog is read once. After that, a check reads only the objects that its statements can reach and those that
 were created since the last check. The periodic check also *sweeps* a fixed number of the others, in the order of their
 OIDs. The cost of a check therefore does not depend on the size of the schema.
+
+For sessions with a `SessionHistory`, nothing is read until the agent reports stateful code or a session moves.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Generator, Iterable
+from contextlib import suppress
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
@@ -26,9 +29,11 @@ from holdfast.proxy.protocol.catalog_queries import (
     LAST_BUILTIN_OID,
     OID_MAX,
     build_definitions_query,
+    build_survey_query,
     build_versions_query,
 )
-from holdfast.proxy.protocol.stateful_objects import Definition, Hazards, HazardsBuilder
+from holdfast.proxy.protocol.history import CatalogSurvey, NameCache, SessionHistory, build_texts
+from holdfast.proxy.protocol.stateful_objects import Definition, Hazards, HazardsBuilder, StateChangeRisk
 
 log = structlog.get_logger(__name__)
 
@@ -70,6 +75,104 @@ class CatalogCache(CatalogCheckSchedule):
         self._last_error = ""
         self._timer: asyncio.TimerHandle | None = None
         self.on_hazards_added: Callable[[], None] = lambda: None
+        self._names = NameCache()
+        self._histories: WeakSet[SessionHistory] = WeakSet()
+        self._reported_version = self._read_version = ""
+        self._is_reloading = False
+        self.survey: CatalogSurvey | None = None
+        self.survey_lock = asyncio.Lock()
+        """Held around `rate_history` on a new connection, so that the sessions of a failover share its queries."""
+        self.on_histories_rated: Callable[[], None] = lambda: None
+        self.is_drain_survey_running = self._has_drain_waiters = False
+        self._drain_survey_due_s = -math.inf
+
+    @property
+    def is_unreadable(self) -> bool:
+        return bool(self._last_error)
+
+    @property
+    def is_outdated(self) -> bool:
+        """True if the agent has reported stateful code that no session has begun to read."""
+        return self._reported_version != self._read_version and not self._is_reloading
+
+    def create_history(self) -> SessionHistory:
+        """Return an empty history, whose risk follows the changes of `hazards`."""
+        history = SessionHistory(self._names)
+        self._histories.add(history)
+        return history
+
+    def set_reported_version(self, version: str) -> None:
+        """Apply the database's entry in the `StatefulCodeReport`; empty if it has none."""
+        self._reported_version = version
+
+    def reload(self, server: ServerConnection) -> inspection.InspectionSteps:
+        """Check every object."""
+        version = self._reported_version
+        self._is_reloading = True
+        self._newest_oid = LAST_BUILTIN_OID
+        try:
+            if (yield from self.refresh(server, build_texts(self._versions))):
+                self._read_version = version
+        finally:
+            self._is_reloading = False
+            self._notify_sessions()  # another one takes over if this one has ended
+
+    def rate_history(
+        self, server: ServerConnection, history: SessionHistory, xid: int | None, since_s: float
+    ) -> Generator[inspection.InspectionRequest, m.ErrorReport | None, bool]:
+        """Update the risk of ``history`` from the catalog as of the monotonic time ``since_s`` or later.
+
+        ``xid`` was the next transaction ID when the history began. Return False if the catalog could not be read.
+        """
+        survey = self.survey
+        if survey is None or survey.began_s < since_s:
+            began_s = time.monotonic()
+            rows = yield from inspection.fetch_rows(build_survey_query())
+            if isinstance(rows, m.ErrorReport):
+                return self._fail(rows)
+            survey = self.survey = CatalogSurvey(rows, began_s)
+        changed = [] if xid is None else survey.list_changed(history, xid)
+        if survey.has_stateful_code or changed:
+            if not history.is_complete:
+                history.add_risk(StateChangeRisk.POSSIBLE)
+            keys = history.list_keys()
+            if not keys <= survey.checked_keys:
+                keys |= self._names.list_keys()  # which spares most other sessions a query
+                if not (yield from self.refresh(server, build_texts(keys - survey.checked_keys))):
+                    return False
+                survey.checked_keys |= keys
+        # The session may have run an earlier definition that neither the proxy nor the agent has seen.
+        history.apply_hazards(self._builder.build_users(changed))
+        if survey.list_absent(history):
+            history.add_risk(StateChangeRisk.POSSIBLE)
+        return True
+
+    def rate_before_move(
+        self, server: ServerConnection, history: SessionHistory, xid: int | None
+    ) -> inspection.InspectionSteps:
+        """Run `rate_history` with a recent survey. A session that meets a running one is notified at its end."""
+        if self.is_drain_survey_running:
+            self._has_drain_waiters = True
+            return
+        now_s = time.monotonic()
+        is_due = now_s >= self._drain_survey_due_s
+        self.is_drain_survey_running = True
+        try:
+            if not (yield from self.rate_history(server, history, xid, now_s if is_due else -math.inf)):
+                history.add_risk(StateChangeRisk.POSSIBLE)
+            if is_due:
+                self._drain_survey_due_s = time.monotonic() + ProxyTimeouts.drain_survey_age_ms / 1000
+        finally:
+            self.is_drain_survey_running = False
+            if self._has_drain_waiters:
+                self._has_drain_waiters = False
+                self._notify_sessions()
+
+    def _notify_sessions(self) -> None:
+        """Let each session with a history decide whether to verify its state, once the running check has continued."""
+        if self._histories:
+            with suppress(RuntimeError):  # an abandoned check may be finalized after the event loop has ended
+                asyncio.get_running_loop().call_soon(self.on_histories_rated)
 
     def refresh(
         self, server: ServerConnection | None = None, texts: Iterable[bytes] = ()
@@ -91,6 +194,7 @@ class CatalogCache(CatalogCheckSchedule):
             self._install()
         if error is not None:
             return self._fail(error)
+        self._last_error = ""
         if is_periodic:
             self._checked_s = max(self._checked_s, began_s)
             self.forget_infrequent(samples)
@@ -206,6 +310,7 @@ class CatalogCache(CatalogCheckSchedule):
             for name, definitions in other._builder.by_name.items():
                 self._builder.add(name, definitions)
             self._versions.update(other._versions)
+            self._read_version = self._reported_version
             self.hazards = other.hazards
             self.has_hazards = other.has_hazards
             self.reads_sequences = other.reads_sequences
@@ -234,6 +339,12 @@ class CatalogCache(CatalogCheckSchedule):
         self.reads_sequences |= new.sequence_readers is not None
         self._installed_count = self._change_count
         added = Hazards(dict(new.risks.items() - old.risks.items())) if new.settings <= old.settings else new
+        removed = dict(old.risks.items() - new.risks.items()) if old.settings <= new.settings else old.risks
+        for changed in (Hazards(added.risks, new.settings), Hazards(removed, old.settings)):
+            for history in self._histories if changed.risks else ():
+                history.apply_hazards(changed)
+        if added.risks or removed:
+            self._notify_sessions()
         if added.risks:
             self.on_hazards_added()
         if added.risks and (

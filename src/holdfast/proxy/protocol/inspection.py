@@ -24,7 +24,7 @@ _RETRIES_MAX: Final = 3
 
 # These queries read search_path and client_encoding, and therefore cannot set them: every name and operator is
 # qualified, and the results are bytea.
-_ROWS_SQL: Final = """/* holdfast: session state */
+_ROWS_SQL: Final = """
 SELECT pg_catalog.convert_to(kind, encoding), pg_catalog.convert_to(name, encoding),
        pg_catalog.convert_to(setting, encoding)
 FROM pg_catalog.getdatabaseencoding() AS encoding, (%s) AS state (kind, name, setting)"""
@@ -57,16 +57,22 @@ InspectionSteps = Generator[InspectionRequest, m.ErrorReport | None, None]
 RowSteps = Generator[InspectionRequest, m.ErrorReport | None, list[InspectionRow] | m.ErrorReport]
 
 
-def build_statement(sql: str, *values: bytes) -> bytes:
+def mark_own(sql: str) -> str:
+    """Add the comment that identifies the proxy's statements. pg_stat_statements drops it before the first word."""
+    command, *rest = sql.split(maxsplit=1)
+    return " ".join((command, "/* holdfast */", *rest))
+
+
+def build_statement(sql: str, *values: bytes, is_own: bool = True) -> bytes:
     """Return the messages that run a statement, with parameters in text format and results in binary format."""
     parameters = len(values).to_bytes(2, "big") + b"".join(map(encode_value, values))
-    parse = m.message(m.PARSE, _NAME + sql.encode("latin-1") + b"\0\0\0")
+    parse = m.message(m.PARSE, _NAME + (mark_own(sql) if is_own else sql).encode("latin-1") + b"\0\0\0")
     bind = m.message(m.BIND, b"\0" + _NAME + b"\0\0" + parameters + b"\0\1\0\1")
     return _CLOSE + parse + bind + _EXECUTE
 
 
 _BEGIN: Final = build_statement("BEGIN ISOLATION LEVEL READ COMMITTED, READ ONLY")
-_COMMIT: Final = build_statement("COMMIT /* holdfast */") + _CLOSE + m.SYNC_MESSAGE
+_COMMIT: Final = build_statement("COMMIT") + _CLOSE + m.SYNC_MESSAGE
 _ROLLBACK: Final = build_statement("ROLLBACK") + _CLOSE + m.SYNC_MESSAGE
 # If the client disables plan types or lowers jit_above_cost, compiling the query would take up to a second.
 _OVERRIDES: Final = {b"statement_timeout": "10s", b"jit": "off"}

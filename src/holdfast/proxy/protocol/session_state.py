@@ -31,6 +31,7 @@ from holdfast.core.sql.session_effects import (
     mentions_temp,
 )
 from holdfast.core.sql.syntax import depends_on_setting
+from holdfast.proxy.protocol.inspection import mark_own
 from holdfast.proxy.protocol.proxy_commands import SETTING_PREFIX, WAIT_FOR, get_wait_for_token, parse_lsn_token
 from holdfast.proxy.protocol.state_base import EMPTY_SET, BackendState, SessionStateBase
 from holdfast.proxy.protocol.statement_descriptions import build_definition, make_unmatchable
@@ -54,6 +55,7 @@ _SELF_DESCRIBING_TAGS: Final = (b"COMMIT", b"DEALLOCATE ALL", b"DISCARD ALL")
 """Command tags that are also the text of their statement."""
 _UNVERIFIABLE_TAGS: Final = (b"SET", b"RESET", b"LOAD", b"DEALLOCATE", b"SAVEPOINT", b"RELEASE", b"ROLLBACK")
 """Command tags of statements whose effect the server cannot report, such as that on a custom parameter."""
+_RESET_SETTINGS: Final = m.query("; ".join(map(mark_own, ("RESET SESSION AUTHORIZATION", "RESET ROLE", "RESET ALL"))))
 _transaction_key_counter = itertools.count(1)
 _TRANSACTION_CONTROLS: Final = frozenset(
     (
@@ -176,6 +178,16 @@ class SessionState(SessionStateBase):
 
     def pin(self, reason: PinReason) -> None:
         self.pins |= {reason}
+
+    def unpin(self, reason: PinReason) -> None:
+        self.pins -= {reason}
+
+    def adopt_date_style(self, reported: str) -> None:
+        """Replace the session's command, which keeps the part of the value that it omits, by the ``reported`` value."""
+        self.unpin(PinReason.DATE_STYLE)
+        if "datestyle" in self.settings:
+            self.settings["datestyle"] = _build_set(b"datestyle", reported.encode())
+        self._settings_key_cache = None
 
     def adopt_shape(self, name: bytes, shape: bytes) -> None:
         """Record that the client knows the present shape of an outdated statement."""
@@ -304,7 +316,7 @@ class SessionState(SessionStateBase):
         """Pin the session if a failed statement may have taken a session-level advisory lock, which survives."""
         code = extract_code(sql)
         texts = self.find_executed(sql) if mentions_execute(code) else []
-        if b"advisory" in code or any(b"advisory" in text.lower() for text in texts):
+        if b"advisory_lock" in code or any(b"advisory_lock" in text.lower() for text in texts):
             self.pins |= {PinReason.ADVISORY_LOCK}
 
     def find_executed(self, sql: bytes) -> list[bytes]:
@@ -384,6 +396,8 @@ class SessionState(SessionStateBase):
                 self._unset(effect.key)
                 target = self.proxy_settings if effect.key.startswith(SETTING_PREFIX) else self.settings
                 target[effect.key] = effect.sql
+                if effect.key == "datestyle":
+                    self.pin(PinReason.DATE_STYLE)
             case EffectKind.RESET:
                 self._unset(effect.key)
                 self.has_reset_application_name |= effect.key == "application_name"
@@ -472,7 +486,7 @@ class SessionState(SessionStateBase):
             has_application_name or backend.application_name == application_name
         ):
             if backend.settings:
-                steps.append(ReplayStep(m.query("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL")))
+                steps.append(ReplayStep(_RESET_SETTINGS))
             if not has_application_name:
                 quoted = _quote(application_name.encode(errors="surrogateescape"))
                 steps.append(ReplayStep(m.query(f"SET application_name = {quoted}")))

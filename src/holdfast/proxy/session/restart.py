@@ -67,7 +67,7 @@ def list_batch_statements(session: SessionView) -> list[bytes] | None:
 
 def _describe_session(session: SessionView) -> Fact:
     facts = Fact.NONE
-    if not session.state.pins:
+    if not (session.state.pins or session.may_have_hidden_state):
         facts |= Fact.RESTORABLE
     if session.response_queue.is_between_statements:
         facts |= Fact.BETWEEN_STATEMENTS
@@ -281,7 +281,8 @@ def describe_loss(
         was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,
         is_truncated=session.replies.inside_frame and not session.attempt.withheld,
         is_abort_final=is_abort_final,
-        may_have_state=bool(session.activity.summarize().rate(session.catalog.hazards)),
+        may_have_state=session.may_have_hidden_state
+        or bool(session.activity.summarize().rate(session.catalog.hazards)),
         lost_at_s=time.time(),
         commit=describe_interrupted_commit(session, server, loss),
     )

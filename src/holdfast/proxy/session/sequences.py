@@ -22,9 +22,9 @@ from holdfast.proxy.session.decisions import Reject
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.view import SessionView
 
-_DISCARD_SQL: Final = b"DISCARD SEQUENCES"
+_DISCARD_SQL: Final = b"DISCARD /* holdfast */ SEQUENCES"
 # nextval() locks its sequence until the end of the transaction, even in a savepoint that is rolled back.
-_DISCARD_UNLESS_LOCKED_SQL: Final = b"""DO $holdfast$ BEGIN
+_DISCARD_UNLESS_LOCKED_SQL: Final = b"""DO /* holdfast */ $holdfast$ BEGIN
   IF (SELECT pg_catalog.array_agg(relation) OPERATOR(pg_catalog.@>) ARRAY[%b]::pg_catalog.regclass[]::pg_catalog.oid[]
       FROM pg_catalog.pg_lock_status() JOIN pg_catalog.pg_sequence ON seqrelid OPERATOR(pg_catalog.=) relation
       WHERE pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND mode OPERATOR(pg_catalog.=) 'RowExclusiveLock'

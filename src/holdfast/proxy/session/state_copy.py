@@ -16,3 +16,4 @@ def copy_session_state(source: Session, target: Session) -> None:
     target.replace_prepared(dict(source.state.prepared), dict(source.state.shapes))
     state.mark_outdated(source.state.outdated)
     state.copy_pins(source.state)
+    target.copy_history(source)

@@ -116,6 +116,7 @@ def _parse(text: bytes) -> tuple[Template, Row]:
     """Return the meaning of one statement of a client or of the proxy, and its number."""
     if template := s.TEMPLATES.get(_NUMBER.sub(b"#", text)):
         return template, _NUMBER.findall(text)[:1]
+    text = text.replace(b" /* holdfast */", b"")
     lowered = text.lower()
     if lowered.startswith(b"rollback to"):
         return Template(text, Action.ROLLBACK_TO, b"ROLLBACK"), ()
