@@ -41,6 +41,7 @@ SWEEP_SIZE: Final = 1000
 """The number of rows of pg_class, pg_proc and pg_type that a periodic check sweeps."""
 _OBJECTS_PER_CHECK: Final = 1000
 """Checks that cover more relations and routines are proportionally less frequent."""
+_INSUFFICIENT_PRIVILEGE: Final = "42501"
 
 _Steps = Generator[inspection.InspectionRequest, m.ErrorReport | None, m.ErrorReport | None]
 
@@ -75,6 +76,8 @@ class CatalogCache(CatalogCheckSchedule):
         self._last_error = ""
         self._timer: asyncio.TimerHandle | None = None
         self.on_hazards_added: Callable[[], None] = lambda: None
+        self.is_unreadable = False
+        """True if the last check has failed for lack of privileges."""
         self._names = NameCache()
         self._histories: WeakSet[SessionHistory] = WeakSet()
         self._reported_version = self._read_version = ""
@@ -87,7 +90,8 @@ class CatalogCache(CatalogCheckSchedule):
         self._drain_survey_due_s = -math.inf
 
     @property
-    def is_unreadable(self) -> bool:
+    def has_failed(self) -> bool:
+        """True if no check has succeeded since the last error."""
         return bool(self._last_error)
 
     @property
@@ -115,7 +119,8 @@ class CatalogCache(CatalogCheckSchedule):
                 self._read_version = version
         finally:
             self._is_reloading = False
-            self._notify_sessions()  # another one takes over if this one has ended
+            if not self.has_failed:  # after an error, the next transaction tries again
+                self._notify_sessions()  # another one takes over if this one has ended
 
     def rate_history(
         self, server: ServerConnection, history: SessionHistory, xid: int | None, since_s: float
@@ -194,6 +199,7 @@ class CatalogCache(CatalogCheckSchedule):
             self._install()
         if error is not None:
             return self._fail(error)
+        self.is_unreadable = False
         self._last_error = ""
         if is_periodic:
             self._checked_s = max(self._checked_s, began_s)
@@ -375,4 +381,5 @@ class CatalogCache(CatalogCheckSchedule):
             fix = "allow the application's roles to read pg_catalog; until then every transaction is verified"
             log.warning("catalog.unreadable", database=self._database, reason=error.text, fix=fix)
         self._last_error = error.text
+        self.is_unreadable = error.sqlstate == _INSUFFICIENT_PRIVILEGE
         return False

@@ -125,7 +125,7 @@ class StateCheck:
         """Return whether a session that defers verification has a reason to run `begin`."""
         if self._session.activity.history is None:
             return False
-        if self._session.catalog.is_outdated or not self._may_defer():
+        if self._is_unfinished():
             return True
         return self.has_history if self._drain_ends_s else self.has_doubt and self._checks_left > 0
 
@@ -252,8 +252,13 @@ class StateCheck:
         if self._drain_ends_s and time.monotonic() > self._drain_ends_s:
             self._drain_ends_s = 0.0
         activity.clear()
-        if PinReason.UNVERIFIED in state.pins or (activity.history is not None and catalog.is_outdated):
+        if PinReason.UNVERIFIED in state.pins or self._is_unfinished():
             activity.require_review()
+
+    def _is_unfinished(self) -> bool:
+        """Return whether the catalog has yet to be read, or the session has yet to stop deferring."""
+        session = self._session
+        return session.activity.history is not None and (session.catalog.is_outdated or not self._may_defer())
 
     def _record_risk(self, history: SessionHistory, is_in_doubt: bool) -> None:
         session = self._session
@@ -281,8 +286,10 @@ class StateCheck:
         catalog = self._session.catalog
         survey = catalog.survey
         # Only the definitions tell which custom parameters to read. Before a move, they have just been checked.
-        if not self._drain_ends_s or catalog.is_drain_survey_running:
-            yield from catalog.refresh(server, build_texts(history.list_keys()))
+        if not self._drain_ends_s or catalog.is_drain_survey_running or catalog.has_failed:
+            is_current = yield from catalog.refresh(server, build_texts(history.list_keys()))
+            if not (is_current or catalog.is_unreadable):
+                return
         if (yield from self._read_state(self._list_settings(history.settings), history.risk)) is None:
             return
         self._verified_pins = self._session.state.pins
