@@ -16,7 +16,7 @@ from holdfast.cluster.ops.proxy_warnings import describe_restrictions
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.server_activity import ServerActivity, ThrottleReport
 from holdfast.postgres.session import ClosableConnection
-from holdfast.proxy.admission import query_limit
+from holdfast.proxy.admission import budget, query_limit
 from holdfast.proxy.admission import throttle as throttle_module
 from holdfast.proxy.admission.throttle import Throttle
 from holdfast.proxy.endpoint.endpoint import EndpointKind
@@ -93,7 +93,7 @@ async def overload(
 ) -> AsyncIterator[Overload]:
     # A slow machine must not lift a limit, and pauses would only slow down the tests.
     monkeypatch.setattr(query_limit, "UNNEEDED_MS", math.inf)
-    monkeypatch.setattr(throttle_module, "_ALONE_MS", math.inf)
+    monkeypatch.setattr(budget, "_ALONE_MS", math.inf)
     monkeypatch.setattr(ProxyTimeouts, "burst_wait_timeout_ms", 600_000)
     monkeypatch.setattr(Throttle, "forget_server", lambda *_: None)  # there is no agent
     monkeypatch.setattr(query_limit, "MAX_PAUSE_MS", 0.0)
@@ -214,7 +214,7 @@ async def test_long_statements_wait_only_while_there_is_other_work(
         await overload.start(report)
     await overload.wait_until_blocked(3)
     await overload.sample_until(lambda: overload.count("running") == 3, SUFFERING)
-    monkeypatch.setattr(throttle_module, "_ALONE_MS", 0)
+    monkeypatch.setattr(budget, "_ALONE_MS", 0)
     await overload.start(report)  # the trial
     await overload.start(report)
     await overload.wait_until_queued(1)

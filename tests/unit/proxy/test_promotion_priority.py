@@ -13,7 +13,6 @@ from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.ramp import start_ramp
 from holdfast.proxy.admission.throttle import Throttle
-from holdfast.proxy.pool.orphans import OrphanedStatements
 
 
 @pytest.mark.parametrize(
@@ -26,7 +25,7 @@ def test_higher_weight_has_priority_at_once_after_a_long_outage(
     clock = Mock(return_value=0.0)
     monkeypatch.setattr(throttle_module, "_now_ms", clock)
     admission = Admission()
-    throttle = Throttle(admission, OrphanedStatements(admission, Mock()), lambda _: False, Mock())
+    throttle = Throttle(admission, list, lambda _: False, Mock())
     queues = admission.limiter.queues
 
     def run_second(*, is_serving: bool) -> None:

@@ -29,7 +29,7 @@ class ThrottleReport(JsonRecord):
     proxy: str
     throttled_load: float = 0.0
     backlogged_queries: int = 0
-    """The number of throttled queries of which statements had to wait."""
+    """The number of queues of throttled queries in which statements had to wait."""
     protected_weight: int = 0
     """The highest weight of a traffic class with unthrottled transactions; 0 if there is none."""
     protected_per_s: float = 0.0

@@ -27,6 +27,7 @@ cdef class SessionUsage:
     cdef public Py_ssize_t running_hash
     cdef public Py_ssize_t bucket
     cdef public double began_ms
+    cdef public double first_ms
     cdef public double transaction_began_ms
     cdef public Py_ssize_t position
     cdef public Py_ssize_t opening_hash
@@ -50,16 +51,17 @@ cdef class StatementCounter:
     cdef int[::1] _running
     cdef int[::1] _windows
     cdef int[::1] _quick_hashes
+    cdef double[::1] _shortest_ms
 
     @cython.locals(bucket=Py_ssize_t)
     cpdef Py_ssize_t get_bucket(self, Py_ssize_t statement_hash) except -1
 
     cpdef Py_ssize_t hash_statement(self, bytes data, Py_ssize_t start) except -1
 
-    @cython.locals(bucket=Py_ssize_t, sessions=dict)
+    @cython.locals(bucket=Py_ssize_t)
     cpdef begin(self, SessionUsage usage, Py_ssize_t statement_hash, bint is_first, double now_ms)
 
-    @cython.locals(bucket=Py_ssize_t, bit=cython.ulonglong)
+    @cython.locals(bucket=Py_ssize_t, index=Py_ssize_t, duration_ms=double, bit=cython.ulonglong)
     cpdef end(self, SessionUsage usage, double now_ms)
 
     @cython.locals(bucket=Py_ssize_t)

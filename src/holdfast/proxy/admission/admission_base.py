@@ -54,6 +54,7 @@ class SessionUsage:
         "began_ms",
         "bucket",
         "completed_bits",
+        "first_ms",
         "is_suspect",
         "opening_hash",
         "position",
@@ -66,6 +67,8 @@ class SessionUsage:
         """Hash of the running statement; -1 if there is none."""
         self.bucket = 0
         self.began_ms = 0.0
+        self.first_ms = 0.0
+        """The end of the session's first statement."""
         self.transaction_began_ms = 0.0
         self.position = 0
         """The number of statements in the transaction."""
@@ -74,7 +77,7 @@ class SessionUsage:
         self.completed_bits = 0
         """Bloom filter of the statements that the session has run, with one bit for each."""
         self.is_suspect = False
-        """True if the session's next statement in the `SHARED_BUCKET` is expected to be expensive."""
+        """True if the session's statements are expected to be expensive unless their query has been fast."""
 
     def is_familiar_with(self, statement_hash: int) -> bool:
         """Return False if the session certainly has not run the statement before."""
@@ -99,12 +102,13 @@ class StatementCounter:
         self.windows = self.executions[:]
         """The number of executions beyond `min_window` that may run without a wait (see `bursts`)."""
         self.bursts: dict[int, Any] = {}
-        self.cheap_sessions: dict[int, dict[Any, int]] = {}
+        self.cheap_sessions: dict[int, dict[Any, float]] = {}
         """`CostHistory.cheap` for the hash of each throttled statement."""
         self._executions = self.executions  # typed views in the compiled module
         self._running = self.running
         self._windows = self.windows
         self._quick_hashes = self.executions[:]
+        self._shortest_ms = array("d", bytes(8 * HASH_BUCKETS))
 
     def hash_statement(self, data: bytes, start: int) -> int:
         """Hash the SQL text from ``start`` on. The compiled module's values differ from those of `headers`."""
@@ -114,6 +118,11 @@ class StatementCounter:
         """Return the index of a statement in `running` and `windows`."""
         bucket = statement_hash & _BUCKET_MASK
         return bucket if self._quick_hashes[bucket] == statement_hash else _BUCKET_MASK + 1
+
+    def has_completed_within(self, statement_hash: int, duration_ms: float) -> bool:
+        """Return whether an execution has been that fast, and so that cheap. Only quick ones are remembered."""
+        bucket = self.get_bucket(statement_hash)
+        return bucket != SHARED_BUCKET and self._shortest_ms[bucket] < duration_ms
 
     def begin(self, usage: SessionUsage, statement_hash: int, is_first: bool, now_ms: float) -> None:
         """Count the start of an execution. ``is_first`` is true if no transaction is open."""
@@ -134,25 +143,27 @@ class StatementCounter:
         usage.position += 1
         if usage.position == 2:
             usage.opening_hash = statement_hash
-        if self.is_enforcing:
-            sessions = self.cheap_sessions.get(statement_hash)
-            if sessions is not None and usage in sessions:
-                sessions[usage] += 1
 
     def end(self, usage: SessionUsage, now_ms: float) -> None:
         """Count the end of the session's execution, if it has one."""
         if usage.running_hash < 0:
             return
         bucket = usage.bucket
-        if now_ms - usage.began_ms < _QUICK_MS:
-            self._quick_hashes[usage.running_hash & _BUCKET_MASK] = usage.running_hash
+        duration_ms = now_ms - usage.began_ms
+        if duration_ms < _QUICK_MS:
+            index = usage.running_hash & _BUCKET_MASK
+            if self._quick_hashes[index] != usage.running_hash or duration_ms < self._shortest_ms[index]:
+                self._quick_hashes[index] = usage.running_hash
+                self._shortest_ms[index] = duration_ms
+        if not usage.completed_bits:
+            usage.first_ms = now_ms
         bit = 1  # has 64 bits in the compiled module
         usage.completed_bits |= bit << (usage.running_hash % 61)
         usage.running_hash = -1
         self._running[bucket] -= 1
         self.running_count -= 1
         if self.bursts and bucket in self.bursts:
-            self.on_burst_progress(bucket, now_ms - usage.began_ms)
+            self.on_burst_progress(bucket, duration_ms)
 
     def is_window_full(self, statement_hash: int) -> bool:
         bucket = self.get_bucket(statement_hash)

@@ -22,6 +22,8 @@ from holdfast.proxy.admission.query_cost import EXPENSIVE_MS, MODERATE_MS
 _OBSERVATIONS_MIN: Final = 3
 _EXTENSIONS_MAX: Final = 4
 _UNSATURATED_SAMPLES_MIN: Final = 3
+_COMPLETIONS_PER_SLOT: Final = 8
+"""Quick executions that widen a window by one. With fewer, cheap executions would let all the expensive ones in."""
 
 Waiter = asyncio.Future[m.ErrorReport | None]
 
@@ -99,13 +101,10 @@ class BurstLimiter:
         return [] if burst is None else [statement.usage for statement in burst.queue if not statement.waiter.done()]
 
     def transfer(self, statement_hash: int | None) -> None:
-        """Wake the statements of a query that now has a limit, or with None, those of the shared window.
-
-        The latest go first, because they are the least likely to have caused the overload.
-        """
+        """Wake the statements of a query that now has a limit, or with None, those of the shared window."""
         for bucket, burst in list(self.waiting.items()):
             takes_all = statement_hash is None and bucket == SHARED_BUCKET
-            for statement in reversed(burst.queue):
+            for statement in burst.queue:
                 if (takes_all or statement.statement_hash == statement_hash) and not statement.waiter.done():
                     statement.waiter.set_result(None)
             burst.queue = deque(statement for statement in burst.queue if not statement.waiter.done())
@@ -193,6 +192,7 @@ class BurstLimiter:
         burst = self.waiting[bucket]
         burst.evidence.completed += 1
         is_growing = duration_ms < EXPENSIVE_MS and not (burst.is_confirmed or burst.evidence.has_saturated)
+        is_growing &= burst.evidence.completed % _COMPLETIONS_PER_SLOT == 0
         self._widen(bucket, is_growing)
         if bucket == SHARED_BUCKET:
             self._move_known_queries()

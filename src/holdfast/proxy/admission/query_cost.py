@@ -1,14 +1,13 @@
-"""Measurement and prediction of the cost of executions. Times are milliseconds of a monotonic clock.
+"""Detection of the queries that saturate a server. Times are milliseconds of a monotonic clock.
 
 The *cost* of an execution is the CPU time that it has used. Unlike latency, it does not grow when other work delays the
-execution. As in a feedback scheduler (Kleinrock, Queueing Systems, vol. 2, 4.6), the service that a session has just
-consumed predicts what it will consume next.
+execution.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Hashable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from holdfast.core.model.server_activity import ServerActivity
@@ -22,9 +21,9 @@ MODERATE_MS: Final = 2.0
 INFREQUENT: Final = -1
 """The statement hash of the limit that infrequent queries share."""
 _READING_TTL_MS: Final = 2000.0
-_TOLERATED_AFTER: Final = 4
-"""Cheap executions after which one expensive execution does not change the prediction for a session."""
-_TRIALS_MAX: Final = 4
+_THRESHOLD_MIN_MS: Final = 3.0
+_CERTAIN_MS: Final = 50.0
+"""Cost that no error of measurement explains."""
 
 
 class QueryKey(NamedTuple):
@@ -40,6 +39,19 @@ class Execution(NamedTuple):
     key: QueryKey
     load: float
     cost_ms: float
+    threshold_ms: float = EXPENSIVE_MS
+    """The cost from which it is expensive."""
+    can_be_cheap: bool = False
+    """True if its query has completed in less time than that."""
+
+    @property
+    def is_expensive(self) -> bool:
+        return self.cost_ms >= self.threshold_ms
+
+    @property
+    def is_conclusive(self) -> bool:
+        """True if this execution alone shows that its query is expensive."""
+        return self.is_expensive and (not self.can_be_cheap or self.cost_ms >= _CERTAIN_MS)
 
 
 class _Reading(NamedTuple):
@@ -85,65 +97,26 @@ class CostMeter:
         return costs_ms
 
 
-def find_expensive(
-    executions: Sequence[Execution], cpus: float, preferred_classes: Container[str] = ()
-) -> dict[QueryKey, float]:
-    """Return the queries of a saturated server that need a limit, and the cost from which it applies to an execution.
+def compute_threshold_ms(usual_latency_ms: float) -> float:
+    """Return the cost from which a query that is never cheaper is expensive.
+
+    It must use more CPU time than the usual transaction takes in all, which no query of a uniform load does.
+    """
+    return min(max(2 * usual_latency_ms, _THRESHOLD_MIN_MS), EXPENSIVE_MS)
+
+
+def find_expensive(executions: Sequence[Execution], cpus: float) -> dict[QueryKey, list[Execution]]:
+    """Return the queries of a saturated server that need a limit, with their expensive executions.
 
     There are none unless expensive executions alone need more than the ``cpus`` that all ``executions`` receive.
-    A query that only one session runs gets no limit of its own.
+    Queries that only one session runs are included only if there are many of them.
     """
+    expensive = [execution for execution in executions if execution.is_expensive]
+    if sum(execution.load for execution in expensive) <= cpus:
+        return {}
     by_key: dict[QueryKey, list[Execution]] = defaultdict(list)
-    for execution in executions:
+    for execution in expensive:
         by_key[execution.key].append(execution)
-    thresholds_ms = {}
-    lone_keys = []
-    expensive_load = 0.0
-    for key, group in by_key.items():
-        threshold_ms = PREFERRED_MS if key.traffic_class in preferred_classes else EXPENSIVE_MS
-        loads = [execution.load for execution in group if execution.cost_ms >= threshold_ms]
-        expensive_load += sum(loads)
-        if len(loads) > 1:
-            thresholds_ms[key] = threshold_ms
-        elif loads:
-            lone_keys.append(key._replace(statement_hash=INFREQUENT))
-    if len(lone_keys) > 2 * cpus + 1:
-        thresholds_ms |= dict.fromkeys(lone_keys, EXPENSIVE_MS)
-    return thresholds_ms if expensive_load > cpus else {}
-
-
-class CostHistory:
-    """The sessions in which a statement was cheap or expensive since it has been throttled.
-
-    For other sessions, a *trial* finds out: an execution that does not wait. Each cheap execution allows two more
-    trials, so there are many only if most turn out cheap. Sessions that are *familiar* with the statement, because they
-    completed it before, have trials of their own, which a burst of new sessions cannot use up.
-    """
-
-    def __init__(self) -> None:
-        self.cheap: dict[Hashable, int] = {}
-        """The sessions that need not wait, and their executions since the last expensive one, which callers count."""
-        self.expensive_ms: dict[Hashable, float] = {}
-        """The cost of the last execution; infinite until it has completed."""
-        self._trials = {False: 1, True: 2}
-
-    def try_take_trial(self, *, is_familiar: bool) -> bool:
-        if not self._trials[is_familiar]:
-            return False
-        self._trials[is_familiar] -= 1
-        return True
-
-    def record_cheap(self, session: Hashable, *, is_familiar: bool) -> None:
-        if self.expensive_ms.pop(session, None) is None or is_familiar:
-            self._trials[is_familiar] = min(self._trials[is_familiar] + 2, _TRIALS_MAX)
-        self.cheap.setdefault(session, 0)
-
-    def record_expensive(self, session: Hashable, cost_ms: float) -> None:
-        if self.cheap.pop(session, 0) > _TOLERATED_AFTER:  # as in a connection of an application's own pool
-            self.cheap[session] = 0
-        else:
-            self.expensive_ms[session] = cost_ms
-
-    def forget(self, session: Hashable) -> None:
-        self.cheap.pop(session, None)
-        self.expensive_ms.pop(session, None)
+    common = {key: group for key, group in by_key.items() if len(group) > 1}
+    lone = {key: group for key, group in by_key.items() if len(group) == 1 and group[0].is_conclusive}
+    return common | lone if len(lone) > 2 * cpus + 1 else common

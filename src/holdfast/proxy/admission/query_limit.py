@@ -1,17 +1,16 @@
-"""The limit on the executions of one throttled query. Times are milliseconds of a monotonic clock.
+"""The limit on the executions of throttled queries. Times are milliseconds of a monotonic clock.
 
-A query has a *share*: the number of runnable server processes that it may cause on average. A share below the load of
+A limit has a *share*: the number of runnable server processes that it allows on average. A share below the load of
 one execution is kept by pausing between executions, with a token bucket.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from holdfast.core.model.server_activity import ThrottleRule
-from holdfast.proxy.admission.query_cost import EXPENSIVE_MS
 
 MAX_PAUSE_MS: Final = 6000.0
 """Longest pause after an execution of up to two seconds. A longer one may be followed by three times its duration."""
@@ -22,8 +21,6 @@ SERIAL_MAX_MS: Final = 300_000.0
 _BURST_MS: Final = 100.0
 _MIN_LOAD: Final = 0.25
 """Load that is assumed for a new execution at least, which bounds the number that start between two samples."""
-_IDLE_LOAD: Final = 0.02
-_CHEAP_SHARE: Final = 0.2
 
 
 @dataclass(slots=True, eq=False)
@@ -32,34 +29,45 @@ class ThrottlePermit:
 
     holder: Any = None
     """The owning session; opaque to the limit."""
+    query: Any = None
+    """The throttled query; opaque to the limit."""
     limit: QueryLimit | None = None
     has_locks: bool = False
+    may_be_cheap: bool = False
     is_preferred: bool = False
-    """True if the execution may well be cheap."""
+    """True if the execution is probably cheap."""
     is_trial: bool = False
     since_ms: float = 0.0
-    load: float = 0.0
+    load: float = 1.0
+    """The expected load, and then the sampled one."""
+    expected_ms: float = 0.0
+    """The duration of an expensive execution on an idle server."""
+
+    def observe(self, load: float) -> None:
+        """Apply a sampled load. An execution that sleeps or waits for a lock soon stops counting against the share."""
+        self.load = (self.load + load) / 2
 
 
 @dataclass(slots=True, eq=False)
 class QueryLimit:
-    """The running and waiting executions of a throttled query. Those that hold locks go first, and never pause."""
+    """The running and waiting executions of throttled queries. Those that hold locks go first, and never pause."""
 
     rule: ThrottleRule
     since_ms: float
     cpus: float
     share: float
-    cost_ms: float = 0.0
-    """Mean cost of the expensive executions."""
-    threshold_ms: float = EXPENSIVE_MS
-    load_per_execution: float = 1.0
-    running: set[ThrottlePermit] = field(default_factory=set)
+    is_open: bool = False
+    """True while there is no other work to protect, so that nothing has to wait."""
+    running: dict[ThrottlePermit, None] = field(default_factory=dict)
     waiting: dict[ThrottlePermit, None] = field(default_factory=dict)
     waiting_with_locks: dict[ThrottlePermit, None] = field(default_factory=dict)
     needed_ms: float = field(init=False)
     """The last time at which a statement had to wait, or too many were running."""
-    completed_count: int = 0
-    """Expensive executions that have completed since the share was last set."""
+    completed_load: float = 0.0
+    """The summed load of the expensive executions that have completed since the share was last set."""
+    takes_newest: bool = True
+    """True if the next turn is that of the newest execution that may be cheap, and not that of the oldest."""
+    _expected_ms: float = 0.0
     _used_ms: float = 0.0
     _credit_ms: float = 0.0
     _updated_ms: float = field(init=False)
@@ -71,10 +79,8 @@ class QueryLimit:
     def waiting_count(self) -> int:
         return len(self.waiting) + len(self.waiting_with_locks)
 
-    @property
-    def cheap_ms(self) -> float:
-        """The cost below which an execution is not one of those that the limit is meant for."""
-        return max(self.threshold_ms / 2, _CHEAP_SHARE * self.cost_ms)
+    def list_permits(self) -> list[ThrottlePermit]:
+        return [*self.running, *self.waiting_with_locks, *self.waiting]
 
     @property
     def _load(self) -> float:
@@ -87,7 +93,7 @@ class QueryLimit:
         load = min(self._load, self.cpus)
         self._used_ms += load * elapsed_ms
         credit_ms = self._credit_ms + (self.share - load) * elapsed_ms
-        max_pause_ms = MAX_PAUSE_MS * min(max(1, self.cost_ms / max(1, self.load_per_execution) / 2000), 10)
+        max_pause_ms = MAX_PAUSE_MS * min(max(1, self._expected_ms / 2000), 10)
         self._credit_ms = min(max(credit_ms, -max_pause_ms * self.share), _BURST_MS * self.share)
         if self.waiting_count or self._load > 2 * self.cpus:
             self.needed_ms = now_ms
@@ -104,16 +110,17 @@ class QueryLimit:
         Concurrent scans share their reads and start fewer parallel workers. A query that is alone may therefore run
         as many executions as it has just completed, which leaves the server free within a second if it is needed.
         """
-        self.share = max(share, self.completed_count * self.load_per_execution) if is_alone else share
-        self.completed_count = 0
+        self.share = max(share, self.completed_load) if is_alone else share
+        self.completed_load = 0.0
 
     def start(self, permit: ThrottlePermit, now_ms: float) -> None:
         """Count an execution, whether or not there is capacity."""
         self.advance(now_ms)
         permit.limit = self
         permit.since_ms = now_ms
-        permit.load = max(self.load_per_execution, _MIN_LOAD)
-        self.running.add(permit)
+        permit.load = max(permit.load, _MIN_LOAD)
+        self.running[permit] = None
+        self._expected_ms = permit.expected_ms
 
     def try_start(self, permit: ThrottlePermit, now_ms: float) -> bool:
         """Start an execution if it need not wait; otherwise queue it."""
@@ -131,26 +138,49 @@ class QueryLimit:
     def remove(self, permit: ThrottlePermit, now_ms: float) -> None:
         """End an execution or a wait."""
         self.advance(now_ms)
-        self.running.discard(permit)
+        self.running.pop(permit, None)
         self.waiting.pop(permit, None)
         self.waiting_with_locks.pop(permit, None)
         permit.limit = None
 
-    def start_waiting(self, now_ms: float, *, ignores_share: bool = False) -> Iterator[ThrottlePermit]:
-        """Start and yield every waiting execution for which there is capacity, or all with ``ignores_share``."""
+    def take_over(self, other: QueryLimit, permits: Iterable[ThrottlePermit], now_ms: float) -> None:
+        """Move running and waiting executions here from another limit."""
+        self.advance(now_ms)
+        other.advance(now_ms)
+        self._used_ms += other.take_used_ms()
+        self.needed_ms = max(self.needed_ms, other.needed_ms)
+        for permit in permits:
+            queue = self.waiting_with_locks if permit.has_locks else self.waiting
+            destination = self.running if permit in other.running else queue
+            other.remove(permit, now_ms)
+            destination[permit] = None
+            permit.limit = self
+
+    def start_waiting(self, now_ms: float) -> Iterator[ThrottlePermit]:
+        """Start and yield every waiting execution for which there is capacity."""
         self.advance(now_ms)
         while queue := self.waiting_with_locks or self.waiting:
             first = next(iter(queue))
-            if not (ignores_share or self._has_capacity(first)):
+            if not self._has_capacity(first):
                 return
-            permit = next((permit for permit in queue if permit.is_preferred), first)
+            permit = self._choose(queue) or first
+            self.takes_newest = not self.takes_newest
             del queue[permit]
             self.start(permit, now_ms)
             yield permit
 
+    def _choose(self, queue: dict[ThrottlePermit, None]) -> ThrottlePermit | None:
+        """Return the execution that overtakes the oldest. The last to arrive is the least likely to be the cause."""
+        preferred = next((permit for permit in queue if permit.is_preferred), None)
+        if preferred is not None or not self.takes_newest:
+            return preferred
+        return next((permit for permit in reversed(queue) if permit.may_be_cheap), None)
+
     def _has_capacity(self, permit: ThrottlePermit) -> bool:
         if self.rule is ThrottleRule.DEADLOCKS:
             return not self.running
+        if self.is_open:
+            return True
         if permit.has_locks:
             return self._load < max(self.share, self.cpus)
         return self._credit_ms >= 0 and self._load < self.share
@@ -158,7 +188,8 @@ class QueryLimit:
     def list_excess(self, before_ms: float) -> list[ThrottlePermit]:
         """Return the executions that began before ``before_ms`` and exceed the share. The oldest never does."""
         is_serial = self.rule is ThrottleRule.DEADLOCKS
-        allowed = 1 if is_serial else max(1, int(self.share / max(self.load_per_execution, 1)))
+        load_per_execution = self._load / max(1, len(self.running))
+        allowed = 1 if is_serial else max(1, int(self.share / max(load_per_execution, 1)))
         ordered = sorted(self.running, key=lambda permit: permit.since_ms)
         return [permit for permit in ordered[allowed:] if permit.since_ms <= before_ms]
 
@@ -167,22 +198,8 @@ class QueryLimit:
         spare = self.share - self._load
         return -self._credit_ms / spare if self.waiting and self._credit_ms < 0 < spare else None
 
-    def observe(self, permit: ThrottlePermit, load: float | None) -> None:
-        """Apply a sampled load, which is None between statements. An execution that sleeps or waits for a lock soon
-        stops counting against the share.
-        """
-        permit.load = (permit.load + (load or 0.0)) / 2
-        if load is not None:
-            self.load_per_execution += (load - self.load_per_execution) / 8
-
-    def record_cost(self, cost_ms: float) -> None:
-        """Record the cost of an expensive execution that has completed."""
-        self.cost_ms += (cost_ms - self.cost_ms) / 4
-
     def is_obsolete(self, now_ms: float) -> bool:
-        """Return whether the limit can be removed because it has not been reached lately or causes no load."""
+        """Return whether the limit can be removed because it has not been reached lately or has expired."""
         if now_ms - self.needed_ms >= UNNEEDED_MS:
             return True
-        if self.rule is ThrottleRule.DEADLOCKS:
-            return now_ms - self.since_ms >= SERIAL_MAX_MS
-        return self.load_per_execution < _IDLE_LOAD
+        return self.rule is ThrottleRule.DEADLOCKS and now_ms - self.since_ms >= SERIAL_MAX_MS

@@ -17,7 +17,8 @@ from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import HoldfastError, IncompatibleVersionError
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
 from holdfast.proxy.admission.admission import Admission
-from holdfast.proxy.admission.throttle import PRIMARY, Throttle
+from holdfast.proxy.admission.sampling import PRIMARY
+from holdfast.proxy.admission.throttle import Throttle
 from holdfast.proxy.routing.router import Routing
 from holdfast.system import schedule
 from holdfast.system.security.http_client import create_session

@@ -98,6 +98,11 @@ class ServiceMonitor:
         self._window_s = 0.0
         self._is_quiet = True
 
+    @property
+    def best_latency_ms(self) -> float:
+        """The lowest mean latency in the baseline; infinite if there is none."""
+        return min((sample.latency_ms for sample in self._baseline), default=math.inf)
+
     def on_overload(self) -> None:
         """Keep only the best samples, because the others may be from the time in which the overload went unnoticed."""
         best = sorted(self._baseline, key=lambda sample: sample.latency_ms)[:_ESTABLISHED_SAMPLES]

@@ -60,6 +60,7 @@ from holdfast.proxy.pool.orphans import OrphanedStatements
 from holdfast.proxy.pool.pool import Pool, PoolLimits, PoolWaiter
 from holdfast.proxy.pool.reclaim import ConnectionReclaimer
 from holdfast.proxy.pool.registry import PoolManager, make_pool_key
+from holdfast.proxy.pool.requeue import cancel_excess
 from holdfast.proxy.pool.server_connection import (
     CredentialsRefusedError,
     ServerConnection,
@@ -168,9 +169,12 @@ class Endpoint:
         )
         self.throttle = Throttle(
             self.admission,
-            self.orphans,
+            self.orphans.list_statements,
             self.pools.has_waiters,
-            lambda target, parameters, timeout_ms: log_in(self.reactor, target, parameters, self.users, timeout_ms),
+            partial(
+                cancel_excess,
+                log_in=lambda target, login, timeout_ms: log_in(self.reactor, target, login, self.users, timeout_ms),
+            ),
         )
         self.throttle.get_timeouts = lambda: self.settings.timeouts
         self.reclaimer.register_reuse(self.pools.reuse)

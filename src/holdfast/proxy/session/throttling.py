@@ -19,7 +19,8 @@ from holdfast.core.pgwire.frames import HEADER_BYTES, FrameDecoder
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.core.sql.space_usage import adds_data
 from holdfast.proxy.admission.query_limit import ThrottlePermit
-from holdfast.proxy.admission.throttle import PRIMARY, Prediction, get_server_name
+from holdfast.proxy.admission.sampling import PRIMARY, get_server_name
+from holdfast.proxy.admission.throttled_queries import Prediction
 from holdfast.proxy.errors import build_writes_rejected_error
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.commit_tracking import Writes
@@ -144,8 +145,8 @@ class SessionThrottling:
         """Take the permit that the statements of a batch need, if any, or else create the waiter."""
         session = self._session
         throttle = session.endpoint.throttle
-        if (held := self.throttle_permit.limit) is not None:
-            self._is_query_running = any(throttle.is_query_of(held, sql) for sql in texts)
+        if self.throttle_permit.limit is not None:
+            self._is_query_running = any(throttle.is_query_of(self.throttle_permit.query, sql) for sql in texts)
             return
         for sql in texts if throttle.counter.is_enforcing else ():
             if (prediction := throttle.predict(session.permit, self.usage, sql)) is not None:
@@ -164,10 +165,10 @@ class SessionThrottling:
         session = self._session
         throttle = session.endpoint.throttle
         self.throttle_permit.has_locks = self._may_block_others()
-        if prediction.limit.rule is ThrottleRule.DEADLOCKS and self.throttle_permit.has_locks:
+        if prediction.query.limit.rule is ThrottleRule.DEADLOCKS and self.throttle_permit.has_locks:
             return
         self.prediction = prediction
-        self._is_query_running = any(throttle.is_query_of(prediction.limit, sql) for sql in texts)
+        self._is_query_running = any(throttle.is_query_of(prediction.query, sql) for sql in texts)
         result = throttle.request(self, prediction)
         session.set_throttled(self.throttle_permit.limit is not None)
         if result is True:
@@ -280,6 +281,7 @@ class SessionThrottling:
     def release(self) -> None:
         """Release the permit of a statement that will not complete, or give up the wait for it."""
         self._session.set_throttled(False)
+        self.throttle_permit.is_trial = False  # an interrupted trial may have been expensive, and allows no other
         self._session.endpoint.throttle.release(self.throttle_permit)
         if self._waiter is not None and self._is_in_burst:
             self.on_wait_ended(None)  # so that the next one gets its turn

@@ -10,14 +10,14 @@ import pytest
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
 from holdfast.core.model.server_activity import ServerActivity, ThrottleRule
 from holdfast.core.pgwire.headers import hash_statement
+from holdfast.core.sql.fingerprint import Fingerprint
+from holdfast.proxy.admission.prediction import CostHistory, Familiarity, SessionDebts
 from holdfast.proxy.admission.query_cost import (
     EXPENSIVE_MS,
-    INFREQUENT,
-    PREFERRED_MS,
-    CostHistory,
     CostMeter,
     Execution,
     QueryKey,
+    compute_threshold_ms,
     find_expensive,
 )
 from holdfast.proxy.admission.query_limit import MAX_PAUSE_MS, UNNEEDED_MS, QueryLimit, ThrottlePermit
@@ -28,6 +28,7 @@ from holdfast.proxy.admission.service_level import (
     ServiceMonitor,
     adjust_budget,
 )
+from holdfast.proxy.admission.throttled_queries import ThrottledQueries
 
 SCAN, LOOKUP = QueryKey("normal", 1), QueryKey("normal", 2)
 
@@ -52,7 +53,7 @@ def test_wait_for_storage_has_a_cost() -> None:
 
 def test_query_that_is_slow_only_because_of_others_is_not_expensive() -> None:
     executions = [Execution(SCAN, 1, 30)] * 40 + [Execution(LOOKUP, 1, 0.5)] * 40
-    assert find_expensive(executions, 2) == {SCAN: EXPENSIVE_MS}
+    assert list(find_expensive(executions, 2)) == [SCAN]
 
 
 def test_lone_statement_is_not_throttled_however_long_it_runs() -> None:
@@ -63,28 +64,59 @@ def test_few_expensive_executions_are_not_blamed_for_a_flood_of_cheap_ones() -> 
     assert find_expensive([Execution(SCAN, 1, 500)] * 2 + [Execution(LOOKUP, 1, 0.5)] * 40, 4) == {}
 
 
-def test_statements_that_all_differ_share_a_limit() -> None:
-    executions = [Execution(QueryKey("normal", number), 1, 30) for number in range(10)]
-    assert list(find_expensive(executions, 2)) == [QueryKey("normal", INFREQUENT)]
+def test_lone_executions_count_only_if_their_queries_have_never_been_cheap() -> None:
+    keys = [QueryKey("normal", number) for number in range(10, 20)]
+    executions = [Execution(key, 1, 30) for key in keys] + [Execution(LOOKUP, 1, 30, can_be_cheap=True)]
+    assert list(find_expensive(executions, 2)) == keys
+
+
+def test_threshold_is_low_only_beside_fast_transactions() -> None:
+    assert [compute_threshold_ms(latency_ms) for latency_ms in (0.2, 3, 30)] == [3, 6, EXPENSIVE_MS]
 
 
 def test_new_sessions_cannot_use_up_the_trials_of_familiar_ones() -> None:
     history = CostHistory()
-    assert sum(history.try_take_trial(is_familiar=False) for _ in range(80)) == 1
-    for session in range(100):
-        assert history.try_take_trial(is_familiar=True)
-        history.record_cheap(session, is_familiar=True)
-    assert not history.try_take_trial(is_familiar=False)
+    assert sum(history.try_take_trial(Familiarity.NEW) for _ in range(80)) == 1
+    for _ in range(100):
+        assert history.try_take_trial(Familiarity.FAMILIAR)
+        history.return_trial(Familiarity.FAMILIAR)
+    assert not history.try_take_trial(Familiarity.NEW)
 
 
-def test_occasional_expensive_execution_does_not_make_a_session_wait() -> None:
+def test_one_sample_does_not_make_a_cheap_session_wait() -> None:
     history = CostHistory()
-    history.record_cheap("session", is_familiar=True)
-    history.cheap["session"] += 20
-    history.record_expensive("session", 300)
-    assert "session" in history.cheap
-    history.record_expensive("session", 300)
-    assert (history.cheap, history.expensive_ms) == ({}, {"session": 300})
+    assert not history.try_excuse("session", 0)
+    history.record_cheap("session", Familiarity.ESTABLISHED, is_trial=True)
+    assert [history.try_excuse("session", now_ms) for now_ms in (0, 5000, 5150)] == [True, True, False]
+
+
+def test_nine_cheap_executions_do_not_repay_an_expensive_one() -> None:
+    debts = SessionDebts()
+    debts.record_expensive("session", 20)
+    for _ in range(9):
+        debts.record_cheap("session")
+    assert debts.get_ms("session") == 11
+
+
+def throttle_queries(count: int) -> ThrottledQueries:
+    queries = ThrottledQueries()
+    for number in range(count):
+        limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, 1, 1)
+        queries.add(QueryKey("normal", number), Fingerprint(str(number), ""), limit, EXPENSIVE_MS)
+    return queries
+
+
+def test_queries_share_a_limit_until_their_costs_differ() -> None:
+    queries = throttle_queries(40)
+    (shared,) = queries.list_limits()
+    assert len(queries.describe()) == 9
+    scan = queries.by_key[SCAN]
+    permits = [ThrottlePermit(query=scan) for _ in range(2)]
+    assert [shared.try_start(permit, 0) for permit in permits] == [True, False]
+    scan.cost_ms = 60_000
+    queries.assign_levels(0)
+    assert (list(scan.limit.running), list(scan.limit.waiting)) == (permits[:1], permits[1:])
+    assert shared.try_start(ThrottlePermit(), 0)
 
 
 def test_hash_ignores_literals_lists_and_comments_but_not_names() -> None:
@@ -131,16 +163,16 @@ def test_execution_that_waits_for_a_lock_lets_the_lock_holder_run() -> None:
     assert limit.try_start(blocked, 0)
     assert not limit.try_start(ThrottlePermit(), 0)
     assert not limit.try_start(holder, 0)
-    limit.observe(blocked, 0.0)
+    blocked.observe(0.0)
     assert list(limit.start_waiting(150)) == [holder]
 
 
 def test_limit_is_lifted_when_nothing_waits_or_the_query_causes_no_load() -> None:
-    limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, 1, 1)
-    assert [limit.is_obsolete(now_ms) for now_ms in (UNNEEDED_MS - 1, UNNEEDED_MS)] == [False, True]
+    queries = throttle_queries(2)
+    assert [len(queries.list_obsolete(now_ms)) for now_ms in (UNNEEDED_MS - 1, UNNEEDED_MS)] == [0, 2]
     for _ in range(30):
-        limit.observe(ThrottlePermit(), 0.0)
-    assert limit.is_obsolete(0)
+        queries.by_key[SCAN].observe(0.0)
+    assert queries.list_obsolete(0) == [queries.by_key[SCAN]]
 
 
 def settle(*, loss_per_cpu: float, is_open_loop: bool, changed_per_s: float = 200) -> tuple[float, float]:
@@ -192,11 +224,6 @@ def test_many_expensive_queries_with_small_shares_are_all_found() -> None:
     assert list(find_expensive([Execution(key, 1, 30) for key in keys * 4], 2)) == keys
 
 
-def test_class_of_higher_weight_is_limited_only_at_a_higher_cost() -> None:
-    assert find_expensive([Execution(SCAN, 1, 20)] * 80, 2, ["normal"]) == {}
-    assert find_expensive([Execution(SCAN, 1, 60)] * 80, 2, ["normal"]) == {SCAN: PREFERRED_MS}
-
-
 def test_seconds_before_an_overload_was_noticed_do_not_become_the_baseline() -> None:
     monitor = ServiceMonitor()
     for count in (600, 600, 600, 100, 50, 50, 50):
@@ -210,6 +237,6 @@ def test_seconds_before_an_overload_was_noticed_do_not_become_the_baseline() -> 
 def test_lone_query_runs_as_many_executions_as_complete_in_a_second(
     completed: int, is_alone: bool, running: int
 ) -> None:
-    limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=2, share=2, completed_count=completed)
+    limit = QueryLimit(ThrottleRule.EXPENSIVE, 0, cpus=2, share=2, completed_load=completed)
     limit.set_share(4, is_alone=is_alone)
     assert sum(limit.try_start(ThrottlePermit(), 0) for _ in range(80)) == running

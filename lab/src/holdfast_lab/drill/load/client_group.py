@@ -37,6 +37,8 @@ class ClientGroup:
     """If true, BEGIN and COMMIT are sent as separate requests around the statement, as most drivers do."""
     first_statement: str = ""
     """A statement that precedes `statement`, with the same placeholders."""
+    variants: Sequence[str] = ()
+    """Texts of which a random one replaces the placeholder ``{variant}`` in each transaction."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)

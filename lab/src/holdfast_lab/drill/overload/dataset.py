@@ -38,6 +38,17 @@ _RANGE_SQL = "SELECT max(md5(note)) FROM {shop}.orders WHERE id BETWEEN %(accoun
 NARROW_RANGE_SQL = _RANGE_SQL + "10"
 WIDE_RANGE_SQL = _RANGE_SQL + "250000"
 """The same query for one large customer."""
+MIXED_RANGE_SQL = _RANGE_SQL + "{variant}"
+MIXED_RANGES = (*["10"] * 9, "250000")
+"""The same query in a pool that serves nine small customers for each large one."""
+DIVERSE_SQL = "SELECT {variant} FROM {shop}.orders WHERE id BETWEEN %(account)s AND %(account)s + 25000"
+DIVERSE_COLUMNS = tuple(
+    f"{aggregate}({outer}(md5({inner}(note))))"
+    for aggregate in ("min", "max")
+    for outer in ("ascii", "length", "octet_length", "bit_length", "reverse")
+    for inner in ("ltrim", "rtrim", "btrim", "reverse")
+)
+"""Forty different queries of about 20 ms."""
 SORT_SQL = "SELECT note FROM {shop}.movements ORDER BY note OFFSET 250000 + %(account)s LIMIT 1"
 """Sort of the whole table, which does not fit in the default work_mem."""
 LOOKUP_SQL = (

@@ -57,7 +57,7 @@ _make_offender = partial(OverloadScenario, critical=SHORT_TRANSACTIONS, unit="tr
 OVERLOAD_DRILLS = (
     make_overload_drill(
         "unannounced-overload",
-        "Seven kinds of expensive statements overload a server that has the default policy",
+        "Nine kinds of expensive statements overload a server that has the default policy",
         "short transactions of the same user and application keep their throughput, and the offender still progresses",
         "B2",
         _make_offender(
@@ -93,6 +93,19 @@ OVERLOAD_DRILLS = (
             (ClientGroup("shop", dataset.WIDE_RANGE_SQL, clients=80, in_transaction=True),),
             name="wide-range",
             critical=replace(SHORT_TRANSACTIONS, statement=dataset.NARROW_RANGE_SQL),
+            prepare=(ChangeSchema(dataset.CREATE_ORDERS_SQL),),
+        ),
+        _make_offender(
+            "80 clients that run the measured clients' own query, with a wide range in one execution of ten",
+            (ClientGroup("shop", dataset.MIXED_RANGE_SQL, clients=80, variants=dataset.MIXED_RANGES),),
+            name="mixed",
+            critical=replace(SHORT_TRANSACTIONS, statement=dataset.NARROW_RANGE_SQL),
+            prepare=(ChangeSchema(dataset.CREATE_ORDERS_SQL),),
+        ),
+        _make_offender(
+            "80 clients that run 40 different queries of about 20 ms",
+            (ClientGroup("shop", dataset.DIVERSE_SQL, clients=80, variants=dataset.DIVERSE_COLUMNS),),
+            name="diverse",
             prepare=(ChangeSchema(dataset.CREATE_ORDERS_SQL),),
         ),
         _make_offender(

@@ -143,8 +143,9 @@ class ClientGroupRunner:
                 connection.transaction() if self.group.in_transaction else contextlib.nullcontext(),
             ):
                 parameters = {"account": self._rng.randrange(ACCOUNTS)}
+                variant = self._rng.choice(self.group.variants) if self.group.variants else ""
                 for statement in filter(None, (self.group.first_statement, self.group.statement)):
-                    await connection.execute(statement.encode(), parameters)
+                    await connection.execute(statement.replace("{variant}", variant).encode(), parameters)
         except psycopg.Error as failure:
             return failure.sqlstate or CONNECTION_LOST
         except TimeoutError:
