@@ -163,13 +163,13 @@ CASES = {
         "y = 'e8' FROM c",
     ),
     "writing_check": Case(
-        "CREATE TABLE rooms (room text); CREATE TABLE log ();"
+        "CREATE TABLE slots (slot text); CREATE TABLE log ();"
         + build_trigger(
-            "TRIGGER f BEFORE INSERT ON rooms FOR EACH ROW",
-            "INSERT INTO log SELECT; IF EXISTS (SELECT FROM rooms WHERE room = NEW.room) THEN RAISE 'booked'; END IF",
+            "TRIGGER f BEFORE INSERT ON slots FOR EACH ROW",
+            "INSERT INTO log SELECT; IF EXISTS (SELECT FROM slots WHERE slot = NEW.slot) THEN RAISE 'booked'; END IF",
         ),
-        {"INSERT INTO rooms VALUES ('A')": "booked", "INSERT INTO rooms VALUES ('B')": "restored"},
-        "INSERT INTO rooms VALUES ('A')",
+        {"INSERT INTO slots VALUES ('A')": "booked", "INSERT INTO slots VALUES ('B')": "restored"},
+        "INSERT INTO slots VALUES ('A')",
         "count(*) = 2 FROM log",
     ),
     "check_in_function": build_booking("ASSERT is_free(NEW.seat), 'booked'", taken="booked", free="restored"),
