@@ -336,6 +336,7 @@ class Agent:
         self._last_observation = o
         self.region.observe(o)
         self._probe.slowdown = o.slowdown
+        self._probe.has_clients = any(peer.report and peer.report.has_clients for peer in o.peers.values())
         self._peers.fast_polling = o.health_status is not None and o.health_status.is_unhealthy
         self._peers.fast_polling |= not o.is_wal_verified and o.position is not None
         return o
@@ -861,4 +862,5 @@ class Agent:
             disk_low_bytes=self.settings.thresholds.disk_low_bytes,
             repair=self._observer.ladder.report,
             is_idle=self.pacer.is_idle,
+            has_clients=self.pacer.has_clients,
         )

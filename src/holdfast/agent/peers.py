@@ -159,6 +159,8 @@ class PrimaryProbe:
         self.result = SqlProbeState()
         self.slowdown = 1
         """Factor for the timeouts, from the latest observation."""
+        self.has_clients = True
+        """False if no client would notice that logins hang."""
 
     def probe_now(self) -> None:
         self._wake.set()
@@ -190,9 +192,11 @@ class PrimaryProbe:
                     await self._wake.wait()
 
     def _may_omit_login(self) -> bool:
-        """Return whether the cluster is idle, and the latest probes of both kinds are recent and have succeeded."""
+        """Return whether the cluster is unused, and the latest probes of both kinds are recent and have succeeded."""
+        if self.has_clients or not pacing.is_idle():
+            return False
         result = self.result
-        if not pacing.is_idle() or self._attempts or result.attempted_ms is None or result.unwritable_reason:
+        if self._attempts or result.attempted_ms is None or result.unwritable_reason:
             return False
         return (
             (result.responded_ms or 0) >= result.attempted_ms

@@ -191,6 +191,8 @@ class NodeReport(JsonRecord):
     repair: RepairReport | None = None
     """None on a witness, and if the agent's version does not coordinate its repairs."""
     is_idle: bool = False
-    """True while the cluster is healthy and no client is active, so that the agent runs most checks less often."""
+    """True while the cluster is healthy and its traffic light, so that the agent runs most checks less often."""
+    has_clients: bool = False
+    """True if a client has recently run a statement. Only meaningful with ``is_idle``."""
     rehearsals: RehearsalReport | None = None
     """None if the agent's version does not rehearse."""
