@@ -324,9 +324,18 @@ class Observer:
             len(self._candidate_states),
             self._candidate_replay_lsn,
         )
-        if progress_key != self._progress_key:
+        if progress_key != self._progress_key or self._awaits_long_read_lease(poll):
             self._progress_key = progress_key
             self._progress_ms = poll.now_ms
+
+    def _awaits_long_read_lease(self, poll: PollResult) -> bool:
+        """Return whether a proxy's long lease is running out. Any other candidate would have to wait for it too."""
+        state = poll.cluster_state
+        if state is None or state.phase is not EpochPhase.PROMOTING:
+            return False
+        lease_ms = 1000 * self.timeouts.proxy_lease_s
+        is_possible = lease_ms < poll.now_ms - self._phase_since_ms <= self.timeouts.long_proxy_lease_factor * lease_ms
+        return is_possible and any(epoch < state.epoch for epoch in poll.proxy_epochs.values())
 
     def _find_region_upstream(self, poll: PollResult) -> Upstream | None:
         state = poll.cluster_state

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.agent.observation_builder import Observer, PollResult
 from holdfast.agent.persistent_state import PersistentState
-from holdfast.core.model.cluster_state import NodeRecord, NodeState
+from holdfast.core.model.cluster_state import EpochPhase, NodeRecord, NodeState
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import HealthState
 from holdfast.core.model.repair import Symptom
@@ -55,6 +55,16 @@ def poll(server: ServerView, now_ms: int = NOW_MS, peers: dict[str, PeerState] |
 
 def leading(names: str, lsn: int) -> ServerView:
     return primary(1, lsn, names, (streaming(N2, lsn), streaming(N3, lsn)))
+
+
+@pytest.mark.parametrize(("expiry_ms", "progress_ms"), [(2000, 0), (7000, 6500), (60_000, 8000)])
+def test_wait_for_a_long_read_lease_is_progress_of_a_promotion(expiry_ms: int, progress_ms: int) -> None:
+    observer = Observer("n3", TIMEOUTS)
+    state = make_state(2, EpochPhase.PROMOTING, N2)
+    for elapsed_ms in range(0, 15_000, 500):
+        result = replace(poll(standby(1, 100), NOW_MS + elapsed_ms), cluster_state=state)
+        o = observer.observe(replace(result, proxy_epochs={"lost": 1} if elapsed_ms < expiry_ms else {}))
+    assert o.progress_ms == NOW_MS + progress_ms
 
 
 def test_quorum_applied_lsn_resets_when_standby_names_change() -> None:

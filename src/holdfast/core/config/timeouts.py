@@ -351,6 +351,8 @@ class Timeouts(Section):
     """Upper limit of the retry delay."""
     fence_timeout_ms: ClassVar[int] = 1000
     """Time for an immediate shutdown before PostgreSQL is killed."""
+    long_proxy_lease_factor: ClassVar[int] = 4
+    """Multiple of `proxy_lease_s` that a proxy requests while its lease keeps lapsing."""
     short_proxy_lease_s: ClassVar[int] = 1
     """Replaces `proxy_lease_s` on the primary's host. etcd deletes a key up to 0.5 s late, so the lease of a lost proxy
     ends within `unreachable_timeout_ms`."""

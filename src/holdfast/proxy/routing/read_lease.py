@@ -44,7 +44,6 @@ _UNUSED_RENEWAL_FRACTION = 0.42
 """The same while a lapse would delay no client. It ends before the primary's agent would be asked."""
 _MIN_PAUSE_FRACTION = 0.02
 """Shortest pause between two requests to the other region, relative to ``read_lease_ms``."""
-_LONG_LEASE_FACTOR = 4
 _LAPSES_BEFORE_LONG_LEASE = 4
 """Consecutive signs that the lease is too short. A single outage or suspension causes up to three."""
 
@@ -147,7 +146,7 @@ class ReadLease:
 
     @property
     def _long_ttl_s(self) -> int:
-        return _LONG_LEASE_FACTOR * self._timeouts.proxy_lease_s
+        return self._timeouts.long_proxy_lease_factor * self._timeouts.proxy_lease_s
 
     @property
     def _needs_long_lease(self) -> bool:
