@@ -11,7 +11,9 @@ import psutil
 import pytest
 
 from holdfast.agent.background.interface import PROCESS_NAME
+from holdfast.core.model.node_report import NodeReport
 from holdfast_lab.sandbox.cluster import LocalCluster
+from tests.support.backup.commands import attempt
 from tests.support.e2e.fixtures import (
     TIMEOUT_S,
     children_named,
@@ -46,6 +48,21 @@ async def test_child_collects_the_console_and_supplies_the_metrics(cluster: Loca
         while b"\nholdfast_node_xid_age " not in await client.get("/metrics", bytes, 60_000):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
     assert not children_named(process_of(cluster, node), "collector")
+
+
+async def test_status_is_unhealthy_only_while_the_child_of_a_standby_hangs(cluster: LocalCluster) -> None:
+    def is_reported(report: NodeReport) -> bool:
+        return any(finding.code == "background_unresponsive" for finding in report.findings)
+
+    node = other_node(cluster, await current_leader(cluster))
+    async with frozen(find_child(cluster, node)):
+        await wait_for_report(cluster, node, is_reported)
+        done = await attempt(cluster, "status")
+        assert done.returncode == 1
+        assert "background process does not respond" in " ".join(done.stdout.split())
+    await wait_for_report(cluster, node, lambda report: not is_reported(report))
+    done = await attempt(cluster, "status")
+    assert done.returncode == 0, done.stdout
 
 
 async def test_failover_completes_while_all_background_processes_are_stopped(cluster: LocalCluster) -> None:

@@ -107,6 +107,33 @@ async def test_schedule_serves_metrics_and_reports_its_own_failure(monkeypatch: 
         await asyncio.wait([task])
 
 
+async def test_deferral_ends_when_the_checks_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = asyncio.Queue[str]()
+
+    def request(self: Collector, key: str, topology: object) -> asyncio.Future[Result]:
+        requests.put_nowait(key)
+        answer = asyncio.Future[Result]()
+        if key == "findings":
+            answer.set_result((True, HealthReport(True, ()).to_json()))
+        return answer
+
+    monkeypatch.setattr(Collector, "request", request)
+    monkeypatch.setattr(service, "FINDINGS_INTERVAL_S", 0)
+    monkeypatch.setattr(service, "SCHEDULED_CHECKS_DELAY_S", 0)
+    is_paused = Mock(return_value=True)
+    scheduler = service.CheckScheduler(Mock(), Mock(), lambda: True, is_paused, Collector(Mock()))
+    task = asyncio.create_task(scheduler.run())
+    try:
+        assert [await requests.get() for _ in range(2)] == ["findings", "findings"]
+        assert (await scheduler.read_results(refresh=False)).findings
+        is_paused.return_value = False
+        assert "scheduled" in [await requests.get() for _ in range(10)]
+        assert not (await scheduler.read_results(refresh=False)).findings
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
 def test_help_of_check_lists_its_subcommands_with_summaries() -> None:
     text = " ".join(CliRunner().invoke(main, ["check", "--help"]).output.split())
     assert all(line in text for line in ("--json", "now Name the cause", "setup Check versions", "tuning Check vac"))

@@ -58,6 +58,8 @@ async def _fetch_scheduled_results(cluster: ClusterClient, status: ClusterStatus
     name = status.primary or status.relay
     if name is None or status.primary_lost or not any(n.name == name and n.agent_alive for n in status.nodes):
         return ScheduledResults((describe_missing_results("they need a primary whose agent responds"),))
+    if any((f.code, f.subject) == ("background_unresponsive", name) for f in status.list_findings()):
+        return ScheduledResults((describe_missing_results(f"the background process of {name} does not respond"),))
     timeout_ms = Timeouts.evidence_timeout_ms + round(1000 * SCHEDULED_CHECKS_WAIT_S * refresh)
     query = {"refresh": "true"} if refresh else None
     try:

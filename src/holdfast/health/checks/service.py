@@ -111,6 +111,8 @@ class CheckScheduler:
 
     def _start_checks(self) -> asyncio.Task[None]:
         if self._checks is None or self._checks.done():
+            if self._problem == _DEFERRED:  # the incident is over, and a run can take many minutes
+                self._problem = None
             self._checks = asyncio.create_task(self._run_checks())
         return self._checks
 
