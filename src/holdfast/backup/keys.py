@@ -18,6 +18,7 @@ from holdfast.core.model.errors import BackupError, ConfigurationError
 from holdfast.postgres.programs import run_executable
 from holdfast.system.commands import get_operator_environment
 from holdfast.system.files import read_secret
+from holdfast.system.orphans import OWNER_VARIABLE
 from holdfast.system.storage.encryption import Readable, Writable, import_pyrage
 from holdfast.system.waiting import Wait
 
@@ -37,9 +38,11 @@ async def read_passphrase(settings: BackupSettings) -> str | None:
         passphrase = await asyncio.to_thread(read_secret, settings.key_file)
     elif settings.key_command:
         setting = "backup.key_command"
+        # A daemon that the command starts, such as gpg-agent, is no orphan.
+        variables = get_operator_environment() | {OWNER_VARIABLE: ""}
         try:
             async with Wait(_KEY_COMMAND_TIMEOUT_S):
-                result = await run_executable(settings.key_command, None, variables=get_operator_environment())
+                result = await run_executable(settings.key_command, None, variables=variables)
         except TimeoutError:
             raise BackupError(f"{setting} timed out after {_KEY_COMMAND_TIMEOUT_S} s: check the key service") from None
         if result.status != 0:

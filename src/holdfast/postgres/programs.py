@@ -21,6 +21,7 @@ from holdfast.core.model.errors import HostEnvironmentError, PostgresError
 from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.system.account import OsUser
+from holdfast.system.orphans import build_owner_variables
 from holdfast.system.priority import apply_priority
 from holdfast.system.progress import ProgramActivity
 from holdfast.system.waiting import Wait
@@ -97,7 +98,7 @@ async def run_executable(
             stdout=output_fd,
             stderr=subprocess.PIPE,
             cwd=working_dir or "/",
-            env=build_environment(**(variables or {})),
+            env=build_owner_variables() | build_environment(**(variables or {})),
             start_new_session=True,
             **build_user_arguments(user),
         )

@@ -45,6 +45,8 @@ _IO_FILES: Final = {"io.weight": 1, "io.bfq.weight": 1, "blkio.weight": 1, "blki
 """The same for I/O. Which of these exist depends on the kernel's configuration."""
 
 _is_low = ContextVar("is_low_priority", default=False)
+default_subgroup: Final[ContextVar[Subgroup | None]] = ContextVar("default_subgroup", default=None)
+"""The place for the programs of the current task. With None, they stay in this process's group."""
 
 
 def reserve_capacity() -> None:
@@ -93,10 +95,11 @@ def low_priority() -> Iterator[None]:
 
 
 def apply_priority(pid: int, subgroup: Subgroup | None = None) -> None:
-    """Give the current task's priority to a program that has just been started in a process group of its own.
+    """Give the current task's priority to a program that has just been started. A nice value needs a group leader.
 
-    Outside `low_priority`, the program is moved to ``subgroup`` if that is given. The move completes in the background.
+    Outside `low_priority`, the program is moved to ``subgroup``, or else to `default_subgroup`, in the background.
     """
+    subgroup = subgroup or default_subgroup.get()
     if _is_low.get():
         subgroup = Subgroup.BACKGROUND
         with suppress(OSError):  # it has exited, or its priority is lower already

@@ -7,8 +7,10 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
+from holdfast.agent.background.interface import PROCESS_NAME
 from holdfast.api.requests import send_request
 from holdfast.backup.operations import create_backup, list_jobs
 from holdfast.backup.types import BackupKind
@@ -98,6 +100,17 @@ async def test_failover_cancels_the_backup_and_the_next_one_succeeds(cluster: Lo
     label = (await run_json(cluster, "backup", "create"))["label"]
     await cluster.dcs().delete(DcsKeys(cluster.name).backup_summary)  # the new primary must rebuild it
     await wait_for_summary(cluster, lambda summary: summary.newest and summary.newest.backup.label == label)
+
+
+async def test_engine_ends_with_a_killed_background_process_and_blocks_no_backup(cluster: LocalCluster) -> None:
+    command = asyncio.create_task(attempt(cluster, "backup", "create"))
+    engine = await suspend_engine(cluster, await current_leader(cluster))
+    background = psutil.Process(engine.ppid())
+    assert background.name() == PROCESS_NAME
+    background.kill()
+    await wait_until_dead(engine)
+    assert_refused(await command, "again", status=1)
+    await run_json(cluster, "backup", "create")
 
 
 async def test_repository_outage_blocks_neither_commits_nor_later_backups(cluster: LocalCluster) -> None:

@@ -42,6 +42,7 @@ from holdfast.core.model.retention import NO_RETENTION_SETTING
 from holdfast.core.model.topology import ClusterTopology
 from holdfast.dcs.event_log import EventLog
 from holdfast.postgres.installation import Installation
+from holdfast.postgres.programs import run_executable
 from holdfast.postgres.session import NotAcceptingError
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.http_server import HttpRoute, HttpServer
@@ -49,6 +50,7 @@ from holdfast.system.services import OptionalServices
 from holdfast.system.sockets import listen
 from holdfast.system.tasks import cancel_and_wait
 from holdfast_lab.memory_dcs import MemoryDcs
+from holdfast_lab.sandbox.processes import ProcessHandle
 from tests.unit.agent.test_run import build_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -66,6 +68,8 @@ def create_services(directory: Path, context: BackgroundContext) -> BackgroundSe
             "body_bytes": len(await request.content.read()),
             "pid": await run_on_disk_thread(os.getpid),
         }
+        if "program" in request.query:
+            await run_executable(["sh", "-c", "sleep 100 & wait"], None)
         if "report" in request.query:
             context.event_log.record("cache.cold", context.epoch, reason="test")
             context.replace_findings("test", [ALARM])
@@ -77,7 +81,9 @@ def create_services(directory: Path, context: BackgroundContext) -> BackgroundSe
 
     async def follow_role() -> None:
         try:
-            await wait_until(lambda: not context.serves_writes())
+            while context.serves_writes():
+                (directory / "acted").touch()
+                await asyncio.sleep(0.01)
         finally:
             (directory / "ended").touch()
 
@@ -195,16 +201,31 @@ async def test_resumed_child_sees_the_role_and_the_settings_that_changed_meanwhi
             assert (answer["serves_writes"], answer["parameters"]) == (False, {"work_mem": "4MB"})
 
 
-async def test_child_gives_up_the_role_while_the_agent_is_stalled(tmp_path: Path) -> None:
-    def block_until_role_ends() -> bool:
-        deadline_s = time.monotonic() + 30
-        while not (tmp_path / "ended").exists() and time.monotonic() < deadline_s:
-            time.sleep(0.01)
-        return (tmp_path / "ended").exists()
+async def test_child_pauses_but_keeps_the_role_while_the_agent_is_stalled(tmp_path: Path) -> None:
+    def stall() -> float:
+        time.sleep(3)
+        return time.time() - (tmp_path / "acted").stat().st_mtime
 
-    async with run_parent(tmp_path, replace(TIMEOUTS, max_role_age_ms=1500)) as parent:
-        assert block_until_role_ends()
+    async with run_parent(tmp_path, replace(TIMEOUTS, max_state_age_ms=500, max_report_age_ms=2400)) as parent:
+        raised = parent.events.counts["health.raised"]
+        assert stall() > 1
         assert (await parent.post())["serves_writes"]
+        assert not (tmp_path / "ended").exists()
+        assert parent.events.counts["health.raised"] == raised
+
+
+async def test_programs_of_a_killed_child_end_but_not_those_of_another_node(tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    async with run_parent(tmp_path) as parent, run_parent(tmp_path / "other") as other:
+        requests = [asyncio.create_task(node.post("program")) for node in (parent, other)]
+        await wait_until(lambda: all(len(node.child.children(recursive=True)) == 2 for node in (parent, other)))
+        programs = [ProcessHandle.from_pid(process.pid) for process in parent.child.children(recursive=True)]
+        parent.child.kill()
+        assert (await requests[0])["status"] == 503
+        await wait_until(lambda: not any(program is None or program.is_alive() for program in programs))
+        await parent.post()  # the search has ended
+        assert len(other.child.children(recursive=True)) == 2
+        await cancel_and_wait(*requests)
 
 
 async def test_killed_child_is_reported_and_replaced_without_clearing_its_alarms(tmp_path: Path) -> None:
@@ -220,7 +241,7 @@ async def test_killed_child_is_reported_and_replaced_without_clearing_its_alarms
 
 
 async def test_hung_child_is_reported_loses_its_metrics_and_is_replaced(tmp_path: Path) -> None:
-    timeouts = replace(TIMEOUTS, max_role_age_ms=1000, max_report_age_ms=1000, hang_ms=2500)
+    timeouts = replace(TIMEOUTS, max_state_age_ms=1000, max_report_age_ms=1000, hang_ms=2500)
     async with run_parent(tmp_path, timeouts) as parent:
         scrape = parent.process.prepare_page("/metrics")
         assert scrape is not None

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import structlog
 from aiohttp import web
 
 from holdfast.agent.background.context import BackgroundContext
@@ -35,8 +36,14 @@ from holdfast.core.model.requester import Requester
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.system import pacing, schedule
 from holdfast.system.clock import CoalescingLoop, monotonic_ms
+from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.http_server import Handler, cache_under_load
+from holdfast.system.orphans import kill_orphans, program_owner
+from holdfast.system.priority import Subgroup, default_subgroup
 from holdfast.system.services import Service
+from holdfast.system.waiting import Wait
+
+log = structlog.get_logger(__name__)
 
 NICENESS_INCREMENT: Final = 2
 """Small, because without control groups the console must get its share among the backends of a saturated server."""
@@ -65,6 +72,7 @@ def run_child(
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda *_: None)  # the programs that this process starts would inherit SIG_IGN
     pacing.current_pacer.set(None)  # it belongs to the agent's event loop
+    default_subgroup.set(Subgroup.BACKGROUND)  # in this process's group, programs would run ahead of PostgreSQL
     loop = CoalescingLoop()
     asyncio.set_event_loop(loop)
     loop.run_until_complete(_run(settings, create, timeouts, resources))
@@ -73,9 +81,10 @@ def run_child(
 async def _run(
     settings: NodeSettings, create: ServiceFactory, timeouts: BackgroundTimeouts, resources: ChildResources
 ) -> None:
+    await _replace_predecessor(settings, timeouts)
     stream = MessageStream[ChildMessage, Reply](*await asyncio.open_unix_connection(sock=resources.messages))
     dcs = EtcdDcs(settings.dcs, settings.cluster.name, settings.timeouts)
-    context = BackgroundContext(settings, dcs, resources.state, stream, timeouts)
+    context = BackgroundContext(settings, dcs, resources, stream, timeouts)
     services = create(context)
 
     async def publish_reports() -> None:
@@ -93,6 +102,16 @@ async def _run(
             task.cancel()
     await context.instance.close()
     await dcs.close()
+
+
+async def _replace_predecessor(settings: NodeSettings, timeouts: BackgroundTimeouts) -> None:
+    """End the programs of a process that was killed. They would keep changing a repository without their job's lock."""
+    owner = f"{settings.cluster.name}:{settings.node.name}:{settings.node.state_dir.absolute()}"
+    program_owner.set(owner)
+    with contextlib.suppress(TimeoutError):
+        async with Wait(timeouts.orphan_search_ms / 1000):
+            if pids := await run_on_disk_thread(partial(kill_orphans, owner)):
+                log.warning("background.orphans_killed", pids=pids)
 
 
 async def _serve_http(listener: socket.socket, context: BackgroundContext, services: BackgroundServices) -> None:

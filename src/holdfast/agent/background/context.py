@@ -6,7 +6,6 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
 
 from pydantic import JsonValue
 
@@ -16,6 +15,7 @@ from holdfast.agent.background.interface import (
     Call,
     CancelCall,
     ChildMessage,
+    ChildResources,
     MessageStream,
     RecordEvent,
     ReplaceFindings,
@@ -37,9 +37,7 @@ from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.resolver import use_published_address
 from holdfast.system.services import OptionalServices
-from holdfast.system.shared_value import SharedValue
-
-_NO_ROLE: Final = Role()
+from holdfast.system.waiting import Wait
 
 
 class _ForwardedEventLog(EventLog):
@@ -97,14 +95,15 @@ class BackgroundContext:
         self,
         settings: NodeSettings,
         dcs: Dcs,
-        shared: SharedValue[AgentState],
+        resources: ChildResources,
         stream: MessageStream[ChildMessage, Reply],
         timeouts: BackgroundTimeouts,
     ) -> None:
         self.settings = settings
         self.dcs = dcs
         self.event_log: EventLog = _ForwardedEventLog(dcs, settings, stream.send)
-        self._shared = shared
+        self._shared = resources.state
+        self._report = resources.report
         self._stream = stream
         self._timeouts = timeouts
         self._applied: AgentState | None = None
@@ -112,30 +111,44 @@ class BackgroundContext:
         self._call_ids = itertools.count()
         self._calls: dict[int, asyncio.Future[Reply]] = {}
         self._is_closed = False
-        self.instance = _ObservedInstance(settings, shared.read()[0].server, lambda: self.state.server.postmaster_pid)
+        initial, _ = self._shared.read()
+        self.instance = _ObservedInstance(settings, initial.server, lambda: self.state.server.postmaster_pid)
         report_failures = partial(self.replace_findings, "background services")
         report_failures(())  # those of the previous process
         self.services = OptionalServices(settings.timeouts, report_failures)
 
-    def refresh(self) -> tuple[AgentState, int]:
-        """Apply the newest state to `instance`, and return it with its age in milliseconds."""
-        state, published_ms = self._shared.read()
+    def refresh(self) -> AgentState:
+        """Apply the newest state to `instance`, and return it. This blocks the event loop while the agent is stalled.
+
+        The cluster may have replaced the node meanwhile, so no service may act or renew a job's lock. But the agent may
+        also be merely slow, so none may fail a job or clear a finding either.
+        """
+        if not self._is_state_current():
+            Wait(None).until_sync(self._poll_stalled_agent)
+        state, _ = self._shared.read()
         if state is not self._applied:
             self._applied = state
             self.instance.follow(state.server)
             for record in filter(None, (*state.nodes, state.remote_primary)):
                 use_published_address(record)
-        return state, monotonic_ms() - published_ms
+        return state
+
+    def _is_state_current(self) -> bool:
+        _, published_ms = self._shared.read()
+        return monotonic_ms() - published_ms < self._timeouts.max_state_age_ms
+
+    def _poll_stalled_agent(self) -> bool:
+        report, _ = self._report.read()
+        self._report.publish(report, monotonic_ms())  # the agent must not take this pause for a hang
+        return self._is_state_current()
 
     @property
     def state(self) -> AgentState:
-        return self.refresh()[0]
+        return self.refresh()
 
     @property
     def role(self) -> Role:
-        """The node's role. It has none while the agent is stalled, because the cluster may have replaced the node."""
-        state, age_ms = self.refresh()
-        return state.role if age_ms < self._timeouts.max_role_age_ms else _NO_ROLE
+        return self.state.role
 
     @property
     def epoch(self) -> int:

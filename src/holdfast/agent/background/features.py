@@ -87,8 +87,7 @@ def create_services(token: Tokens, context: BackgroundContext) -> BackgroundServ
 
 
 def _is_upstream(context: BackgroundContext) -> bool:
-    """Return the last known role. The checks only read, and a stall of the agent must not discard their results."""
-    return context.state.role.is_upstream
+    return context.role.is_upstream
 
 
 async def _set_dumping(context: BackgroundContext, is_dumping: bool) -> None:

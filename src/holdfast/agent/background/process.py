@@ -168,7 +168,7 @@ class BackgroundProcess:
             elif recovery is None:
                 recovery = Wait((timeouts.hang_ms - timeouts.max_report_age_ms) / 1000, lambda: [pid])
             self._findings.replace(_CHECK, [] if recovery is None else [_UNRESPONSIVE])
-            interval_ms = timeouts.max_role_age_ms / 2 if recovery is None else timeouts.heartbeat_interval_ms
+            interval_ms = timeouts.max_state_age_ms / 2 if recovery is None else timeouts.heartbeat_interval_ms
             timer = loop.call_later(interval_ms / 1000, self._has_changed.set)
             await self._has_changed.wait()
             timer.cancel()

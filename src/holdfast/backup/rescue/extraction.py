@@ -59,6 +59,7 @@ from holdfast.postgres.environment import build_environment
 from holdfast.postgres.isolated_server import Connection, IsolatedServer
 from holdfast.postgres.volumes import read_tablespace_links
 from holdfast.system.files import make_directory
+from holdfast.system.priority import apply_priority
 from holdfast.system.threads import run_in_thread
 
 log = structlog.get_logger(__name__)
@@ -258,6 +259,7 @@ class Extraction:
                 env=environment,
                 limit=_CHUNK_BYTES,
             )
+        apply_priority(process.pid)
 
         async def read() -> AsyncIterator[bytes]:
             assert process.stdout is not None

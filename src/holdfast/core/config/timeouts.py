@@ -826,8 +826,10 @@ class BackgroundTimeouts:
     """Timing of an agent's background process."""
 
     heartbeat_interval_ms: int = 1000
-    max_role_age_ms: int = 5000
-    """Time without a confirmation by the agent after which the process assumes that the node has no role."""
+    max_state_age_ms: int = 5000
+    """Time without a confirmation by the agent after which the process pauses."""
+    orphan_search_ms: int = 5000
+    """Time after which the services start although the search for programs of the previous process continues."""
     max_report_age_ms: int = 15_000
     """Time without a heartbeat after which the agent reports the process, and withholds its data."""
     hang_ms: int = 1000 * HUNG_PROCESS_S

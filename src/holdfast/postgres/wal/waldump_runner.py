@@ -19,6 +19,7 @@ from holdfast.postgres.environment import build_environment
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.programs import build_user_arguments, require_progress
 from holdfast.system.account import OsUser
+from holdfast.system.priority import apply_priority
 
 MAX_RECORD_TEXT_BYTES = 4 * 1024 * 1024
 """Length after which a logical message is cut off. A commit record is not, because it lists the subtransactions."""
@@ -78,6 +79,7 @@ async def stream_waldump(
         )
     except OSError as error:
         raise HostEnvironmentError(f"cannot run {program}: {error}") from error
+    apply_priority(process.pid)
     assert process.stdout is not None
     assert process.stderr is not None
     try:
