@@ -13,6 +13,7 @@ from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.locales import is_locale_missing
 from holdfast.postgres.schema import NO_LOCK_WAIT
+from holdfast.postgres.session import SuperuserSession
 from holdfast.system.disk import DiskTimeoutError
 from holdfast.system.procfs import read_process_state
 
@@ -81,6 +82,12 @@ async def sample_health(instance: Instance) -> ServerSample:
         missing_locales=tuple(missing_locales),
         changed_collations=tuple(name for (name,) in changed_collations),
     )
+
+
+async def read_recovery_state(session: SuperuserSession) -> RecoveryState | None:
+    """Return only the ``recovery`` of `sample_health`. Raises `PostgresError`."""
+    ((standby, _, _, *recovery),) = await session.fetch(_SAMPLE_QUERY)
+    return RecoveryState(*recovery) if standby and None not in recovery else None
 
 
 async def _find_logged_error(instance: Instance, pattern: re.Pattern[str]) -> str | None:

@@ -82,7 +82,7 @@ WORKER_KEEPALIVE_S = 5.0
 WORKER_CLEANUP_TIMEOUT_S = 30.0
 """Time for a worker to undo its work, such as a partial index, after its command has disconnected."""
 CONSOLE_INTERVALS_S = {
-    "sessions": 3.0,
+    "sessions": 1.0,
     "status": 1,
     "traffic": 1,
     "readiness": 3,
@@ -177,6 +177,8 @@ PLANNING_TIMEOUT_MS = 60_000
 """Time for planning one query on the restored backup of `holdfast migrate check --rehearse`."""
 STATEMENTS_REQUEST_TIMEOUT_MS = 3000
 ACTIVITY_SAMPLE_INTERVAL_MS = 1000
+ACTIVITY_QUERY_TIMEOUT_MS = 10_000
+"""Time for a sample, which can wait for a starved backend's lightweight lock. A timeout would cost a new login."""
 ACTIVITY_LOCK_INTERVAL_S = 5
 """Shortest interval between two blocking trees in the activity history, because reading one locks the lock table."""
 ACTIVITY_SAVE_INTERVAL_MS = 5000

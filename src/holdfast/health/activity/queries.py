@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
+from holdfast.core.config.timeouts import ACTIVITY_QUERY_TIMEOUT_MS
 from holdfast.core.model.quoting import quote_literal
 from holdfast.health.activity.rules import PREPARED, BackendRow, LockWait, modes_conflict
 from holdfast.health.tuning.statements.queries import TEXT_LENGTH_MAX
@@ -90,7 +91,7 @@ def _prioritize(pid: int) -> None:
 async def list_backends(instance: Instance, pids: Iterable[int] = ()) -> dict[int, BackendRow]:
     """Return, by PID, the backends that are not idle, and those in ``pids``."""
     session = _get_session(instance)
-    rows = await session.fetch(_BACKENDS_QUERY, (list(pids),))
+    rows = await session.fetch(_BACKENDS_QUERY, (list(pids),), deadline_ms=ACTIVITY_QUERY_TIMEOUT_MS)
     for pid in session.list_pids():
         _prioritize(pid)
     return {row[0]: BackendRow(*row) for row in rows}

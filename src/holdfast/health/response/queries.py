@@ -21,7 +21,7 @@ from holdfast.health.response.usage import UsageHistory
 from holdfast.health.tuning.workload.session_labels import describe_session
 from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.crashes import read_private_bytes
-from holdfast.postgres.health import sample_health
+from holdfast.postgres.health import read_recovery_state
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.layout import InstanceLayout
 from holdfast.postgres.process import read_child_titles
@@ -117,45 +117,42 @@ async def read_space_usage(session: SuperuserSession, temp_bytes: int) -> SpaceU
 
 
 async def sample_server(instance: Instance, temp_bytes: int, usage: UsageHistory) -> ServerEvidence:
-    """Sample the server for about a second on a connection of its own. Raises `PostgresError`."""
-    session = instance.new_session(is_probe=True)
+    """Sample the server for about a second. Raises `PostgresError`."""
+    session = instance.get_session("maintenance")  # on a saturated host, a login takes many seconds
     cpus = 1.0
     waits: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     sessions: list[SessionSample] = []
     checkpoint_samples = 0
-    try:
-        await session.fetch("SELECT")
-        for pid in session.list_pids():  # among 100 busy backends, the sample would take longer than its viewer waits
-            apply_priority(pid, Subgroup.AGENT)
-        for remaining in reversed(range(_SAMPLES)):
-            rows = await session.fetch(_SESSIONS_QUERY, (not remaining, not remaining, APPLICATION_NAME))
-            relations = [(database, oid) for _, _, _, database, *_, oid in rows if oid is not None]
-            tables = await RelationNames(instance).describe(relations)
-            sessions = []
-            for pid, kind, user, database, application, query, wait, age_ms, blocked_by, blocked_ms, oid in rows:
-                if kind == "checkpointer":
-                    checkpoint_samples += 1
-                    continue
-                label = describe_session(user or kind, database, application, query)
-                table = tables.get((database, oid), "")
-                sessions.append(SessionSample(pid, label, wait, age_ms, tuple(blocked_by or ()), blocked_ms, table))
-                waits[wait][label] += 1 / _SAMPLES
-            await schedule.delay(Timeouts.evidence_sample_interval_ms / 1000 if remaining else 0)
-        connections = await session.fetch(_CONNECTIONS_QUERY)
-        with suppress(OSError):
-            cpus = count_cpus(instance.require_postmaster().pid)
-        return ServerEvidence(
-            cpus,
-            tuple(sessions),
-            {wait: dict(counts) for wait, counts in waits.items()},
-            {client: count for client, count, _ in connections},
-            connections[0][2],
-            checkpoint_samples > 1,
-            tuple(StandbyProgress(*row) for row in await session.fetch(_STANDBYS_QUERY, (REPLICATION_ROLE,))),
-            (await sample_health(instance)).recovery,
-            await read_space_usage(session, temp_bytes),
-            await usage.measure(session),
-            tuple(PreparedTransaction(*row) for row in await session.fetch(_PREPARED_QUERY)),
-        )
-    finally:
-        await session.close()
+    await session.fetch("SELECT")
+    for pid in session.list_pids():  # among 100 busy backends, the sample would take longer than its viewer waits
+        apply_priority(pid, Subgroup.AGENT)
+    for remaining in reversed(range(_SAMPLES)):
+        rows = await session.fetch(_SESSIONS_QUERY, (not remaining, not remaining, APPLICATION_NAME))
+        relations = [(database, oid) for _, _, _, database, *_, oid in rows if oid is not None]
+        tables = await RelationNames(instance).describe(relations)
+        sessions = []
+        for pid, kind, user, database, application, query, wait, age_ms, blocked_by, blocked_ms, oid in rows:
+            if kind == "checkpointer":
+                checkpoint_samples += 1
+                continue
+            label = describe_session(user or kind, database, application, query)
+            table = tables.get((database, oid), "")
+            sessions.append(SessionSample(pid, label, wait, age_ms, tuple(blocked_by or ()), blocked_ms, table))
+            waits[wait][label] += 1 / _SAMPLES
+        await schedule.delay(Timeouts.evidence_sample_interval_ms / 1000 if remaining else 0)
+    connections = await session.fetch(_CONNECTIONS_QUERY)
+    with suppress(OSError):
+        cpus = count_cpus(instance.require_postmaster().pid)
+    return ServerEvidence(
+        cpus,
+        tuple(sessions),
+        {wait: dict(counts) for wait, counts in waits.items()},
+        {client: count for client, count, _ in connections},
+        connections[0][2],
+        checkpoint_samples > 1,
+        tuple(StandbyProgress(*row) for row in await session.fetch(_STANDBYS_QUERY, (REPLICATION_ROLE,))),
+        await read_recovery_state(session),
+        await read_space_usage(session, temp_bytes),
+        await usage.measure(session),
+        tuple(PreparedTransaction(*row) for row in await session.fetch(_PREPARED_QUERY)),
+    )
