@@ -151,6 +151,12 @@ async def measure_hosts(seconds: int) -> dict[str, Figures]:
         return results
 
 
+def find_interpreters(checkout: Path) -> list[Path]:
+    """Return the interpreters that can run Holdfast. The launcher also has an environment for compiling."""
+    directory = checkout.resolve() / ".venv-holdfast"
+    return [path for kind in ("run", "dev") for path in sorted(directory.glob(f"{kind}-*/bin/python"))]
+
+
 def measure_with(python: str, seconds: int) -> dict[str, Figures]:
     """Measure the Holdfast that the interpreter ``python`` imports."""
     command = [python, __file__, "--json", f"--seconds={seconds}"]
@@ -186,13 +192,16 @@ def main() -> None:
         namespaces.enter_namespace([sys.executable, *sys.argv])
         print(json.dumps(asyncio.run(measure_hosts(options.seconds))))
         return
-    interpreters = sorted(options.baseline.resolve().glob(".venv-holdfast/*/bin/python")) if options.baseline else []
+    interpreters = find_interpreters(options.baseline) if options.baseline else []
     if options.baseline and not interpreters:
         parser.error(f"--baseline: {options.baseline} has no environment: run `./holdfast version` there")
     current = measure_with(sys.executable, options.seconds)
-    baseline = measure_with(str(interpreters[0]), options.seconds) if interpreters else {}
+    print_results(current, {})
+    baseline: dict[str, Figures] = {}
+    if interpreters:
+        baseline = measure_with(str(interpreters[0]), options.seconds)
+        print_results(current, baseline)
     ratios = {measure: current[measure][TOTAL] / figures[TOTAL] for measure, figures in baseline.items()}
-    print_results(current, baseline)
     if options.output:
         options.output.write_text(json.dumps({"current": current, "baseline": baseline, "ratios": ratios}, indent=2))
     sys.exit(any(ratio > TARGET_RATIOS[measure] for measure, ratio in ratios.items()))
