@@ -186,6 +186,98 @@ CASES = {
         "",
         "n = 0 FROM t, c",
     ),
+    "single_default": Case(
+        "CREATE TABLE cards (holder text, is_default boolean); INSERT INTO cards VALUES ('bo', true);"
+        + build_trigger(
+            "TRIGGER f BEFORE INSERT ON cards FOR EACH ROW",
+            "UPDATE cards SET is_default = false WHERE holder = NEW.holder",
+        ),
+        {"INSERT INTO cards VALUES ('al', true)": "would change", "INSERT INTO cards VALUES ('bo', true)": "restored"},
+        "INSERT INTO cards VALUES ('al', true)",
+        "count(*) = 2 FROM cards WHERE is_default",
+    ),
+    "cascading_trigger": Case(
+        f"{T} INSERT INTO t VALUES (-2); CREATE TABLE notes AS SELECT id FROM t;"
+        + build_trigger("TRIGGER f AFTER DELETE ON t FOR EACH ROW", "DELETE FROM notes WHERE id = OLD.id"),
+        {"DELETE FROM t WHERE id = -1": "would change", "DELETE FROM t WHERE id = -2": "restored"},
+        "INSERT INTO notes VALUES (-1)",
+        "count(t.id) = 2 AND count(*) = 2 FROM notes LEFT JOIN t USING (id)",
+    ),
+    "computed_number": Case(
+        "CREATE TABLE bills (shop text, n int, at timestamptz);"
+        + build_trigger(
+            "TRIGGER f BEFORE INSERT ON bills FOR EACH ROW",
+            "NEW.at = now(); SELECT count(*) + 1 INTO NEW.n FROM bills WHERE shop = NEW.shop",
+        ),
+        {"INSERT INTO bills VALUES ('A')": "a trigger would", "INSERT INTO bills VALUES ('B'), ('B')": "restored"},
+        "INSERT INTO bills VALUES ('A')",
+        "count(*) = 3 FROM bills",
+    ),
+    "history": Case(
+        f"{T} CREATE TABLE versions (n int PRIMARY KEY, ended timestamptz);"
+        + build_trigger(
+            "TRIGGER f AFTER UPDATE ON t FOR EACH ROW",
+            "UPDATE versions SET ended = now() WHERE versions.ended IS NULL; INSERT INTO versions VALUES (NEW.n)",
+        ),
+        {ADD: "restored", f"{ADD}; {ADD}": "restored"},
+        "",
+        "count(*) = 3 AND count(ended) = 2 FROM versions",
+    ),
+    "last_stock": Case(
+        f"{T} CREATE TABLE stock (n int CHECK (n >= 0)); INSERT INTO stock VALUES (10);"
+        + build_trigger(
+            "TRIGGER f AFTER UPDATE ON t FOR EACH ROW", "UPDATE stock SET n = n + OLD.n - NEW.n; ASSERT FOUND"
+        ),
+        {ADD: "restored"},
+        "",
+        "n = 0 FROM stock",
+    ),
+    "audit": Case(
+        f"{T} CREATE TABLE audit (relation text, author text);"
+        + build_trigger(
+            "TRIGGER f AFTER UPDATE ON t FOR EACH ROW",
+            "/* Don't execute this by hand. */ INSERT INTO audit VALUES ('t', current_setting('app.author'))",
+        ),
+        {f"SET LOCAL app.author = 'al'; {ADD}": "restored"},
+        "",
+        "author = 'al' FROM audit",
+    ),
+    "check_of_other_column": Case(
+        T
+        + build_trigger(
+            "TRIGGER f BEFORE UPDATE OF id ON t FOR EACH ROW", "ASSERT NOT EXISTS (SELECT FROM t WHERE id = NEW.id)"
+        ),
+        {ADD: "restored"},
+        "",
+        "n = 110 FROM t",
+    ),
+    "notifying_check": build_booking(
+        "NOTIFY sales, '--'; ASSERT is_free(NEW.seat), 'booked'", taken="booked", free="restored"
+    ),
+    "constraint_with_lasting_effect": Case(
+        "CREATE TABLE mails ();"
+        + build_trigger("CONSTRAINT TRIGGER f AFTER INSERT ON mails FOR EACH ROW", "PERFORM pg_advisory_lock(1)"),
+        {"INSERT INTO mails SELECT": "cannot be checked"},
+        "",
+        "count(*) = 0 FROM mails",
+    ),
+    "partitioned_serial": Case(
+        """CREATE TABLE t (id serial, n int, at timestamptz DEFAULT now(), PRIMARY KEY (id, at)) PARTITION BY LIST (at);
+           CREATE TABLE part PARTITION OF t DEFAULT; CREATE TABLE c (t_id int)""",
+        {
+            ORDER: "shares the serial",
+            "INSERT INTO c VALUES (1)": "depends on",
+            "INSERT INTO t DEFAULT VALUES": "restored",
+        },
+        ORDER,
+        "count(*) = 1 FROM t JOIN c ON t_id = id",
+    ),
+    "expression_key": Case(
+        "CREATE TABLE t (login text); CREATE UNIQUE INDEX ON t (lower(login)); CREATE TABLE c (x text)",
+        {"INSERT INTO t VALUES ('al')": "duplicate key", "INSERT INTO c VALUES ('al')": "depends on"},
+        "INSERT INTO t VALUES ('al')",
+        "count(*) = 0 FROM c",
+    ),
     "validated_total": Case(
         FAMILY + build_trigger("TRIGGER f BEFORE INSERT ON c FOR EACH ROW", "ASSERT (SELECT n FROM t) > 0"),
         {"INSERT INTO c VALUES (-1); UPDATE t SET n = 0": "restored"},
@@ -266,6 +358,8 @@ CASES = {
 OVERRULED = {
     "dynamic_check": True,
     "large_object": False,
+    "partitioned_serial": True,
+    "single_default": True,
     "new_trigger": False,
     "reference_by_value": True,
     "reused_key": False,
@@ -290,6 +384,9 @@ async def test_transactions_are_restored_unless_they_conflict(lab: Lab) -> None:
     new = await connect_owner(lab, "b")
     for name, case in CASES.items():
         await commit(new, f"SET search_path = {name}; {case.later}")
+    notifications: list[object] = []
+    new.add_notify_handler(notifications.append)
+    await new.execute("LISTEN sales")
     sequences = await lab.execute("b", SEQUENCES)
     await run_as(lab, "app", build_script(report, is_dry_run=True))
     assert await lab.execute("b", SEQUENCES) == sequences
@@ -298,7 +395,9 @@ async def test_transactions_are_restored_unless_they_conflict(lab: Lab) -> None:
         # Each case has a script of its own, because equal values would connect the cases.
         xids = frozenset(expected[name])
         part = replace(report, transactions=tuple(t for t in report.transactions if t.xid in xids))
-        rehearsal = await run_as(lab, "app", build_script(part, is_dry_run=True))
+        # The rehearsal also shows that this option affects only one case.
+        accepts = name != "replaced_parent"
+        rehearsal = await run_as(lab, "app", build_script(part, is_dry_run=True, accepts_changed_references=accepts))
         run = await run_as(lab, "app", build_script(part))
         assert "left for a decision" in run.summary, run.errors
         for xid, outcome in expected[name].items():
@@ -307,11 +406,12 @@ async def test_transactions_are_restored_unless_they_conflict(lab: Lab) -> None:
         assert (run.status, run.summary) == (0 if is_complete else 3, rehearsal.summary)
         await new.execute(f"SET search_path = {name}")
         assert await (await new.execute(f"SELECT {case.condition}")).fetchall() == [(True,)], name
-        if not is_complete:
-            assert await restores_more(lab, part, accepts_changed_references=True) == (name == "replaced_parent")
+        if not accepts:
+            assert await restores_more(lab, part, accepts_changed_references=True)
         if name in OVERRULED:
             assert await restores_more(lab, part, included=xids) == (name == "large_object"), name
             assert await restores_more(lab, part, accepted=xids) == OVERRULED[name], name
+    assert notifications == []
 
 
 async def restores_more(lab: Lab, report: LostTransactionReport, **choices: object) -> bool:

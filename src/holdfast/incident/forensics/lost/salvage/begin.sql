@@ -18,12 +18,12 @@ CREATE TEMP TABLE lost_history (
   system_identifier bigint, first_new_xid xid, accepts_changed_references boolean, user_path text, all_tables oid[]);
 CREATE TEMP TABLE lost_table (
   id int PRIMARY KEY, schema text, name text, columns jsonb, triggers jsonb,
-  relation regclass, is_needed boolean, problem text, new_trigger text, is_replaceable boolean,
+  relation regclass, is_needed boolean, problem text, new_trigger text, is_replaceable boolean, varying_columns text[],
   locate_sql text, delete_sql text, update_sql text, insert_sql text, check_sql text[] DEFAULT '{}');
 CREATE TEMP TABLE lost_sequence (schema text, name text, last_value bigint, problem text);
 CREATE TEMP TABLE lost_transaction (
   number int PRIMARY KEY, xid xid, state text, reason text, depends_on int[], gid text, id text,
-  new_xmin text);
+  new_xmin text, reused_serial text);
 CREATE TEMP TABLE lost_row (
   number int, table_id int, before jsonb, after jsonb, before_xmin text, written_by int,
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, found_in oid, found_at tid);

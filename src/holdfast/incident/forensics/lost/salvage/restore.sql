@@ -2,8 +2,10 @@
 -- The procedure from here to the summary is the same in every recovery script.
 
 CREATE TEMP TABLE lost_key (key jsonb, number int);  -- referenced keys that lost transactions created
-CREATE TEMP TABLE lost_trigger (purpose text, disable_sql text, enable_sql text);  -- constraint, check or effect
-CREATE TEMP TABLE lost_trigger_class (table_id int, trigger_id oid, name name, type int, purpose text);
+CREATE TEMP TABLE lost_trigger (trigger_id oid, enable_sql text);  -- what is disabled until the end
+CREATE TEMP TABLE lost_trigger_class (
+  table_id int, trigger_ids oid[], name name, type int, update_of text[],
+  purpose text, targets text[], modifies boolean, notifies boolean, varying_columns text[]);
 CREATE TEMP TABLE lost_reference (child int, parent int, source text);  -- possible ones, without a foreign key
 CREATE INDEX ON lost_reference (child);
 CREATE INDEX ON lost_key USING hash (key);
@@ -100,6 +102,12 @@ BEGIN
       AND NOT EXISTS (SELECT FROM pg_constraint, pg_temp.list_partitions(relation) p
                        WHERE conrelid = p AND contype = 't' OR confrelid = p AND confdeltype <> 'a')
       AND NOT EXISTS (SELECT FROM lost_trigger_class WHERE table_id = lost.id AND purpose = 'check'),
+    -- NULL unless a trigger can compute the values of a row from other rows.
+    varying_columns = (
+      SELECT array_remove(array_agg(c), NULL)
+        FROM lost_trigger_class k LEFT JOIN unnest(k.varying_columns || ARRAY(
+               SELECT attname::text FROM pg_attribute WHERE attrelid = lost.relation AND attgenerated <> '')) c ON true
+       WHERE table_id = lost.id AND purpose = 'check' AND type & 3 = 3),
     new_trigger = (SELECT min(tgname::text) FROM pg_trigger, pg_temp.list_partitions(relation) p
                     WHERE tgrelid = p AND NOT tgisinternal AND tgenabled IN ('O', 'A')
                       AND (NOT triggers ? tgname::text OR tgname ~ '^holdfast_migrate_'))
@@ -182,8 +190,11 @@ BEGIN
   END LOOP;
 END $$;
 
+CREATE FUNCTION pg_temp.list_words(text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
+  SELECT regexp_split_to_array(lower($1), '[^[:alnum:]_]+') $$;
+
 -- Without a foreign key, nothing shows that a value is not a reference. A row therefore counts as referring to each
--- unique key that a lost transaction created and whose values it contains, also inside an array or a JSON value.
+-- unique key or serial number that a lost transaction created and that it contains, also inside an array or JSON.
 CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
   WITH columns AS MATERIALIZED (
     SELECT id AS table_id, attname::text AS name, relation, attnum,
@@ -202,52 +213,99 @@ CREATE PROCEDURE pg_temp.find_undeclared_references() LANGUAGE sql AS $$
                      WHERE v.value ~ '^[[{("]') e (element)
      WHERE (c.table_id, c.name) = (r.table_id, v.key) AND NOT is_serial),
   frequencies AS (SELECT value, count(*) FROM written GROUP BY value),
-  keys AS MATERIALIZED (
+  key_columns AS (
+    SELECT c.*, indexrelid::bigint AS definition FROM columns c JOIN pg_index ON indrelid = relation AND indisunique
+     WHERE attnum = ANY ((indkey::int2[])[:indnkeyatts - 1])
+        OR pg_temp.list_words(name) <@ pg_temp.list_words(pg_get_expr(indexprs, indrelid)) UNION ALL
+    SELECT c.*, -attnum FROM columns c WHERE is_serial),
+  creations AS (
     -- The rarest value comes first. A join on a common one, such as a tenant, would take quadratic time.
-    SELECT number, indexrelid, relation, array_agg(name) AS names,
+    SELECT number, relation, array_agg(name ORDER BY name) AS names,
            array_agg(after ->> name ORDER BY f.count NULLS FIRST, name) AS parts,
            min(after ->> name) FILTER (WHERE is_serial) AS serial_part
-      FROM lost_row r JOIN columns c USING (table_id)
-           JOIN pg_index ON indrelid = relation AND indisunique AND attnum = ANY ((indkey::int2[])[:indnkeyatts - 1])
-           LEFT JOIN frequencies f ON f.value = after ->> name
+      FROM lost_row r JOIN key_columns c USING (table_id) LEFT JOIN frequencies f ON f.value = after ->> name
      WHERE after ->> name IS NOT NULL
-     GROUP BY r.id, indexrelid, relation
+     GROUP BY r.id, definition, relation
     -- The values of a key that consists of foreign keys identify the rows that those refer to.
     HAVING bool_or(after -> name IS DISTINCT FROM before -> name) AND NOT bool_and(is_declared)),
+  keys AS MATERIALIZED (
+    SELECT row_number() OVER () AS key_id, relation, names, parts, serial_part,
+           array_agg(number ORDER BY number) AS creators
+      FROM creations GROUP BY relation, names, parts, serial_part),
+  candidates AS MATERIALIZED (
+    -- width_bucket finds the latest creator by a binary search.
+    SELECT w.id, key_id, k.relation, names, parts, serial_part, unnest(parts) AS value,
+           creators[width_bucket(w.number, creators)] AS parent
+      FROM keys k JOIN written w ON w.value = parts[1]),
   matches AS (
-    SELECT w.number AS child, k.number AS parent, indexrelid, parts,
+    SELECT w.number AS child, parent,
            min(format('%s.%I', w.relation, w.name))
              FILTER (WHERE w.can_refer AND NOT (w.relation = k.relation AND w.name = ANY (names))) AS source
-      FROM keys k JOIN written first ON first.value = parts[1] AND first.number >= k.number
-           JOIN written w ON w.id = first.id AND w.value = ANY (parts)
-     WHERE NOT w.is_declared OR w.value IS DISTINCT FROM serial_part  -- its foreign key is checked instead
-     GROUP BY w.id, w.number, k.number, indexrelid, parts
-    HAVING array_agg(w.value) @> parts)
-  INSERT INTO lost_reference
-  SELECT child, max(parent), source FROM matches WHERE source IS NOT NULL GROUP BY child, source, indexrelid, parts;
+      FROM candidates k JOIN written w USING (id, value)
+     WHERE parent < w.number
+       AND (NOT w.is_declared OR value IS DISTINCT FROM serial_part)  -- its foreign key is checked instead
+     GROUP BY id, w.number, parent, key_id, parts
+    HAVING array_agg(value) @> parts)
+  INSERT INTO lost_reference SELECT DISTINCT * FROM matches WHERE source IS NOT NULL;
 $$;
 
--- Return the words of a function's source, those of comments and strings included.
-CREATE FUNCTION pg_temp.list_words(text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
-  SELECT regexp_split_to_array(lower($1), '[^[:alnum:]_]+') $$;
+-- Applications identify rows by a serial number even if no constraint makes it unique, as on a partitioned table.
+CREATE PROCEDURE pg_temp.find_reused_serials(lost lost_table) LANGUAGE plpgsql AS $$
+DECLARE
+  a pg_attribute;
+BEGIN
+  FOR a IN
+    SELECT * FROM pg_attribute
+     WHERE attrelid = lost.relation AND CASE WHEN lost.columns ? attname::text
+             THEN pg_get_serial_sequence(lost.relation::text, attname) IS NOT NULL END
+       -- A foreign key shows that the application uses the whole key.
+       AND NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = attrelid AND attnum = ANY (confkey))
+       AND (SELECT NOT bool_or(indisunique AND indnkeyatts = 1 AND indpred IS NULL) FROM pg_index
+             WHERE indrelid = attrelid AND attnum = ANY ((indkey::int2[])[:indnkeyatts - 1]))
+  LOOP
+    EXECUTE format($sql$
+      WITH holders AS MATERIALIZED (
+        SELECT r.number, t.xmin AS version, t.%1$I AS value FROM lost_row r JOIN %2$s t ON t.%1$I = %3$s
+         WHERE r.table_id = $1 AND r.before IS NULL)
+      UPDATE lost_transaction x SET reused_serial = concat($2, value) FROM holders h
+       WHERE h.number = x.number AND pg_temp.is_new(version, x.number)
+      $sql$, a.attname, pg_temp.format_target(lost.relation), pg_temp.format_value('after', a))
+      USING lost.id, format('%s.%I = ', lost.relation, a.attname);
+  END LOOP;
+END $$;
 
--- Return how an ordinary trigger is treated. A name in its source counts for each object that could have this name.
---   effect:  It reads no table, so newer rows cannot change its decision. It is disabled.
---   check:   It reads tables, and a rollback undoes all that it does. It runs in a trial.
---   unknown: It can be neither skipped nor run safely.
-CREATE FUNCTION pg_temp.classify_trigger(t pg_trigger) RETURNS text LANGUAGE plpgsql AS $$
+-- Return source code without its comments and strings, or all of it if their ends are uncertain.
+CREATE FUNCTION pg_temp.strip_text(text) RETURNS text LANGUAGE sql IMMUTABLE AS $body$
+  SELECT CASE WHEN $1 ~ $re$\\'|\$[^\s$]*\$|/\*((?!\*/).)*/\*$re$ THEN $1 ELSE replace(regexp_replace(
+    $1, $re$((?:"[^"]*")+)|'[^']*'|--[^\n\r]*|/\*(?:[^*]|\*+[^*/])*\*+/$re$, '\1 ', 'g'), '" .', '".') END $body$;
+
+-- Return how a trigger is treated. A name in its source counts for each object that could have this name.
+--   effect:     It at most inserts rows, so newer rows cannot change what it does. It is skipped.
+--   check:      It reads, updates or deletes rows, and a rollback undoes all that it does. It runs in a trial.
+--   constraint: The same for a constraint trigger, which the operator cannot overrule.
+--   unknown:    It can be neither skipped nor run safely.
+CREATE FUNCTION pg_temp.classify_trigger(
+  t pg_trigger,
+  OUT purpose text,
+  OUT targets text[],  -- such as "insert orders"
+  OUT modifies boolean,  -- it may update or delete rows
+  OUT notifies boolean,
+  OUT varying_columns text[]  -- those that it sets from the clock, the session, a generator or their own value
+) LANGUAGE plpgsql AS $$
 DECLARE
   functions oid[] := ARRAY[t.tgfoid];
   relations oid[] := '{}';
   reached_count int := 0;
   source text;
-  own_source text := (SELECT prosrc FROM pg_proc WHERE oid = t.tgfoid);
+  own_source text := (SELECT pg_temp.strip_text(prosrc) FROM pg_proc WHERE oid = t.tgfoid);
+  reads boolean;
   words text[];
   called text[];
 BEGIN
   WHILE reached_count < cardinality(functions || relations) LOOP
     reached_count := cardinality(functions || relations);
-    SELECT concat_ws(' ', substring(pg_get_triggerdef(t.oid) FROM ' WHEN (.*) EXECUTE FUNCTION '), string_agg(code, ' '))
+    SELECT concat_ws(' ', substring(pg_get_triggerdef(t.oid) FROM ' WHEN (.*) EXECUTE FUNCTION '),
+                     string_agg(pg_temp.strip_text(code), ' '))
       INTO source FROM (
         SELECT concat(prosrc, pg_get_function_sqlbody(p.oid)) FROM pg_proc p JOIN pg_language l ON l.oid = prolang
          WHERE p.oid = ANY (functions) AND lanname IN ('sql', 'plpgsql') UNION ALL
@@ -280,65 +338,88 @@ BEGIN
         WHERE p.oid = ANY (functions) AND lanname NOT IN ('sql', 'plpgsql') AND provolatile <> 'i'
           AND NOT (lanname IN ('c', 'internal') AND proname ~ ('^(clock_timestamp|timeofday|random|nextval|currval|lastval'
             '|current_query|set_config|pg_notify|pg_(try_)?advisory_xact_lock.*|gen_random_.*|gen_salt|uuid.*|unaccent'
+            '|.*similarity.*_op'
             '|moddatetime|insert_username|autoinc|tsvector_update_trigger.*|suppress_redundant_updates_trigger)$'))) THEN
-    RETURN 'unknown';
+    purpose := 'unknown';
+    RETURN;
   END IF;
-  -- The rows that a trigger wrote are verified like any others, unless it examined the result of the statement.
+  notifies := words && '{notify,pg_notify}';
+  modifies := relations <> '{}' AND source ~* '\m(update|delete|merge)[\s"]';
+  targets := ARRAY(SELECT m[1] || ' ' || m[2] FROM regexp_matches(lower(source),
+    '\m(insert|update|delete)\s+(?:into\s+|from\s+)?(?:only\s+)?(?:[\w"]+\.)?"?(\w+)', 'g') m);
+  varying_columns := ARRAY(
+    SELECT attname FROM pg_attribute,
+           regexp_matches(lower(own_source), '(?:;|\m(?:begin|then|else))\s*new\."?(\w+)"?\s*:?=([^;]*)', 'g') m
+     WHERE attrelid = t.tgrelid AND lower(attname) = m[1] AND m[2] !~ '\mselect\M'
+       AND m[2] ~ ('\m(now|(clock_|statement_|transaction_|local)timestamp|current_(date|time|timestamp|user|setting)'
+                   '|session_user|txid_current|pg_current_xact_id|nextval|random|gen_random_\w+|uuid(v|_generate)\w+'
+                   '|(new|old)\."?' || m[1] || ')\M'));
+  -- The target of a statement counts as read only if the trigger examines the result.
   IF NOT words && '{found,returning,diagnostics}' THEN
     words := pg_temp.list_words(regexp_replace(source, '\m(insert\s+into|update|delete\s+from)[ \t]+[\w".]+', '', 'gi'));
   END IF;
-  IF NOT EXISTS (SELECT FROM pg_class
-                  WHERE oid = ANY (relations) AND array_remove(pg_temp.list_words(relname), '') <@ words) THEN
-    RETURN 'effect';
-  END IF;
-  IF 'copy' = ANY (words) OR EXISTS (SELECT FROM pg_foreign_table WHERE ftrelid = ANY (relations))
-     -- A trial cannot tell a row that a BEFORE trigger skipped from one that another trigger has changed already.
-     OR t.tgtype & 3 = 3 AND own_source ~* '\mreturn\M(?!\s+(new|old|coalesce\s*\(\s*new\s*,\s*old\s*\))\s*;)'
-     OR t.tgtype & 3 = 3 AND own_source ~* '\m(new|old)\s*:?=' THEN
-    RETURN 'unknown';
-  END IF;
-  RETURN 'check';
+  reads := EXISTS (SELECT FROM pg_class
+                    WHERE oid = ANY (relations) AND array_remove(pg_temp.list_words(relname), '') <@ words);
+  purpose := CASE
+    WHEN 'copy' = ANY (words) OR EXISTS (SELECT FROM pg_foreign_table WHERE ftrelid = ANY (relations))
+      THEN CASE WHEN reads OR modifies THEN 'unknown' ELSE 'effect' END
+    WHEN t.tgconstraint <> 0 THEN 'constraint'
+    -- A trial cannot tell a row that a BEFORE trigger skipped from one that another trigger has changed already.
+    WHEN reads AND t.tgtype & 3 = 3
+         AND own_source ~* '\mreturn\M(?!\s+(new|old|coalesce\s*\(\s*new\s*,\s*old\s*\))\s*;)|\m(new|old)\s*:?='
+      THEN 'unknown'
+    WHEN reads OR modifies THEN 'check'
+    ELSE 'effect' END;
 END $$;
 
 -- The copies of a trigger on partitions are classified only once.
 CREATE PROCEDURE pg_temp.classify_triggers() LANGUAGE sql AS $$
   WITH groups AS MATERIALIZED (
-    SELECT l.id, array_agg(t.oid) AS ids, tgname, tgtype, pg_temp.classify_trigger((array_agg(t))[1]) AS purpose
+    SELECT l.id, array_agg(t.oid) AS ids, tgname, tgtype, (array_agg(t))[1] AS first,
+           ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = tgrelid AND attnum = ANY (tgattr)) AS update_of
       FROM lost_table l, pg_temp.list_partitions(relation) p, pg_trigger t
-     WHERE is_needed AND tgrelid = p AND tgconstraint = 0 AND tgenabled IN ('O', 'A')
-     GROUP BY l.id, tgname, tgtype, tgfoid, tgqual::text)
-  INSERT INTO lost_trigger_class SELECT id, unnest(ids), tgname, tgtype, purpose FROM groups;
+     WHERE is_needed AND tgrelid = p AND NOT tgisinternal AND tgenabled IN ('O', 'A')
+     GROUP BY l.id, tgname, tgtype, tgfoid, tgqual::text, tgconstraint = 0, update_of)
+  INSERT INTO lost_trigger_class
+  SELECT id, ids, tgname, tgtype, update_of, c.* FROM groups, pg_temp.classify_trigger(first) c;
 $$;
+
+-- Return the triggers with a purpose that the rows of a transaction fire. The numbers are the bits of pg_trigger.tgtype
+-- for INSERT, DELETE and UPDATE. An update that moves a row to another partition also fires the first two kinds.
+CREATE FUNCTION pg_temp.list_fired(int, text) RETURNS SETOF lost_trigger_class LANGUAGE sql STABLE AS $$
+  SELECT * FROM lost_trigger_class c WHERE purpose = $2 AND EXISTS (
+    SELECT FROM lost_row r WHERE number = $1 AND r.table_id = c.table_id AND CASE
+      WHEN before IS NULL THEN type & 4 <> 0
+      WHEN after IS NULL THEN type & 8 <> 0
+      WHEN type & 12 <> 0 AND purpose <> 'unknown'
+           AND (SELECT pg_partition_root(relation) FROM lost_table WHERE id = c.table_id) IS NOT NULL THEN true
+      ELSE type & 16 <> 0
+           AND (SELECT bool_or(before -> a IS DISTINCT FROM after -> a OR NOT after ? a) FROM unnest(update_of) a)
+               IS NOT FALSE END) $$;
 
 -- The effects of triggers and rules are among the lost rows. No other session sees them disabled.
 CREATE PROCEDURE pg_temp.disable_triggers(relation regclass) LANGUAGE plpgsql AS $$
 DECLARE
   item record;
-  statement text;
 BEGIN
   FOR item IN
-    SELECT t::regclass, kind, name, mode, purpose FROM (
-      SELECT tgrelid, 'TRIGGER', tgname, tgenabled,
-             CASE WHEN tgconstraint <> 0 THEN 'constraint'
-                  WHEN oid IN (SELECT trigger_id FROM lost_trigger_class WHERE purpose = 'check') THEN 'check'
-                  ELSE 'effect' END,
-             tgtype & 1 = 0 FROM pg_trigger WHERE NOT tgisinternal UNION ALL
-      SELECT ev_class, 'RULE', rulename, ev_enabled, 'effect', true FROM pg_rewrite
-    ) o (t, kind, name, mode, purpose, is_per_statement)
+    SELECT t::regclass, kind, name, mode, id FROM (
+      SELECT tgrelid, 'TRIGGER', tgname, tgenabled, oid, tgtype & 1 = 0 FROM pg_trigger WHERE NOT tgisinternal UNION ALL
+      SELECT ev_class, 'RULE', rulename, ev_enabled, NULL, true FROM pg_rewrite
+    ) o (t, kind, name, mode, id, is_per_statement)
      WHERE mode IN ('O', 'A') AND (t IN (SELECT pg_temp.list_partitions(relation))
         -- A referential action fires these even if it finds no row.
         OR is_per_statement AND t IN (
            SELECT conrelid FROM pg_constraint JOIN pg_class c ON c.oid = conrelid
             WHERE confrelid IN (SELECT pg_temp.list_partitions(relation)) AND pg_has_role(relowner, 'USAGE')))
   LOOP
-    INSERT INTO lost_trigger VALUES (item.purpose,
-      format('ALTER TABLE ONLY %s DISABLE %s %I', item.t, item.kind, item.name),
-      format('ALTER TABLE ONLY %s ENABLE %s %s %I', item.t, CASE item.mode WHEN 'A' THEN 'ALWAYS' END, item.kind,
-             item.name))
-      RETURNING disable_sql INTO statement;
-    IF item.purpose = 'effect' THEN
-      EXECUTE statement;
-    END IF;
+    -- Such a trigger can stay enabled, because a transaction is refused if it changes anything.
+    CONTINUE WHEN NOT pg_has_role((SELECT relowner FROM pg_class WHERE oid = item.t), 'USAGE') AND EXISTS (
+      SELECT FROM lost_trigger_class
+       WHERE item.id = ANY (trigger_ids) AND purpose IN ('check', 'constraint') AND NOT notifies AND targets = '{}');
+    EXECUTE format('ALTER TABLE ONLY %s DISABLE %s %I', item.t, item.kind, item.name);
+    INSERT INTO lost_trigger VALUES (item.id, format('ALTER TABLE ONLY %s ENABLE %s %s %I', item.t,
+      CASE item.mode WHEN 'A' THEN 'ALWAYS' END, item.kind, item.name));
   END LOOP;
 EXCEPTION WHEN insufficient_privilege THEN
   RAISE 'only its owner can prevent its triggers and rules from firing a second time';
@@ -356,7 +437,7 @@ BEGIN
        AND EXISTS (SELECT FROM lost_row WHERE table_id = lost.id AND before -> attname::text <> after -> attname::text)
   LOOP
     EXECUTE command || 'BY DEFAULT';
-    INSERT INTO lost_trigger VALUES ('effect', NULL, command || 'ALWAYS');
+    INSERT INTO lost_trigger VALUES (NULL, command || 'ALWAYS');
   END LOOP;
 END $$;
 
@@ -426,6 +507,7 @@ BEGIN
       CALL pg_temp.build_statements(lost);
       CALL pg_temp.disable_triggers(lost.relation);
       CALL pg_temp.advance_column_sequences(lost);
+      CALL pg_temp.find_reused_serials(lost);
     EXCEPTION WHEN raise_exception OR insufficient_privilege THEN
       UPDATE lost_table SET problem = format('cannot change table %I.%I: %s', schema, name, SQLERRM) WHERE id = lost.id;
     END;
@@ -444,9 +526,16 @@ END $$;
 
 -- Make a transaction's changes, and raise an error unless exactly those happened. Each step is one statement with
 -- deletes (d), updates (u) or inserts (i). Foreign keys act at its end, so that the order of the rows does not matter.
-CREATE PROCEDURE pg_temp.change_rows(current int, steps text[], replaced int[]) LANGUAGE plpgsql AS $$
+-- A trial only verifies the values that triggers compute.
+CREATE PROCEDURE pg_temp.change_rows(current int, steps text[], replaced int[], is_trial boolean) LANGUAGE plpgsql AS $$
 DECLARE
-  expected_count numeric := pg_temp.count_changes();
+  expected_count numeric := CASE WHEN NOT is_trial THEN pg_temp.count_changes() END;
+  comparison text := CASE WHEN is_trial THEN
+    'NOT EXISTS (SELECT table_id, image - varying_columns FROM changed JOIN pg_temp.lost_table l ON l.id = table_id '
+    'WHERE image - varying_columns IS NOT NULL EXCEPT ALL SELECT table_id, after - varying_columns '
+    'FROM pg_temp.lost_row JOIN pg_temp.lost_table l ON l.id = table_id WHERE number = $1)' ELSE
+    '(SELECT count(*) FROM changed) = $3 AND NOT EXISTS (SELECT * FROM changed WHERE image IS NOT NULL EXCEPT ALL '
+    'SELECT table_id, after FROM pg_temp.lost_row WHERE number = $1)' END;
   user_path text := (SELECT h.user_path FROM lost_history h);
   step text;
   statement text;
@@ -460,15 +549,15 @@ BEGIN
   UPDATE lost_transaction SET new_xmin = xmin::text WHERE number = current;
   SET CONSTRAINTS ALL DEFERRED;
   FOREACH step IN ARRAY steps LOOP
-    SELECT format('WITH %s, changed (table_id, image) AS (%s) SELECT (SELECT count(*) FROM changed) = $3 AND NOT '
-             'EXISTS (SELECT * FROM changed WHERE image IS NOT NULL EXCEPT ALL '
-             'SELECT table_id, after FROM pg_temp.lost_row WHERE number = $1)',
+    SELECT format('WITH %s, changed (table_id, image) AS (%s) SELECT %s',
              string_agg(format('%s%s AS (%s)', kind, id,
                CASE kind WHEN 'd' THEN delete_sql WHEN 'u' THEN update_sql ELSE insert_sql END), ', '),
-             string_agg(format('SELECT %2$s, * FROM %1$s%2$s', kind, id), ' UNION ALL ' ORDER BY strpos(step, kind), id)),
+             string_agg(format('SELECT %2$s, * FROM %1$s%2$s', kind, id), ' UNION ALL '
+                        ORDER BY strpos(step, kind), first_row),
+             comparison),
            sum(count)
       INTO statement, row_count
-      FROM (SELECT table_id AS id, kind, count(*) FROM lost_row, unnest(
+      FROM (SELECT table_id AS id, kind, count(*), min(id) AS first_row FROM lost_row, unnest(
               CASE WHEN after IS NULL THEN '{d}' WHEN before IS NULL THEN '{i}'
                    WHEN table_id = ANY (replaced) THEN '{d,i}' ELSE '{u}'::text[] END) kind
              WHERE number = current AND strpos(step, kind) > 0 GROUP BY 1, 2) kinds JOIN lost_table USING (id);
@@ -482,10 +571,14 @@ BEGIN
   PERFORM set_config('search_path', user_path, true);
   SET CONSTRAINTS ALL IMMEDIATE;
   SET LOCAL search_path = pg_catalog, pg_temp;
-  IF NOT are_all_exact THEN
-    RAISE SQLSTATE 'HF001' USING MESSAGE = 'would not give its rows exactly the lost values';
+  IF is_trial AND are_all_exact THEN
+    RETURN;
+  ELSIF is_trial THEN
+    RAISE 'a trigger would now give its rows other values';
+  ELSIF NOT are_all_exact THEN
+    RAISE 'would not give its rows exactly the lost values';
   ELSIF pg_temp.count_changes() <> expected_count THEN
-    RAISE SQLSTATE 'HF001' USING MESSAGE = 'would change other rows through a foreign key or a trigger';
+    RAISE 'would change other rows through a foreign key or a trigger';
   END IF;
   FOR statement IN SELECT unnest(check_sql) FROM lost_table
                     WHERE id IN (SELECT table_id FROM lost_row WHERE number = current) ORDER BY id LOOP
@@ -496,24 +589,86 @@ BEGIN
   END LOOP;
 END $$;
 
--- The triggers that remain enabled check the rows. If they accept them but also write, repeat the changes without them.
--- The operator can overrule an ordinary trigger, which may depend on the client's session or the order of statements.
-CREATE PROCEDURE pg_temp.change_rows_once(lost lost_transaction, steps text[], replaced int[], purposes text[])
-LANGUAGE plpgsql AS $$
-DECLARE
-  disable text;
-  enable text;
+-- The argument is the number of the transaction. A handler for OTHERS in a user's trigger does not catch this error.
+CREATE FUNCTION pg_temp.reject_new_row() RETURNS trigger LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-  CALL pg_temp.change_rows(lost.number, steps, replaced);
-EXCEPTION WHEN OTHERS OR assert_failure THEN
-  IF purposes = '{}' OR SQLSTATE <> 'HF001' AND (lost.state <> 'accepted' OR purposes[1] <> 'check') THEN
-    RAISE;
+  IF age(OLD.xmin) > (SELECT age(new_xmin::xid) FROM lost_transaction WHERE number = TG_ARGV[0]::int)
+     AND pg_temp.is_new(OLD.xmin, TG_ARGV[0]::int) THEN
+    RAISE assert_failure USING MESSAGE = format(
+      'would change other rows through a foreign key or a trigger: a row of %s is newer', TG_RELID::regclass);
   END IF;
-  SELECT coalesce(string_agg(disable_sql, ';'), ''), coalesce(string_agg(enable_sql, ';'), '') INTO disable, enable
-    FROM lost_trigger WHERE purpose = purposes[1];
-  EXECUTE disable;
-  CALL pg_temp.change_rows_once(lost, steps, replaced, purposes[2:]);
-  EXECUTE enable;
+  RETURN NULL;
+END $$;
+
+CREATE FUNCTION pg_temp.count_modifications() RETURNS bigint[] LANGUAGE sql AS $$
+  SELECT array_agg(pg_stat_get_xact_tuples_updated(t) + pg_stat_get_xact_tuples_deleted(t))
+    FROM lost_history, unnest(all_tables) t $$;
+
+-- Make a transaction's changes with some triggers enabled, and roll everything back, notifications included.
+-- Raise an error if the triggers reject the rows, or would now do something else than they did.
+CREATE PROCEDURE pg_temp.try_triggers(
+  lost lost_transaction, steps text[], replaced int[], fired lost_trigger_class[], omitted_rows bigint[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+  counts bigint[];
+  guards text;
+BEGIN
+  EXECUTE (SELECT coalesce(string_agg(enable_sql, ';'), '') FROM lost_trigger
+            WHERE trigger_id IN (SELECT unnest(trigger_ids) FROM unnest(fired)));
+  DELETE FROM lost_row WHERE id = ANY (omitted_rows);
+  IF lost.state <> 'accepted' AND (SELECT bool_or(modifies) FROM unnest(fired)) THEN
+    counts := pg_temp.count_modifications();
+  END IF;
+  -- The first pass shows in which tables rows are updated or deleted. The second one examines those rows.
+  LOOP
+    BEGIN
+      CALL pg_temp.change_rows(lost.number, steps, replaced, true);
+      RAISE SQLSTATE 'HF001';
+    EXCEPTION WHEN SQLSTATE 'HF001' THEN
+      EXIT WHEN counts IS NULL;
+    END;
+    SELECT string_agg(format('CREATE TRIGGER holdfast_trial AFTER UPDATE OR DELETE ON %s FOR EACH ROW '
+                             'EXECUTE FUNCTION pg_temp.reject_new_row(%s)', t::regclass, lost.number), ';')
+      INTO guards FROM lost_history, unnest(all_tables, counts, pg_temp.count_modifications()) c (t, earlier, later)
+     WHERE later > earlier;
+    EXIT WHEN guards IS NULL;
+    EXECUTE guards;
+    counts := NULL;
+  END LOOP;
+  RAISE SQLSTATE 'HF001';
+EXCEPTION WHEN SQLSTATE 'HF001' THEN
+  RETURN;
+END $$;
+
+-- The operator can overrule an ordinary trigger, which may depend on the client's session or the order of statements.
+CREATE PROCEDURE pg_temp.check_with_triggers(lost lost_transaction, steps text[], replaced int[]) LANGUAGE plpgsql AS $$
+DECLARE
+  fired lost_trigger_class[] := ARRAY(SELECT c FROM pg_temp.list_fired(lost.number, 'constraint') c);
+  effects bigint[];
+BEGIN
+  IF cardinality(fired) > 0 THEN
+    CALL pg_temp.try_triggers(lost, steps, replaced, fired, '{}');
+  END IF;
+  fired := ARRAY(SELECT c FROM pg_temp.list_fired(lost.number, 'check') c);
+  IF cardinality(fired) = 0 OR lost.state = 'accepted' THEN
+    RETURN;
+  END IF;
+  BEGIN
+    CALL pg_temp.try_triggers(lost, steps, replaced, fired, '{}');
+  EXCEPTION WHEN OTHERS OR assert_failure THEN
+    -- The triggers may have collided with their own lost effects, such as a row of a history table.
+    effects := ARRAY(
+      SELECT r.id FROM lost_row r JOIN lost_table l ON l.id = table_id, unnest(
+               CASE WHEN before IS NULL THEN '{insert}' WHEN after IS NULL THEN '{delete}'
+                    ELSE '{insert,update}'::text[] END) command
+       WHERE number = lost.number AND l.id NOT IN (SELECT table_id FROM unnest(fired))
+         AND command || ' ' || lower(l.name) IN (SELECT unnest(targets) FROM unnest(fired)));
+    IF effects = '{}' THEN
+      RAISE;
+    END IF;
+    CALL pg_temp.try_triggers(lost, steps, replaced, fired, effects);
+  END;
 END $$;
 
 -- Restore a whole transaction and return NULL, or change nothing and return the reason.
@@ -522,7 +677,6 @@ DECLARE
   t record;
   plan record;
   replaceable int[] := '{}';
-  purposes text[] := ARRAY(SELECT DISTINCT purpose FROM lost_trigger WHERE purpose <> 'effect' ORDER BY 1);
   failure text;
   detail text;
 BEGIN
@@ -533,10 +687,13 @@ BEGIN
   END IF;
   SELECT format('depends on transaction %s, which is not restored, if %s refers to its row; otherwise, use '
                 '--accept-unverified %s', xid, source, lost.xid) INTO failure FROM lost_reference JOIN lost_transaction ON number = parent
-   WHERE child = lost.number AND parent < child AND state NOT IN ('restored', 'already restored')
+   WHERE child = lost.number AND state NOT IN ('restored', 'already restored')
      AND lost.state <> 'accepted' ORDER BY 1;
   IF FOUND THEN
     RETURN failure;
+  ELSIF lost.reused_serial IS NOT NULL AND lost.state <> 'accepted' THEN
+    RETURN format('shares the serial number %s with a newer row; if that is harmless, use --accept-unverified %s',
+                  lost.reused_serial, lost.xid);
   END IF;
   FOR t IN SELECT * FROM lost_table JOIN (SELECT table_id AS id, count(before) AS old_count FROM lost_row
                                            WHERE number = lost.number GROUP BY 1) r USING (id) ORDER BY id LOOP
@@ -545,10 +702,8 @@ BEGIN
     ELSIF t.new_trigger IS NOT NULL THEN  -- it may feed a copy that is about to replace the table
       RETURN format('lacks the effects of the new trigger %I on %s', t.new_trigger, t.relation);
     END IF;
-    -- The numbers are the bits of pg_trigger.tgtype for INSERT, DELETE and UPDATE.
-    SELECT min(name::text) INTO detail FROM lost_trigger_class JOIN lost_row USING (table_id)
-     WHERE table_id = t.id AND number = lost.number AND purpose = 'unknown' AND lost.state <> 'accepted'
-       AND type & CASE WHEN before IS NULL THEN 4 WHEN after IS NULL THEN 8 ELSE 16 END <> 0;
+    SELECT min(name::text) INTO detail FROM pg_temp.list_fired(lost.number, 'unknown')
+     WHERE table_id = t.id AND lost.state <> 'accepted';
     IF detail IS NOT NULL THEN
       RETURN format('cannot be checked by trigger %I on %s; if that would accept its rows, use --accept-unverified %s',
                     detail, t.relation, lost.xid);
@@ -568,7 +723,8 @@ BEGIN
   FOR plan IN SELECT * FROM (VALUES ('{dui}'::text[], '{}'::int[]), ('{du,i}', '{}'), ('{d,ui}', '{}'), ('{i,du}', '{}'),
                                     ('{dui}', replaceable), ('{du,i}', replaceable)) p (steps, replaced) LOOP
     BEGIN
-      CALL pg_temp.change_rows_once(lost, plan.steps, plan.replaced, purposes);
+      CALL pg_temp.check_with_triggers(lost, plan.steps, plan.replaced);
+      CALL pg_temp.change_rows(lost.number, plan.steps, plan.replaced, false);
       RETURN NULL;
     EXCEPTION WHEN OTHERS OR assert_failure THEN
       GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL;
@@ -631,6 +787,7 @@ BEGIN
    WHERE (nspname, relname) = (schema, name) AND relkind IN ('r', 'p');
   -- An online rewrite has continued from its own copy and change log. Its table is restored once it has ended.
   DELETE FROM lost_row WHERE table_id IN (SELECT id FROM lost_table WHERE schema ~ '^holdfast_migrate_');
+  DELETE FROM lost_table l WHERE NOT EXISTS (SELECT FROM lost_row WHERE table_id = l.id);
   CALL pg_temp.find_restored();
   IF NOT EXISTS (SELECT FROM lost_transaction WHERE state IN ('selected', 'accepted', 'already restored')) THEN
     RETURN;
@@ -663,7 +820,7 @@ BEGIN
     UPDATE lost_transaction SET state = 'needs a decision', reason = failure
      WHERE number = lost.number AND failure IS NOT NULL;
   END LOOP;
-  EXECUTE (SELECT coalesce(string_agg(enable_sql, ';'), '') FROM lost_trigger WHERE purpose = 'effect');
+  EXECUTE (SELECT coalesce(string_agg(enable_sql, ';'), '') FROM lost_trigger);
   IF EXISTS (SELECT FROM lost_transaction WHERE state = 'restored') THEN
     CALL pg_temp.write_record();
   END IF;
