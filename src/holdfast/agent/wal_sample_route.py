@@ -1,6 +1,6 @@
 """The route that supplies WAL positions to the proxies, so that they need no connection to a user's database.
 
-It is a WebSocket, because a busy proxy asks hundreds of times per second.
+It is a WebSocket, because a busy proxy asks up to a hundred times per second.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from typing import Final
 from aiohttp import WSCloseCode, web
 
 from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_response
-from holdfast.core.config.timeouts import HTTP_KEEPALIVE_S
+from holdfast.core.config.timeouts import HTTP_KEEPALIVE_S, WAL_SAMPLE_PAUSE_MS
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.wal_sample import WAL_SAMPLE_PATH, AgentWalSample, WalSample
 from holdfast.postgres import quorum_lsn
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import SuperuserSession
+from holdfast.system import schedule
+from holdfast.system.clock import monotonic_ms
 
 _QUERY: Final = """
 SELECT CASE WHEN NOT standby THEN pg_walfile_name(pg_current_wal_flush_lsn()) END,
@@ -40,6 +42,7 @@ class WalSampleService:
         self._started_queries = 0
         self._answered_query = 0
         self._answer = b""
+        self._next_query_ms = 0
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Answer each message with an `AgentWalSample`, and close the WebSocket if the server fails."""
@@ -57,11 +60,14 @@ class WalSampleService:
         earlier_queries = self._started_queries  # they may not cover the write that has caused this request
         async with self._lock:
             if self._answered_query <= earlier_queries:
+                if (pause_ms := self._next_query_ms - monotonic_ms()) > 0:
+                    await schedule.delay(pause_ms / 1000)
                 self._started_queries += 1
                 ((wal_file, backend, *positions),) = await self._get_session().fetch(_QUERY)
                 epoch = None if wal_file is None else int(wal_file[:8], 16)
                 self._answer = AgentWalSample(self._node, epoch, backend, WalSample(*positions)).to_json()
                 self._answered_query = self._started_queries
+                self._next_query_ms = monotonic_ms() + WAL_SAMPLE_PAUSE_MS
             return self._answer
 
 

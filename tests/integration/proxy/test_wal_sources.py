@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, ExitStack, aclosing
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
+import psutil
 import pytest
 
 from holdfast.agent.wal_sample_route import WalSampleService
 from holdfast.core.config.policy import Policy
-from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.config.timeouts import WAL_SAMPLE_PAUSE_MS, ProxyTimeouts
 from holdfast.core.model.cluster_state import NodeRecord, NodeState
 from holdfast.core.model.wal_sample import WAL_SAMPLE_PATH
 from holdfast.postgres.session import SuperuserSession
@@ -118,3 +121,41 @@ async def test_agent_is_no_source_after_a_restart_or_for_another_role_or_node(pa
         for target in others:
             async with aclosing(AgentWalSource(routing, target)) as source:
                 assert not await source.connect()
+
+
+async def test_busy_proxies_share_a_limited_rate_of_queries(
+    pair: Pair, agents: list[Agent], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    routing = pair.proxy.routing
+    queries = AsyncMock(wraps=agents[0].session.fetch)
+    monkeypatch.setattr(agents[0].session, "fetch", queries)
+
+    async def ask() -> None:
+        async with aclosing(AgentWalSource(routing, routing.list_servers()[0])) as source:
+            assert await source.connect()
+            for _ in range(50):
+                await source.sample()
+
+    started_s = time.monotonic()
+    await asyncio.gather(ask(), ask(), ask())
+    elapsed_ms = 1000 * (time.monotonic() - started_s)
+    assert 50 < queries.await_count <= 1 + elapsed_ms / (WAL_SAMPLE_PAUSE_MS - 1)  # the agent's clock rounds down
+
+
+async def test_read_leaves_a_standby_whose_agent_alone_is_reachable(
+    pair: Pair, agents: list[Agent], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ProxyTimeouts, "lsn_poll_timeout_ms", 1000)
+    async with await pair.cluster.connect(options=AUTO) as connection:
+        await wait_for_standby_read(pair, connection)
+        replica = get_replica(pair)
+        replica.sampler.target = replace(replica.target, port=free_port(), socket_dir="")
+        with ExitStack() as stack:
+            query = "select pid from pg_stat_activity where datname = 'app'"
+            for (pid,) in await asyncio.to_thread(pair.n2.query, query):
+                backend = psutil.Process(int(str(pid)))
+                backend.suspend()
+                stack.callback(backend.resume)
+            await asyncio.wait_for(fetch(connection, "select balance from ledger"), 30)
+        assert pair.proxy.replicas.counters.retried_on_primary == 1
+        assert not replica.lag_state.is_eligible

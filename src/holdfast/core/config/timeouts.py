@@ -75,6 +75,8 @@ SERVER_KEEPALIVE_IDLE_S = 5
 """Idle time after which a server sends a keepalive to a proxy."""
 SERVER_KEEPALIVE_COUNT = 10
 """Unanswered keepalives, one per second, that end the session. A running proxy has abandoned the connection by then."""
+WAL_SAMPLE_PAUSE_MS = 10
+"""Pause between an agent's queries for the proxies' WAL positions, which would otherwise keep it busy."""
 QUORUM_WAIT_MS = 500
 """Time after which an agent answers a request for the quorum LSN although the quorum is still behind."""
 WORKER_KEEPALIVE_S = 5.0

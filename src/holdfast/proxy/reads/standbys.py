@@ -48,7 +48,7 @@ from holdfast.proxy.reads import standby_selection
 from holdfast.proxy.reads.canary import CanaryTraffic
 from holdfast.proxy.reads.eligibility_cache import EligibilityCache
 from holdfast.proxy.reads.standby_pool import StandbyPools
-from holdfast.proxy.reads.wal_sources import AgentSampleError, AgentWalSource, query_wal_sample
+from holdfast.proxy.reads.wal_sources import AgentSampleError, AgentWalSource, is_port_reachable, query_wal_sample
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system import schedule
 
@@ -138,10 +138,28 @@ class _LsnSampler:
             await schedule.back_off(ProxyTimeouts.lsn_poll_interval_ms / 1000)
 
     async def _follow_agent(self) -> None:
-        """Sample through the agent until that fails. Return if the agent is unavailable from the start."""
+        """Sample through the agent until that fails. Return if it or a standby is unreachable from the start."""
         async with aclosing(AgentWalSource(self.replicas.routing, self.target)) as agent:
-            if await agent.connect():
+            if not await agent.connect():
+                return
+            if self.target.is_primary:
                 await self._follow(agent.sample, lambda: True)
+            elif await is_port_reachable(self.target):
+                port_loss = asyncio.create_task(self._wait_for_port_loss())
+                try:
+                    await self._follow(agent.sample, lambda: not port_loss.done())
+                finally:
+                    port_loss.cancel()
+                raise AgentSampleError("the agent responds, but its server's port does not")
+
+    async def _wait_for_port_loss(self) -> None:
+        """Return when a read is slow because the standby is unreachable, although its agent may not be."""
+        earlier: set[RoutedWork] = set()
+        async for _ in schedule.every(ProxyTimeouts.lsn_poll_timeout_ms / 2000):
+            current = self.replicas.list_active_reads(self)
+            if earlier & current and not await is_port_reachable(self.target):
+                return
+            earlier = current
 
     async def _follow_server(self) -> None:
         """Sample as a client's user until the agent returns, or only once if that database has no client."""
@@ -441,6 +459,9 @@ class ReadReplicaSet:
         return any(
             r.lag_state.is_eligible or not (r.lag_state.was_evaluated or r.sampler.failures) for r in self._members
         )
+
+    def list_active_reads(self, sampler: _LsnSampler) -> set[RoutedWork]:
+        return {work for r in self._members if r.sampler is sampler for work in r.active_reads.values()}
 
     def contains(self, replica: ReadReplica) -> bool:
         return replica in self._members

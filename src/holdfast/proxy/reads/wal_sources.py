@@ -11,6 +11,7 @@ from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.errors import StoredStateError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.wal_sample import WAL_SAMPLE_PATH, AgentWalSample, WalSample
+from holdfast.proxy.net.streams import connect
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.system.security.http_client import create_session
@@ -84,6 +85,17 @@ class AgentWalSource:
     async def aclose(self) -> None:
         if self._session is not None:
             await self._session.close()
+
+
+async def is_port_reachable(target: ServerTarget) -> bool:
+    """Return whether the server's port accepts a connection from this host, which its agent cannot tell."""
+    try:
+        async with Wait(ProxyTimeouts.lsn_poll_timeout_ms / 1000):
+            sock = await connect(target.host, target.port)
+    except OSError:
+        return False
+    sock.close()
+    return True
 
 
 async def query_wal_sample(connection: ServerConnection) -> WalSample:
