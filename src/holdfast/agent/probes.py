@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -26,9 +27,11 @@ from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.region import REGION_PATH, RegionReport
 from holdfast.core.model.requester import CLOCK_HEADER
 from holdfast.core.model.server_view import Upstream
+from holdfast.core.pgwire.scram import ScramKeys
 from holdfast.ha.failure_detection import BARRIER_REASON
+from holdfast.postgres.config import REPLICATION_ROLE
 from holdfast.postgres.schema import FIRST_NORMAL_OID
-from holdfast.postgres.session import connect
+from holdfast.postgres.session import Connection, connect
 from holdfast.postgres.tls import build_verification_options
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.security.http_client import create_session
@@ -38,6 +41,8 @@ from holdfast.system.waiting import Wait
 log = structlog.get_logger(__name__)
 
 _SLOW_LOGIN_S = 0.3
+_ACCEPTS_SCRAM_KEYS = psycopg.pq.version() >= 180_000
+"""See the parameter ``scram_client_key`` of libpq. It works with any version of the server."""
 _LOGIN_WAITS_FOR_LOCK = f"""
 SELECT EXISTS (SELECT FROM pg_lock_status()
                 WHERE NOT granted AND (relation < {FIRST_NORMAL_OID} OR classid = 1262))
@@ -201,7 +206,15 @@ class HttpPeerClient:
 class SqlProbe:
     """A `SessionProbe` that logs in as the replication role and, with a ``ca_file``, verifies the server."""
 
-    def __init__(self, password_file: Path, ca_file: Path | None = None) -> None:
+    def __init__(
+        self,
+        password_file: Path,
+        ca_file: Path | None = None,
+        get_keys: Callable[[str, str], ScramKeys | None] = lambda role, password: None,
+    ) -> None:
+        """``get_keys`` saves libpq from hashing the password, which is most of the CPU time of a login."""
+        self._get_keys = get_keys
+        self._outdated_keys: ScramKeys | None = None
         self._conninfo = make_conninfo("", **build_verification_options(ca_file))
         self._password_file = password_file
         self._kept_connection: tuple[NodeRecord, psycopg.AsyncConnection[tuple[object, ...]]] | None = None
@@ -266,19 +279,41 @@ class SqlProbe:
                     self._login_blocked = True
         return self._login_blocked
 
+    async def _log_in(self, record: NodeRecord) -> Connection:
+        """Use the keys, or the password if the server's salt has changed. Raises `psycopg.Error`."""
+        password = self._password_file.read_text().strip()
+        keys = self._get_keys(REPLICATION_ROLE, password) if _ACCEPTS_SCRAM_KEYS else None
+        if keys is None or keys == self._outdated_keys:
+            return await self._connect(record, {"password": password})
+        encoded = {
+            "scram_client_key": b64encode(keys.client_key).decode(),
+            "scram_server_key": b64encode(keys.server_key).decode(),
+        }
+        try:
+            return await self._connect(record, {"password": password, **encoded})
+        except psycopg.OperationalError as error:
+            # An authentication failure names the role in every language. Other errors must not be delayed.
+            if REPLICATION_ROLE not in str(error):
+                raise
+        self._outdated_keys = keys
+        return await self._connect(record, {"password": password})
+
+    async def _connect(self, record: NodeRecord, credentials: dict[str, Any]) -> Connection:
+        return await connect(
+            self._conninfo,
+            host=record.postgres_host,
+            port=record.postgres_port,
+            user=REPLICATION_ROLE,
+            dbname="postgres",
+            application_name="holdfast_probe",
+            close_on_cancel=True,
+            **credentials,
+        )
+
     async def _try_login(self, record: NodeRecord) -> bool:
         connection: psycopg.AsyncConnection[tuple[object, ...]] | None = None
         try:
-            connection = await connect(
-                self._conninfo,
-                host=record.postgres_host,
-                port=record.postgres_port,
-                user="holdfast_replication",
-                password=self._password_file.read_text().strip(),
-                dbname="postgres",
-                application_name="holdfast_probe",
-                close_on_cancel=True,
-            )
+            connection = await self._log_in(record)
             self.is_rejected = False
             self.unwritable_reason = await _find_unwritable_reason(connection)
             if self._kept_connection is None:

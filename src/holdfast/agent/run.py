@@ -337,7 +337,9 @@ def _create_node_dependencies(
         server=server,
         dcs=dcs,
         peer_client=peer_client,
-        sql_probe=SqlProbe(settings.postgres.replication_password_file, instance.configuration.tls.ca_file),
+        sql_probe=SqlProbe(
+            settings.postgres.replication_password_file, instance.configuration.tls.ca_file, server.roles.get_keys
+        ),
         state_store=PersistentStateFile(
             settings.node.state_dir, instance.disk, settings.timeouts.agent_statement_timeout_ms
         ),

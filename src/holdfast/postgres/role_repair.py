@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.pgwire.scram import ITERATIONS, ScramSecret, derive_keys
+from holdfast.core.pgwire.scram import ITERATIONS, ScramKeys, ScramSecret, derive_keys
 from holdfast.postgres.config import REPLICATION_ROLE, read_secret
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.session import AgentAuthenticationError
@@ -33,8 +33,14 @@ class RoleManager:
         self._instance = instance
         self._verified: dict[str, tuple[str, str]] = {}
         """For each role, the stored secret and the password that were last verified to match."""
+        self._keys: dict[str, ScramKeys] = {}
         self._replication_password: str | None = None
         """The password for which the walreceiver's password file was last refreshed."""
+
+    def get_keys(self, role: str, password: str) -> ScramKeys | None:
+        """Return the keys for a login as ``role``, if a check has found that it has this password."""
+        verified = self._verified.get(role)
+        return self._keys[role] if verified is not None and verified[1] == password else None
 
     def _read_passwords(self) -> dict[str, str]:
         settings = self._instance.settings
@@ -84,7 +90,10 @@ class RoleManager:
         session = self._instance.get_session("roles", settings=_NO_LOGGING_SETTINGS)
         for role, stored, may_log_in in await session.fetch(_ROLES_QUERY, (list(passwords),)):
             pair = stored, passwords[role]
-            if may_log_in and (self._verified.get(role) == pair or await asyncio.to_thread(password_matches, *pair)):
+            if may_log_in and self._verified.get(role) == pair:
+                continue
+            if may_log_in and (keys := await asyncio.to_thread(_derive_matching_keys, *pair)):
+                self._keys[role] = keys
                 self._verified[role] = pair
             else:
                 locked_out.append(role)
@@ -103,8 +112,13 @@ class RoleManager:
 
 def password_matches(stored: str, password: str) -> bool:
     """Return whether ``stored`` is a SCRAM secret of ``password``."""
+    return _derive_matching_keys(stored, password) is not None
+
+
+def _derive_matching_keys(stored: str, password: str) -> ScramKeys | None:
     try:
         secret = ScramSecret.parse(stored)
     except ValueError:
-        return False
-    return derive_keys(password, secret.salt, secret.iterations).to_secret() == secret
+        return None
+    keys = derive_keys(password, secret.salt, secret.iterations)
+    return keys if keys.to_secret() == secret else None

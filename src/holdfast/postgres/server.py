@@ -83,7 +83,7 @@ class Server:
     ) -> None:
         """Raise ConfigurationError for invalid settings, and HostEnvironmentError if no OS user can run the server."""
         self.instance = Instance(settings, node, installation, timeouts, state_dir)
-        self._roles = RoleManager(self.instance)
+        self.roles = RoleManager(self.instance)
         self._cpu_wait = CpuWaitMeter(self.instance.list_responding_pids)
         self._writes = activity_stats.WriteCounter()
         self._before_rewind = before_rewind
@@ -370,7 +370,7 @@ class Server:
         return await sample_health(self.instance)
 
     async def restore_roles(self, *, is_primary: bool) -> tuple[str, ...]:
-        return await self._roles.restore(is_primary=is_primary) if self.instance.running else ()
+        return await self.roles.restore(is_primary=is_primary) if self.instance.running else ()
 
     async def probe_storage(self) -> None:
         """Write and fsync a small file on the data directory's disk, without a timeout. Raises OSError."""
