@@ -45,7 +45,7 @@ from holdfast.postgres.process import (
     remove_stale_lock_file,
 )
 from holdfast.postgres.recovery_parameters import build_recovery_options
-from holdfast.postgres.session import AgentAuthenticationError, ProbeRole, SuperuserSession
+from holdfast.postgres.session import UNLOGGED, AgentAuthenticationError, ProbeRole, SuperuserSession
 from holdfast.postgres.standby_names_reload import ReloadTracker
 from holdfast.postgres.startup_errors import ServerLogCursor, prune_logs
 from holdfast.postgres.startup_sync import should_use_syncfs
@@ -517,6 +517,7 @@ class Instance:
         """
         if purpose not in self._sessions:
             is_probe = purpose in _PROBE_SESSIONS
+            settings = {**UNLOGGED, **(settings or {})}
             self._sessions[purpose] = self.new_session(synchronous_commit, settings=settings, is_probe=is_probe)
         return self._sessions[purpose]
 
@@ -530,6 +531,8 @@ class Instance:
     ) -> SuperuserSession:
         """Return a new session, which the caller must close."""
         self._load_password()
+        if is_probe:
+            settings = {**UNLOGGED, **(settings or {})}
         return SuperuserSession(
             self._get_session_host,
             self.settings.port,

@@ -36,6 +36,8 @@ DEFAULT_DEADLINE = -1.0
 """Sentinel for the session's default timeout."""
 UNTRACKED = {"pg_stat_statements.track": "none"}
 """Setting that keeps the statements of a superuser's session out of `holdfast traffic queries`."""
+UNLOGGED = {"log_statement": "none"}
+"""Setting for a session with periodic statements, which would bury those of the applications."""
 SUPERUSER_SETTINGS = {
     **UNTRACKED,
     ALLOW_DDL: "on",
@@ -188,9 +190,7 @@ class SuperuserSession:
         self._settings = {
             "synchronous_commit": synchronous_commit,
             "role": "none" if probe_role is None else PROBE_ROLE,
-            # The periodic statements would fill the log.
-            "log_statement": "none",
-            "pgaudit.log": "none",
+            "pgaudit.log": "none",  # the periodic statements would fill the audit log
             **SUPERUSER_SETTINGS,
             **(settings or {}),
         }

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from contextlib import aclosing
 
 import psutil
+import psycopg
 import pytest
 
 from holdfast.agent.probes import SqlProbe
 from holdfast.core.model.cluster_state import NO_QUORUM, Member, NodeRecord, NodeState
 from holdfast.core.model.errors import PostgresError
+from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.postgres import bootstrap
 from holdfast.postgres.config import REPLICATION_ROLE
@@ -299,3 +302,31 @@ async def test_routine_statements_are_neither_logged_nor_tracked(lab: Lab) -> No
     await lab.until_log("a", "SELECT rolconfig")
     assert "holdfast.heartbeat" not in lab.server_log("a")
     assert "pg_stat_get_activity" not in lab.server_log("a")
+
+
+async def test_operations_of_the_agent_are_logged(lab: Lab) -> None:
+    primary = await lab.primary("a", parameters={"log_statement": "ddl"})
+    async with aclosing(primary.instance.new_session()) as session:
+        await session.fetch("CREATE ROLE audited")
+    await lab.until_log("a", "statement: CREATE ROLE audited")
+
+
+@pytest.mark.skipif(psycopg.pq.version() < 180_000, reason="libpq does not accept SCRAM keys")
+async def test_probe_uses_known_keys_until_the_salt_changes(lab: Lab) -> None:
+    primary = await lab.primary("a")
+    settings = lab.settings_of("a")
+    record = NodeRecord(Member("a", new_incarnation()), NodeState.PRIMARY, 1, settings.host, settings.port, "")
+    password = settings.replication_password_file.read_text().strip()
+    probe = SqlProbe(settings.replication_password_file, None, primary.roles.get_keys)
+    try:
+        await primary.restore_roles(is_primary=True)
+        assert primary.roles.get_keys("holdfast_replication", "another") is None
+        for failures in (0, 1, 1):
+            assert await probe.check_new_connection(record)
+            assert not probe.is_rejected
+            if failures:
+                await lab.until_log("a", "authentication failed")
+            assert lab.server_log("a").count("authentication failed") == failures
+            await lab.execute("a", f"ALTER ROLE holdfast_replication PASSWORD {quote_literal(password)}")
+    finally:
+        await probe.close()

@@ -13,7 +13,7 @@ from typing import Any, Final
 from holdfast.core.model.errors import PostgresError
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.session import UNLOGGED, SuperuserSession
 
 MIN_LINE_BYTES: Final = 16
 """Minimum line length, used to bound the number of lines before their sizes are summed."""
@@ -170,7 +170,7 @@ class BufferCache:
         if database not in self._sessions:
             while len(self._sessions) >= MAX_SESSIONS:
                 await self._sessions.pop(next(iter(self._sessions)))[0].close()
-            session = new_admin_session(self._instance, database)
+            session = new_admin_session(self._instance, database, settings=UNLOGGED)
             try:
                 schema = await _find_extension_schema(session, "pg_prewarm", database)
             except PostgresError:

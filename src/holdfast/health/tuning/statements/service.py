@@ -27,7 +27,7 @@ from holdfast.health.tuning.statements.types import (
 )
 from holdfast.incident.forensics.redaction import redact_text
 from holdfast.postgres.instance import Instance
-from holdfast.postgres.session import SuperuserSession
+from holdfast.postgres.session import UNLOGGED, SuperuserSession
 from holdfast.system import schedule
 
 log = structlog.get_logger(__name__)
@@ -83,7 +83,7 @@ class StatementMonitor:
     @contextlib.asynccontextmanager
     async def _connect(self) -> AsyncIterator[SuperuserSession]:
         """Yield a session, which connects only if it is used."""
-        async with self._lock, contextlib.aclosing(self._instance.new_session()) as session:
+        async with self._lock, contextlib.aclosing(self._instance.new_session(settings=UNLOGGED)) as session:
             yield session
 
     async def _refresh(self, session: SuperuserSession, *, is_snapshot: bool) -> None:
