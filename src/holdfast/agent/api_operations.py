@@ -18,6 +18,7 @@ from holdfast.cluster.cdc.types import SlotsReport
 from holdfast.core.config.policy import Policy
 from holdfast.core.model.backend_waits import BackendWaits
 from holdfast.core.model.capture import CaptureManifest
+from holdfast.core.model.catalog_version import CatalogVersion
 from holdfast.core.model.cluster_config import NodeConfigStatus
 from holdfast.core.model.inventory import Inventory
 from holdfast.core.model.lost_transactions import LostTransactionReport
@@ -75,6 +76,15 @@ OPERATIONS: Final = {
     "GET /replication": Operation("Return the primary's replication progress.", response=ReplicationProgress),
     "GET /backend-waits": Operation(
         "Return the backends that wait for a lock, WAL or standbys.", response=BackendWaits
+    ),
+    "GET /catalog-version": Operation(
+        "Return a checksum of a database's catalog. Internal to the proxies.",
+        {"database": "Name of the database."},
+        response=CatalogVersion,
+    ),
+    "POST /catalog-release": Operation(
+        "Close the connection that computes a catalog's checksum. Internal to the proxies.",
+        {"database": "Name of the database; all if omitted."},
     ),
     "POST /proxy-backends": Operation(
         "Report the backends of a proxy. Internal to the proxies.", request=ProxyBackends

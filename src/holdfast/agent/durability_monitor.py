@@ -7,7 +7,6 @@ import itertools
 import structlog
 
 from holdfast.agent.ha_loop import Agent
-from holdfast.agent.stateful_code import StatefulCodePublisher
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import REGION_COUNT
 from holdfast.core.model.errors import HoldfastError
@@ -28,15 +27,7 @@ _CHECKS_AFTER_PROMOTION = 30
 class DurabilityMonitor:
     """A periodic `DurabilityCheck`. Each weakening is recorded once per epoch, for reports on lost commits."""
 
-    def __init__(
-        self,
-        check: DurabilityCheck,
-        agent: Agent,
-        event_log: EventLog,
-        timeouts: Timeouts,
-        publisher: StatefulCodePublisher,
-    ) -> None:
-        self._publisher = publisher
+    def __init__(self, check: DurabilityCheck, agent: Agent, event_log: EventLog, timeouts: Timeouts) -> None:
         self._check = check
         self._agent = agent
         self._event_log = event_log
@@ -70,16 +61,6 @@ class DurabilityMonitor:
             for affected, code, message in sorted(current - recorded):
                 self._event_log.record("durability.weakened", affected, code=code, reason=message)
             recorded = current
-            await self._publish_code_report(epoch)
-
-    async def _publish_code_report(self, epoch: int) -> None:
-        report = self._check.build_code_report()
-        if report is None or not self._is_primary():
-            return
-        try:
-            await self._publisher.publish(report, epoch, is_complete=not self._check.has_new_databases)
-        except HoldfastError as error:
-            log.debug("could not publish the report on stateful code", error=str(error))
 
     def _is_primary(self) -> bool:
         o = self._agent.observation

@@ -19,6 +19,7 @@ from holdfast.agent.background.child import run_child
 from holdfast.agent.background.interface import AgentRequest, AgentState, Role, ServerAccess, SetDumping
 from holdfast.agent.background.process import BackgroundProcess
 from holdfast.agent.bootstrap_request import BootstrapRequest
+from holdfast.agent.catalog_routes import build_catalog_routes
 from holdfast.agent.certificate_monitor import CertificateMonitor
 from holdfast.agent.crash_reporter import CrashReporter
 from holdfast.agent.dcs_leader_service import DcsLeaderService
@@ -43,7 +44,6 @@ from holdfast.agent.region_lag_monitor import RegionLagMonitor
 from holdfast.agent.rehearsals import LocalServerRehearsals, RehearsalService, build_profile_route
 from holdfast.agent.role_lookup import build_role_routes
 from holdfast.agent.role_repair_service import RoleRepairService
-from holdfast.agent.stateful_code import StatefulCodePublisher
 from holdfast.agent.subscription_service import SubscriptionService
 from holdfast.agent.wal_sample_route import build_wal_sample_route
 from holdfast.agent.witness import Witness
@@ -79,6 +79,7 @@ from holdfast.incident.forensics.capture.scheduler import CaptureManager
 from holdfast.incident.forensics.lost import service as lost
 from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.incident.outcome import service as outcome
+from holdfast.postgres.catalog_version import CatalogSampler
 from holdfast.postgres.config import CONF_FILE
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
@@ -169,13 +170,7 @@ async def run_node(
         game_days,
         rehearsals,
         ProbationMemoryLimiter(agent, instance, server.crashes, agent.dcs_cache.quarantined_queries),
-        DurabilityMonitor(
-            server.durability,
-            agent,
-            agent.event_log,
-            settings.timeouts,
-            StatefulCodePublisher(dcs, settings.cluster.name),
-        ),
+        DurabilityMonitor(server.durability, agent, agent.event_log, settings.timeouts),
     )
     routes = build_service_routes(
         settings,
@@ -393,6 +388,7 @@ def build_service_routes(
         policy_copy.build_route(policy_copier, None if instance is None else instance.state_dir),
         *build_role_routes(instance),
         build_backend_waits_route(instance),
+        *build_catalog_routes(None if instance is None else CatalogSampler.for_instance(instance)),
         lost_proxies.build_route(proxy_sessions),
         build_quorum_lsn_route(instance),
         build_wal_sample_route(name, instance),

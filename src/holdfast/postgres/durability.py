@@ -12,7 +12,6 @@ from typing import Any, Final
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.findings import UNLOGGED_TABLES, Finding, Severity
 from holdfast.core.model.inventory import format_names
-from holdfast.core.model.stateful_code import CODE_VERSION_SQL, HAS_STATEFUL_CODE_SQL, StatefulCodeReport
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS, SKIPS_WAIT, scan_settings
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.cancelled_commit_waits import IMPOSTORS_QUERY, CommitWaitMonitor
@@ -37,8 +36,7 @@ _REQUIRED_SETTINGS: Final = {
 }
 _SETTINGS_QUERY: Final = "SELECT name, setting, coalesce(sourcefile, source) FROM pg_settings WHERE name = ANY(%s)"
 _FILE_SETTINGS_QUERY: Final = """
-SELECT lower(name), lower(setting), sourcefile FROM pg_file_settings
- WHERE lower(name) IN ('synchronous_commit', 'client_min_messages') ORDER BY seqno
+SELECT lower(setting), sourcefile FROM pg_file_settings WHERE lower(name) = 'synchronous_commit' ORDER BY seqno
 """
 _ROLE_DEFAULTS_QUERY: Final = """
 SELECT coalesce('role ' || quote_ident(rolname), 'all roles') || coalesce(' in database ' || quote_ident(datname), ''),
@@ -89,9 +87,6 @@ class DurabilityCheck:
         self._by_database: dict[str, list[Finding]] = {}
         """Findings about functions and tables; the database that was scanned longest ago comes first."""
         self._current_scans: set[str] = set()
-        self._code_versions: dict[str, tuple[str, bool]] = {}
-        """By database: the checksum of its code, and whether that may be stateful."""
-        self._hides_warnings = False
         self.has_new_databases = False
         """True while this primary has databases that it has never scanned. Each check scans one of them."""
 
@@ -99,12 +94,6 @@ class DurabilityCheck:
     def has_outdated_scans(self) -> bool:
         """True until every database has been scanned after the last `outdate_scans`."""
         return not self._current_scans.issuperset(self._by_database)
-
-    def build_code_report(self) -> StatefulCodeReport | None:
-        """Return the report on the databases that have been scanned; None on a standby."""
-        scanned = {name: self._code_versions.get(name, ("unknown", True)) for name in sorted(self._by_database)}
-        versions = {name: version for name, (version, is_stateful) in scanned.items() if is_stateful}
-        return StatefulCodeReport(versions, self._hides_warnings) if scanned else None
 
     def outdate_scans(self) -> None:
         self._current_scans.clear()
@@ -155,10 +144,7 @@ class DurabilityCheck:
 
     async def _check_synchronous_commit(self) -> list[Finding]:
         """Derive the server-wide value from its sources, because the agent's sessions override it."""
-        rows = await self._instance.get_session("durability").fetch(_FILE_SETTINGS_QUERY, as_superuser=True)
-        levels = [setting for name, setting, _ in rows if name == "client_min_messages"]
-        self._hides_warnings = bool(levels and scan_settings(f"client_min_messages={levels[-1]}".encode()))
-        in_files = [(setting, file) for name, setting, file in rows if name == "synchronous_commit"]
+        in_files = await self._instance.get_session("durability").fetch(_FILE_SETTINGS_QUERY, as_superuser=True)
         value, source = in_files[-1] if in_files else ("on", "default")
         if option := _read_options(self._instance.require_postmaster().pid).get("synchronous_commit"):
             value = option
@@ -237,7 +223,6 @@ class DurabilityCheck:
         names = {name for (name,) in await self._instance.get_session("durability").fetch(_DATABASES_QUERY)}
         known = {name: current for name, current in self._by_database.items() if name in names}
         self._by_database = known
-        self._code_versions = {name: version for name, version in self._code_versions.items() if name in known}
         self.has_new_databases = len(names) > len(known)
         if not names or (names == known.keys() and not rescan):
             return
@@ -255,10 +240,6 @@ class DurabilityCheck:
         try:
             findings = _describe_functions(database, await session.fetch(_FUNCTIONS_QUERY))
             unlogged = [name for (name,) in await session.fetch(UNLOGGED_QUERY)]
-            ((version,),) = await session.fetch(CODE_VERSION_SQL)
-            if database not in self._code_versions or self._code_versions[database][0] != version:
-                self._code_versions[database] = version, True  # in case the slower query times out
-                self._code_versions[database] = version, await session.fetch(HAS_STATEFUL_CODE_SQL) != [("false",)]
         except PostgresError:
             shared = self._instance.get_session("durability")
             has_files = await shared.fetch(_UNLOGGED_FILES_QUERY, (database,), as_superuser=True)

@@ -36,7 +36,6 @@ from holdfast.core.model.proxy_backends import derive_process_id
 from holdfast.core.model.proxy_peers import PeerReply, PeerRequest
 from holdfast.core.model.proxy_status import HistogramStatus, LatencyStatus, ProxyStatus
 from holdfast.core.model.ramp import RampAction, RampRequest
-from holdfast.core.model.stateful_code import StatefulCodeReport
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.dcs.event_log import EventLog
@@ -233,9 +232,6 @@ class Proxy:
         users = self.users
         timeouts = settings.timeouts
         self.databases.on_hazards_added = partial(self.group.notify_siblings, "expire_catalogs")
-        self.databases.on_histories_rated = self._review_sessions
-        self._code_report_key = DcsKeys(settings.cluster.name).stateful_code
-        self._state_check_inputs: object = None
         self._create_peers()
         limits = PoolLimits.from_settings(settings)
         self.replicas = ReadReplicaSet(
@@ -456,6 +452,7 @@ class Proxy:
             await endpoint.throttle.close()
             await endpoint.commit_tracker.close()
             await endpoint.commit_verifier.close()
+            await endpoint.catalog_versions.close()
             endpoint.login_verifier.close()
             await endpoint.auth_query.close()
         await cancel_and_wait(*self._cancel_tasks)
@@ -556,35 +553,6 @@ class Proxy:
             is_closing_idle = self._close_idle_task is not None and not self._close_idle_task.done()
             if change.entry.value == str(self.routing.epoch).encode() and not is_closing_idle:
                 self._close_idle_task = asyncio.create_task(self._close_idle_servers_gradually())
-        self._follow_code_report(change)
-
-    def _follow_code_report(self, change: WatchEvent) -> None:
-        """Apply the `StatefulCodeReport`, and any other change that decides how the sessions' state is verified."""
-        key = self._code_report_key
-        match change:
-            case KeyPut(entry) if entry.key == key:
-                self._apply_code_report(entry.value)
-            case KeyDeleted() if change.key == key:
-                self._apply_code_report(None)
-            case WatchResync(snapshot):
-                self._apply_code_report(next((entry.value for entry in snapshot.entries if entry.key == key), None))
-        inputs = self.databases.code_report, self.routing.policy, self.routing.is_standby_region
-        if inputs != self._state_check_inputs:
-            self._state_check_inputs = inputs
-            self._review_sessions()
-
-    def _apply_code_report(self, raw: bytes | None) -> None:
-        try:
-            report = None if raw is None else StatefulCodeReport.from_json(raw)
-        except StoredStateError as error:
-            log.error("dcs.unreadable", key=self._code_report_key, error=str(error))
-            report = None
-        self.databases.apply_code_report(report)
-
-    def _review_sessions(self, database: str | None = None) -> None:
-        for session in list(self._sessions.values()):
-            if database in (None, session.login.database):
-                session.review_state()
 
     def _collect_opt_outs(self) -> list[str]:
         for session in self._sessions.values():

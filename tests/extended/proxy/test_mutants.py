@@ -115,12 +115,6 @@ FOUND_BY_TEST = {
         "LAST_BUILTIN_OID",
         _OWN_QUERIES + "test_catalog_rows_read_for_a_migration_do_not_grow_with_the_schema",
     ),
-    "history-is-not-rated": Mutant(
-        "proxy/endpoint/endpoint.py",
-        "await requester.approve_server(server)",
-        "pass",
-        "tests/integration/proxy/test_deferred_state.py::test_session_with_unreported_state_ends_with_its_server",
-    ),
     "token-is-visible-to-triggers": Mutant(
         "proxy/protocol/commit_tracking.py",
         'm.message(m.CLOSE, b"P" + _TOKEN_STATEMENT',

@@ -111,22 +111,6 @@ async def test_opt_outs_in_catalogs_are_warnings_unless_they_apply_to_all_sessio
     assert await primary.durability.list_unlogged_tables() == ["postgres.public.cache", "postgres.public.newer"]
 
 
-async def test_code_report_names_a_database_only_while_it_has_stateful_code(lab: Lab) -> None:
-    primary = await lab.primary()
-
-    async def report(body: str) -> dict[str, str]:
-        await lab.execute("a", f"CREATE OR REPLACE PROCEDURE p() LANGUAGE sql AS '{body}'")
-        await primary.durability.inspect(scan_functions=True)
-        result = primary.durability.build_code_report()
-        assert result is not None
-        return result.versions
-
-    assert await report("SELECT 1") == {}
-    first = await report("SET my.a = 1")
-    assert first["postgres"] != (await report("SET my.b = 1"))["postgres"]
-    assert await report("SELECT 2") == {}
-
-
 async def test_pg_receivewal_under_name_of_synchronous_standby_raises_alarm(lab: Lab, tmp_path: Path) -> None:
     member = Member("b", "0000000b")
     primary = await lab.primary(quorum=Quorum(frozenset({member}), 1))

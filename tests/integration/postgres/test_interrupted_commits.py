@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from holdfast.agent.backend_waits_route import build_backend_waits_route
-from holdfast.agent.stateful_code import StatefulCodePublisher
+from holdfast.agent.catalog_routes import build_catalog_routes
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.cluster_state import (
     ClusterState,
@@ -25,6 +25,7 @@ from holdfast.core.model.cluster_state import (
     NodeState,
     Quorum,
 )
+from holdfast.postgres.catalog_version import CatalogSampler
 from holdfast.postgres.server import Server
 from holdfast.proxy import cancellation
 from holdfast.proxy.endpoint import commit_verifier
@@ -82,16 +83,6 @@ class Setup:
             patch.setattr(cancellation, "decide_cancel", lambda samples: True)
             await connection.cancel_safe()
 
-    async def report_code(self) -> None:
-        """Run the agent's durability check, and wait until the proxy has its report."""
-        await self.primary.durability.inspect(scan_functions=True)
-        report = self.primary.durability.build_code_report()
-        proxy = self.cluster.proxy
-        assert report is not None
-        assert proxy is not None
-        await StatefulCodePublisher(self.cluster.dcs, "main").publish(report, 1, is_complete=True)
-        await until(lambda: proxy.databases.code_report == report)
-
     def limit_hold(self, hold_timeout_ms: int) -> None:
         assert self.cluster.proxy is not None
         self.cluster.proxy.configure(self.cluster.settings(hold_timeout_ms=hold_timeout_ms))
@@ -119,6 +110,9 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
     app.router.add_get("/v1/replication", report)
     app.router.add_get("/v1/backend-waits", build_backend_waits_route(primary.instance).handler)
     app.router.add_post("/v1/outcomes", resolve)
+    sampler = CatalogSampler.for_instance(primary.instance)
+    for route in build_catalog_routes(sampler):
+        app.router.add_route(route.method, f"/v1{route.path}", route.handler)
     agent = web.AppRunner(app)
     await agent.setup()
     await web.TCPSite(agent, "127.0.0.1", port).start()
@@ -132,6 +126,7 @@ async def setup(lab: Lab, tmp_path: Path, request: pytest.FixtureRequest) -> Asy
     yield Setup(lab, primary, member("b"), cluster, agent)
     await cluster.close()
     await agent.cleanup()
+    await sampler.close()
 
 
 @pytest.fixture(autouse=True)
@@ -213,7 +208,6 @@ async def test_cancelled_commit_is_unknown_when_routine_or_reload_suppresses_war
         "before the end of the batch": statements("BEGIN", "SELECT hide()", "COMMIT AND CHAIN"),
         "trigger": lambda connection: connection.execute("INSERT INTO audited VALUES (%s)", (1,)),
     }
-    await setup.report_code()
     for case, commit in cases.items():
         async with await setup.connect() as connection:
             await assert_unknown(commit(connection), setup.cancel_on_server(), case)
@@ -222,7 +216,6 @@ async def test_cancelled_commit_is_unknown_when_routine_or_reload_suppresses_war
         await setup.lab.execute("a", "ALTER SYSTEM SET client_min_messages = error")
         await setup.lab.execute("a", "SELECT pg_reload_conf()")
         await setup.lab.until_rows("a", "SELECT 1 WHERE current_setting('client_min_messages') = 'error'")
-        await setup.report_code()
         await assert_unknown(first.execute(INSERT), setup.cancel_on_server(), "reload")
         chained = statements("BEGIN", INSERT, "COMMIT AND CHAIN")
         await assert_unknown(chained(second), setup.cancel_on_server(), "reload seen by another session")

@@ -403,7 +403,6 @@ async def test_failover_restores_state_or_ends_session(pair: Pair, connect: Conn
     slow = define("perform pg_advisory_lock(9), pg_sleep(60)", "slow()")
     install(pair.n1, ENTER + ORDINARY + pinning + slow + define("set role pg_signal_backend; set work_mem = '7MB'"))
     await wait_for_replay(pair)
-    await pair.cluster.report_code(pair.n1)
     tenants, ordinary, running = [await connect(), await connect(read=True)], await connect(), await connect()
     for tenant in tenants:
         await tenant.execute("select enter(), f()")
@@ -429,12 +428,14 @@ async def test_failover_restores_state_or_ends_session(pair: Pair, connect: Conn
 async def test_late_discovery_verifies_idle_session(
     running_cluster: Cluster, shared_primary: Server, connect: Connect
 ) -> None:
-    client = await connect()
+    client, catalog = await connect(), get_catalog(running_cluster)
     await client.execute("select 1")
     install(shared_primary, ENTER)
     try:
+        catalog.due_s = catalog.budget_available_s = math.inf
         await client.execute("select enter()")
-        await running_cluster.report_code(shared_primary)
+        catalog.due_s = 0
+        catalog._check_idle()
         assert running_cluster.proxy is not None
         (proxy_session,) = running_cluster.proxy._sessions.values()
         await until(lambda: "my.tenant" in proxy_session.state.settings)

@@ -24,7 +24,6 @@ from holdfast.core.model.cluster_state import (
 )
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.event import Event
-from holdfast.core.model.stateful_code import CODE_VERSION_SQL, HAS_STATEFUL_CODE_SQL, StatefulCodeReport
 from holdfast.postgres.session import ClosableConnection
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.pool.users import UserRegistry
@@ -57,6 +56,8 @@ class Cluster:
         self.dcs = MemoryDcs("main")
         self.proxy: Proxy | None = None
         self.state: ClusterState | None = None
+        self.agent_urls: dict[str, str] = {}
+        """By node, for those that have an agent."""
         self.write_port = free_port()
         self.read_port = free_port()
 
@@ -93,19 +94,9 @@ class Cluster:
     async def start(self, *, users: str | None = None, **settings_of: Any) -> Proxy:
         settings = self.settings(**settings_of)
         known = UserRegistry.parse(users) if users is not None else UserRegistry.load(settings.proxy.users_file)
-        if await self.dcs.get(KEYS.stateful_code) is None:
-            await self.dcs.put(KEYS.stateful_code, StatefulCodeReport({}).to_json())
         self.proxy = Proxy(settings, self.dcs, known)
         await self.proxy.start()
         return self.proxy
-
-    async def report_code(self, server: Server, database: str = "app") -> None:
-        """Publish what the agent's next scan of the database would find."""
-        is_stateful = server.query(HAS_STATEFUL_CODE_SQL, database) == [("true",)]
-        versions = {database: server.query(CODE_VERSION_SQL, database)[0][0]} if is_stateful else {}
-        report = StatefulCodeReport(versions)
-        await self.dcs.put(KEYS.stateful_code, report.to_json())
-        await until(lambda: self.proxy is None or self.proxy.databases.code_report == report)
 
     async def disable_commit_tracking(self) -> None:
         """Report lost commits as unknown at once, instead of waiting for an agent that does not exist."""
@@ -129,7 +120,8 @@ class Cluster:
                 await asyncio.sleep(0.05)  # the event log cannot be watched
 
     async def record(self, server: Address, state: NodeState, epoch: int) -> None:
-        record = NodeRecord(member(server.name), state, epoch, "127.0.0.1", server.port, "http://127.0.0.1:1")
+        url = self.agent_urls.get(server.name, "http://127.0.0.1:1")
+        record = NodeRecord(member(server.name), state, epoch, "127.0.0.1", server.port, url)
         await self.dcs.put(KEYS.node(server.name), record.to_json())
 
     async def write(self, cluster_state: ClusterState) -> None:

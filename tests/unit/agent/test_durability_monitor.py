@@ -39,7 +39,7 @@ async def test_only_unlogged_tables_found_soon_after_promotion_count_for_previou
 
     check = Mock(inspect=Mock(wraps=inspect))
     event_log, agent = Mock(), Mock(control=Mock(epoch=2))
-    monitor = DurabilityMonitor(check, agent, event_log, Mock(durability_check_interval_ms=0), AsyncMock())
+    monitor = DurabilityMonitor(check, agent, event_log, Mock(durability_check_interval_ms=0))
     with pytest.raises(IndexError):
         await asyncio.wait_for(monitor.run(), 60)
     assert [call.args for call in event_log.record.call_args_list] == [
@@ -55,9 +55,7 @@ async def test_idle_agent_wakes_only_for_the_scans_that_are_due(
     monkeypatch.setattr(pacing, "current_pacer", Mock(get=lambda: pacer))
     inspect = AsyncMock(side_effect=[[], [], IndexError])
     check = Mock(inspect=inspect, has_new_databases=has_new_databases, has_outdated_scans=True)
-    monitor = DurabilityMonitor(
-        check, Mock(control=Mock(epoch=1)), Mock(), Mock(durability_check_interval_ms=1000), AsyncMock()
-    )
+    monitor = DurabilityMonitor(check, Mock(control=Mock(epoch=1)), Mock(), Mock(durability_check_interval_ms=1000))
     with pytest.raises(IndexError):
         await monitor.run()
     assert {call.args for call in pacer.wait_for_tick.call_args_list} == {(interval_ms,)}

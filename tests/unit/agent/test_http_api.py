@@ -96,7 +96,7 @@ async def test_every_route_requires_a_token_unless_listed_as_public(settings: Wi
             for token in ("", "wrong", "reader", "operator", ""):  # the last round reuses an authenticated connection
                 headers = {"Authorization": f"Bearer {token}"} if token else {}
                 for route in api.server.routes:
-                    is_for_proxies = route.path in ("/outcomes", "/activity", "/proxy-backends")
+                    is_for_proxies = route.path in ("/outcomes", "/activity", "/proxy-backends", "/catalog-release")
                     only_reads = (route.method == "GET" and route.path not in RETURNS_DATA) or is_for_proxies
                     async with client.request(route.method, f"/v1{route.path}", headers=headers) as response:
                         is_allowed = token == "operator" or (token == "reader" and only_reads)

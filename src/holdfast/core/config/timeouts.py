@@ -341,8 +341,14 @@ class Timeouts(Section):
     """Interval at which each voter opens a test connection to the primary, unless the cluster is idle."""
     durability_check_interval_ms: ClassVar[int] = 1000
     """Interval at which an agent checks the settings that affect durability."""
-    stateful_code_compare_interval_ms: ClassVar[int] = 60_000
-    """Interval at which a primary makes sure that the DCS still has its unchanged report on stateful code."""
+    catalog_idle_timeout_ms: ClassVar[int] = 1000
+    """Time without a request for a catalog's version after which the agent leaves that database."""
+    catalog_release_ms: ClassVar[int] = 2000
+    """Time for which the agent stays out of a database whose sessions a client is about to end or wait for."""
+    catalog_exit_timeout_ms: ClassVar[int] = 300
+    """Time for the agent's backend to exit before such a client's statement runs."""
+    catalog_refusal_ms: ClassVar[int] = 10_000
+    """Time for which the agent leaves a catalog to the proxies once it has found a reason to, such as its size."""
     limit_check_interval_ms: ClassVar[int] = 500
     """Interval at which agents and proxies enforce the time and resource limits of traffic classes."""
     cancel_grace_ms: ClassVar[int] = 3000
@@ -651,10 +657,12 @@ class ProxyTimeouts:
     """Time without a TCP acknowledgement after which a server's host is considered dead."""
     catalog_check_interval_ms: ClassVar[int] = 500
     """Interval at which a busy database is checked for new objects that change session state."""
-    drain_check_window_ms: ClassVar[int] = 10_000
-    """Time after the announcement of a move in which a session's state is verified whenever it is in doubt."""
-    drain_survey_age_ms: ClassVar[int] = 2000
-    """Age up to which a survey of the catalog serves further sessions that are about to move."""
+    catalog_version_timeout_ms: ClassVar[int] = 500
+    """Time for an agent to report a catalog's version, after which the waiting sessions read the catalog."""
+    catalog_version_retry_ms: ClassVar[int] = 1000
+    """Time after which an agent that has not reported a catalog's version is asked again."""
+    catalog_release_timeout_ms: ClassVar[int] = 1000
+    """Time for an agent to leave a database, after which a statement such as DROP DATABASE runs anyway."""
     switchover_idle_threshold_ms: ClassVar[int] = 150
     """Idle time after which a server connection is closed once a switchover is announced."""
     release_window_ms: ClassVar[int] = 250

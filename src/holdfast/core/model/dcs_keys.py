@@ -61,8 +61,6 @@ class DcsKeys:
         self.backup_summary = f"{self.prefix}backup-summary"
         self.backup_retention = f"{self.prefix}backup-retention"
         """The last `RetentionSetting`."""
-        self.stateful_code = f"{self.prefix}stateful-code"
-        """The primary's `StatefulCodeReport`."""
         self.ramp_request = f"{self.prefix}ramp-request"
         self.error_budget = f"{self.prefix}error-budget/"
         self.game_days = f"{self.prefix}game-days"

@@ -14,6 +14,8 @@ SAFE_SEARCH_PATH: Final = "pg_catalog,pg_temp"
 """The temporary schema is searched first unless it is listed."""
 TRANSACTION_TIMEOUT_MAJOR: Final = 17
 """The first version that has ``transaction_timeout``. Older ones reject a connection that names it."""
+SERVER_DEFAULT: Final = "\0"
+"""An override that omits the parameter from the startup packet."""
 
 LOGIN_GROUP: Final = "holdfast_login"
 """A role without privileges, by which an HBA rule admits the logins of `holdfast.postgres.owner_login`."""
@@ -70,7 +72,8 @@ def build_parameters(overrides: Mapping[str, str] | None = None, *, major: int |
     parameters = dict(_PARAMETERS)
     if major is not None and major >= TRANSACTION_TIMEOUT_MAJOR:
         parameters["transaction_timeout"] = "0"
-    return parameters | {name.lower(): value for name, value in (overrides or {}).items()}
+    parameters |= {name.lower(): value for name, value in (overrides or {}).items()}
+    return {name: value for name, value in parameters.items() if value != SERVER_DEFAULT}
 
 
 def build_options(overrides: Mapping[str, str] | None = None, *, major: int | None = None) -> str:

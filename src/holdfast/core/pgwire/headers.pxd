@@ -49,15 +49,16 @@ cdef extern from *:
     static const unsigned char holdfast_pairs[256] = {
         ['v'] = 'i', ['n'] = 'f', ['l'] = 'l', ['b'] = 'a', ['d'] = 'f', ['x'] = 'e', ['m'] = 'p', ['p'] = 's',
         ['V'] = 'i', ['N'] = 'f', ['L'] = 'l', ['B'] = 'a', ['D'] = 'f', ['X'] = 'e', ['M'] = 'p', ['P'] = 's',
-        ['e'] = 'e', ['r'] = 'r', ['t'] = 'v', ['E'] = 'e', ['R'] = 'r', ['T'] = 'v', ['&'] = 34};
+        ['e'] = 'e', ['r'] = 'r', ['t'] = 'v', ['E'] = 'e', ['R'] = 'r', ['T'] = 'v', ['&'] = 34,
+        ['c'] = 'k', ['C'] = 'k'};
     /* By the lower-case first letter of a pair: its word, and its offset in that word. */
     static const char* const holdfast_words[128] = {
         ['v'] = "advisory", ['n'] = "set_config", ['l'] = "deallocate", ['b'] = "database", ['d'] = "holdfast",
         ['x'] = "execute", ['m'] = "temp", ['p'] = "snapshot", ['e'] = "setseed", ['r'] = "currval",
-        ['t'] = "lastval", ['&'] = "u&"};
+        ['t'] = "lastval", ['&'] = "u&", ['c'] = "terminate_backend"};
     static const unsigned char holdfast_offsets[128] = {
         ['v'] = 2, ['n'] = 6, ['l'] = 3, ['b'] = 4, ['d'] = 3, ['x'] = 1, ['m'] = 2, ['p'] = 3, ['e'] = 4, ['r'] = 2,
-        ['t'] = 3, ['&'] = 1};
+        ['t'] = 3, ['&'] = 1, ['c'] = 12};
     """
     const unsigned char holdfast_pairs[256]
     const char* holdfast_words[128]
@@ -127,44 +128,3 @@ cdef inline Py_ssize_t hash_statement(bytes data, Py_ssize_t start) noexcept:
             while at[0] and not (at[0] == c'*' and at[1] == c'/'):
                 at += 1
     return (value ^ (value >> 15)) & 0x3FFFFFFF
-
-
-cdef inline long long hash_names(bytes data, Py_ssize_t start) noexcept:
-    cdef const unsigned char* at = <const unsigned char*>PyBytes_AS_STRING(data) + start
-    cdef const unsigned char* end
-    cdef unsigned long long value = 14695981039346656037ULL  # FNV-1a
-    cdef unsigned char byte
-    cdef bint in_word = False, in_identifier = False, is_verbatim = False
-    while at[0]:
-        byte = at[0]
-        at += 1
-        if byte > c'9' or is_verbatim:
-            in_word = byte > c'@'
-        elif byte == 34 or in_identifier:  # a double quote
-            in_identifier = in_identifier != (byte == 34)
-        elif byte >= c'0':
-            if not in_word:
-                continue
-        else:
-            in_word = byte == c'$'
-            if byte == 39:  # a quote
-                end = at
-                while end[0] and end[0] != 39 and end[0] != 92:
-                    end += 1
-                is_verbatim = end[0] != 39
-                if not is_verbatim:
-                    at = end + 1
-            elif byte == c'/' and at[0] == c'*':
-                end = at + 1
-                while end[0] and not (end[0] == c'*' and end[1] == c'/') and not (end[0] == c'/' and end[1] == c'*'):
-                    end += 1
-                is_verbatim = end[0] != c'*'
-                if not is_verbatim:
-                    at = end + 2
-                    byte = c' '
-            elif byte == c'$':
-                is_verbatim = not c'0' <= at[0] <= c'9'
-            elif byte == c'-':
-                is_verbatim = at[0] == c'-'
-        value = (value ^ byte) * 1099511628211ULL
-    return <long long>(value >> 1)

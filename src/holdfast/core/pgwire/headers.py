@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 import struct
-from hashlib import blake2b
 from zlib import crc32
 
 read_header = struct.Struct("!BI").unpack_from
@@ -44,6 +43,7 @@ KEYWORDS = (
     "setseed",
     "currval",
     "lastval",
+    "terminate_backend",
     'u&"',
 )
 """Words without which a statement always satisfies `fast_batch.is_plain`."""
@@ -64,6 +64,7 @@ def may_contain_keyword(text: bytes) -> bool:
         or "setseed" in lowered
         or "currval" in lowered
         or "lastval" in lowered
+        or "terminate_backend" in lowered
         or 'u&"' in lowered
     )
 
@@ -84,17 +85,3 @@ _PUNCTUATION = bytes(byte for byte in range(128) if not chr(byte).isalnum() and 
 def hash_statement(data: bytes, start: int) -> int:
     """Hash the words and comparison operators from ``start`` on to 30 bits, ignoring literals and comments."""
     return crc32(_NOT_HASHED.sub(b"", data[start:]).translate(None, _PUNCTUATION).lower()) & 0x3FFFFFFF
-
-
-_CONSTANT_OR_KEPT = re.compile(
-    rb"""'[^'\\]*+'|/\*(?:(?!/\*).)*?\*/|(?<![\w\x80-\xff])\d++|("[^"]*+"|\$\d\w*+|(?:['$]|--|/\*).*)""", re.DOTALL
-)
-
-
-def hash_names(data: bytes, start: int) -> int:
-    """Hash the text from ``start`` on to 63 bits, ignoring only what is a constant or a comment in every syntax.
-
-    From a backslash in a string, a dollar quote, a line comment or a nested comment on, nothing is ignored.
-    """
-    kept = b" ".join(filter(None, _CONSTANT_OR_KEPT.split(data[start:].rstrip(b"\0"))))
-    return int.from_bytes(blake2b(kept, digest_size=8).digest()) >> 1

@@ -18,6 +18,12 @@ def find_exclusive_database(sql: bytes) -> str | None:
     return next((name for statement in statements if (name := _get_exclusive_database(statement))), None)
 
 
+def may_terminate_others(sql: bytes) -> bool:
+    """Return whether `sql` may terminate the sessions of a database. It fails at the first one of a superuser."""
+    lowered = sql[:LONG_SQL_BYTES].lower()
+    return b"pg_terminate_backend" in lowered and b"pg_stat_" in lowered
+
+
 def _get_exclusive_database(statement: Statement) -> str:
     if statement.word(1) != "database":
         return ""

@@ -26,6 +26,7 @@ from holdfast.proxy.admission.limiter import Permit
 from holdfast.proxy.admission.quarantine import Quarantine
 from holdfast.proxy.admission.throttle import Throttle
 from holdfast.proxy.endpoint.auth_query import AuthQueryRunner, abort_on_reroute
+from holdfast.proxy.endpoint.catalog_versions import CatalogVersionClient
 from holdfast.proxy.endpoint.commit_tracker import CommitTracker
 from holdfast.proxy.endpoint.commit_verifier import CommitVerifier
 from holdfast.proxy.endpoint.durability_opt_outs import DurabilityOptOuts
@@ -126,6 +127,7 @@ class Endpoint:
     counters: EndpointCounters = field(default_factory=EndpointCounters)
     interrupted_transactions: InterruptedTransactions = field(default_factory=InterruptedTransactions)
     commit_tracker: CommitTracker = field(init=False)
+    catalog_versions: CatalogVersionClient = field(init=False)
     commit_verifier: CommitVerifier = field(init=False)
     replays: ReplayTracker = field(default_factory=ReplayTracker)
     interrupted_commits: InterruptedCommitLog = field(default_factory=InterruptedCommitLog)
@@ -158,6 +160,7 @@ class Endpoint:
         group = self.admission.group
         self._connect_slots = asyncio.Semaphore(max(WORKER_CONNECTS_MIN, group.divide(CONCURRENT_CONNECTS_MAX)))
         self.commit_tracker = CommitTracker(self.routing)
+        self.catalog_versions = CatalogVersionClient(self.routing)
         self.commit_verifier = CommitVerifier(self.routing)
         self.orphans = OrphanedStatements(self.admission, self.record_lost_statement)
         # Clients of the read-only port accept stale data, so the read lease does not apply to it.
@@ -713,7 +716,6 @@ class Endpoint:
             async with asyncio.timeout(timeout_ms / 1000):
                 with abort_on_reroute(self, server):
                     await server.finish_rollback()  # of a parked connection
-                    await requester.approve_server(server)
                     requester.mark_stale(await server.replay(requester.get_replay_steps(server)))
         except (TimeoutError, ProtocolViolationError) as error:
             server.drop()

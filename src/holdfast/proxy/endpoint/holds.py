@@ -49,9 +49,6 @@ class ServerRequester(Protocol):
     @property
     def traffic_class(self) -> str: ...
 
-    async def approve_server(self, server: ServerConnection) -> None:
-        """Raise `ServerRefusedError` if the session may have state that ``server`` would lack after the replay."""
-
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """Return the steps that restore the session's state on ``server``."""
 

@@ -4,7 +4,7 @@ The whole catalog is read once. After that, a check reads only the objects that 
 were created since the last check. The periodic check also *sweeps* a fixed number of the others, in the order of their
 OIDs. The cost of a check therefore does not depend on the size of the schema.
 
-For sessions with a `SessionHistory`, nothing is read until the agent reports stateful code or a session moves.
+A check reads nothing if the agent's `CatalogVersion` shows that it would find nothing.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Generator, Iterable
-from contextlib import suppress
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
 import structlog
 
 from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS
 from holdfast.proxy.pool.server_connection import ServerConnection
@@ -29,11 +29,9 @@ from holdfast.proxy.protocol.catalog_queries import (
     LAST_BUILTIN_OID,
     OID_MAX,
     build_definitions_query,
-    build_survey_query,
     build_versions_query,
 )
-from holdfast.proxy.protocol.history import CatalogSurvey, NameCache, SessionHistory, build_texts
-from holdfast.proxy.protocol.stateful_objects import Definition, Hazards, HazardsBuilder, StateChangeRisk
+from holdfast.proxy.protocol.stateful_objects import Definition, Hazards, HazardsBuilder
 
 log = structlog.get_logger(__name__)
 
@@ -41,8 +39,10 @@ SWEEP_SIZE: Final = 1000
 """The number of rows of pg_class, pg_proc and pg_type that a periodic check sweeps."""
 _OBJECTS_PER_CHECK: Final = 1000
 """Checks that cover more relations and routines are proportionally less frequent."""
-_INSUFFICIENT_PRIVILEGE: Final = "42501"
+_COMPLETE_READ_PAUSE_FACTOR: Final = 20
+"""The pause after a complete read, relative to its duration, so that a changing schema is mostly checked by name."""
 
+VersionSteps = Generator[inspection.InspectionRequest, m.ErrorReport | None, CatalogVersion]
 _Steps = Generator[inspection.InspectionRequest, m.ErrorReport | None, m.ErrorReport | None]
 
 
@@ -74,137 +74,84 @@ class CatalogCache(CatalogCheckSchedule):
         self._is_loaded = self._is_loading = False
         self._checked_s = 0.0  # the start of the last periodic check
         self._last_error = ""
+        self._checksum = ""  # the agent's answer to the last check
+        self._checksum_changes = 0
+        self._is_complete = False  # all objects have been read since that checksum appeared
+        self._complete_read_due_s = -math.inf
+        self._is_stateless = False  # the last answer made the definitions unnecessary
+        self._needs_definitions = False
         self._timer: asyncio.TimerHandle | None = None
         self.on_hazards_added: Callable[[], None] = lambda: None
-        self.is_unreadable = False
-        """True if the last check has failed for lack of privileges."""
-        self._names = NameCache()
-        self._histories: WeakSet[SessionHistory] = WeakSet()
-        self._reported_version = self._read_version = ""
-        self._is_reloading = False
-        self.survey: CatalogSurvey | None = None
-        self.survey_lock = asyncio.Lock()
-        """Held around `rate_history` on a new connection, so that the sessions of a failover share its queries."""
-        self.on_histories_rated: Callable[[], None] = lambda: None
-        self.is_drain_survey_running = self._has_drain_waiters = False
-        self._drain_survey_due_s = -math.inf
 
-    @property
-    def has_failed(self) -> bool:
-        """True if no check has succeeded since the last error."""
-        return bool(self._last_error)
-
-    @property
-    def is_outdated(self) -> bool:
-        """True if the agent has reported stateful code that no session has begun to read."""
-        return self._reported_version != self._read_version and not self._is_reloading
-
-    def create_history(self) -> SessionHistory:
-        """Return an empty history, whose risk follows the changes of `hazards`."""
-        history = SessionHistory(self._names)
-        self._histories.add(history)
-        return history
-
-    def set_reported_version(self, version: str) -> None:
-        """Apply the database's entry in the `StatefulCodeReport`; empty if it has none."""
-        self._reported_version = version
-
-    def reload(self, server: ServerConnection) -> inspection.InspectionSteps:
-        """Check every object."""
-        version = self._reported_version
-        self._is_reloading = True
-        self._newest_oid = LAST_BUILTIN_OID
-        try:
-            if (yield from self.refresh(server, build_texts(self._versions))):
-                self._read_version = version
-        finally:
-            self._is_reloading = False
-            if not self.has_failed:  # after an error, the next transaction tries again
-                self._notify_sessions()  # another one takes over if this one has ended
-
-    def rate_history(
-        self, server: ServerConnection, history: SessionHistory, xid: int | None, since_s: float
-    ) -> Generator[inspection.InspectionRequest, m.ErrorReport | None, bool]:
-        """Update the risk of ``history`` from the catalog as of the monotonic time ``since_s`` or later.
-
-        ``xid`` was the next transaction ID when the history began. Return False if the catalog could not be read.
-        """
-        survey = self.survey
-        if survey is None or survey.began_s < since_s:
-            began_s = time.monotonic()
-            rows = yield from inspection.fetch_rows(build_survey_query())
-            if isinstance(rows, m.ErrorReport):
-                return self._fail(rows)
-            survey = self.survey = CatalogSurvey(rows, began_s)
-        changed = [] if xid is None else survey.list_changed(history, xid)
-        if survey.has_stateful_code or changed:
-            if not history.is_complete:
-                history.add_risk(StateChangeRisk.POSSIBLE)
-            keys = history.list_keys()
-            if not keys <= survey.checked_keys:
-                keys |= self._names.list_keys()  # which spares most other sessions a query
-                if not (yield from self.refresh(server, build_texts(keys - survey.checked_keys))):
-                    return False
-                survey.checked_keys |= keys
-        # The session may have run an earlier definition that neither the proxy nor the agent has seen.
-        history.apply_hazards(self._builder.build_users(changed))
-        if survey.list_absent(history):
-            history.add_risk(StateChangeRisk.POSSIBLE)
-        return True
-
-    def rate_before_move(
-        self, server: ServerConnection, history: SessionHistory, xid: int | None
-    ) -> inspection.InspectionSteps:
-        """Run `rate_history` with a recent survey. A session that meets a running one is notified at its end."""
-        if self.is_drain_survey_running:
-            self._has_drain_waiters = True
-            return
-        now_s = time.monotonic()
-        is_due = now_s >= self._drain_survey_due_s
-        self.is_drain_survey_running = True
-        try:
-            if not (yield from self.rate_history(server, history, xid, now_s if is_due else -math.inf)):
-                history.add_risk(StateChangeRisk.POSSIBLE)
-            if is_due:
-                self._drain_survey_due_s = time.monotonic() + ProxyTimeouts.drain_survey_age_ms / 1000
-        finally:
-            self.is_drain_survey_running = False
-            if self._has_drain_waiters:
-                self._has_drain_waiters = False
-                self._notify_sessions()
-
-    def _notify_sessions(self) -> None:
-        """Let each session with a history decide whether to verify its state, once the running check has continued."""
-        if self._histories:
-            with suppress(RuntimeError):  # an abandoned check may be finalized after the event loop has ended
-                asyncio.get_running_loop().call_soon(self.on_histories_rated)
+    def require_definitions(self) -> None:
+        """Read the catalog even without stateful code, for the objects that depend on sequences or on the primary."""
+        self._needs_definitions = True
+        if self._is_stateless:
+            self._is_stateless = False
+            self.due_s = -math.inf
 
     def refresh(
-        self, server: ServerConnection | None = None, texts: Iterable[bytes] = ()
+        self, server: ServerConnection | None = None, texts: Iterable[bytes] = (), ask_agent: VersionSteps | None = None
     ) -> Generator[inspection.InspectionRequest, m.ErrorReport | None, bool]:
         """Check the objects that the statements ``texts`` can reach; return whether ``hazards`` is current for them.
 
         This includes the periodic check if it is due. The ``commit_flags`` of ``server``, the connection that runs the
-        requests, are updated as well.
+        requests, are updated as well. ``ask_agent`` must return a version that is newer than this call.
         """
         began_s = time.monotonic()
         is_periodic = began_s >= self.due_s and not self._is_loading
         samples = self.samples.copy() if is_periodic else {}
         self.charge(began_s)
         self._schedule_last_check()
-        if not self._is_loaded:
+        if not (self._is_loaded or self._is_stateless):
             self.due_s = -math.inf
-        error = yield from self._check(server, {*texts, *samples.values()}, is_periodic)
+        version = UNKNOWN_CATALOG_VERSION if ask_agent is None else (yield from ask_agent)
+        error = yield from self._check_version(server, version, {*texts, *samples.values()}, is_periodic)
         if self._installed_count != self._change_count:
             self._install()
         if error is not None:
             return self._fail(error)
-        self.is_unreadable = False
-        self._last_error = ""
         if is_periodic:
             self._checked_s = max(self._checked_s, began_s)
             self.forget_infrequent(samples)
         return True
+
+    def _check_version(
+        self, server: ServerConnection | None, version: CatalogVersion, texts: set[bytes], is_periodic: bool
+    ) -> _Steps:
+        """Read nothing, everything, or what ``texts`` can reach, depending on the agent's answer."""
+        is_unchanged = version.checksum == self._checksum
+        self._record_checksum(version.checksum)
+        has_effects = version.has_stateful_code or self.has_hazards or self.hazards.untracked is not None
+        self._is_stateless = not (has_effects or self._needs_definitions)
+        if self._is_stateless or self._is_complete:
+            return None
+        if not self._is_loaded:
+            self.due_s = -math.inf
+        is_due = not self._is_loaded or (is_unchanged and time.monotonic() >= self._complete_read_due_s)
+        try:
+            if version.checksum and is_due and not self._is_loading:
+                return (yield from self._read_completely(server))
+            return (yield from self._check(server, texts, is_periodic))
+        finally:
+            self._record_checksum(version.checksum)  # a standby that lags may have replaced newer definitions
+
+    def _record_checksum(self, checksum: str) -> None:
+        if checksum != self._checksum:
+            self._checksum = checksum
+            self._checksum_changes += 1
+            self._is_complete = False
+
+    def _read_completely(self, server: ServerConnection | None) -> _Steps:
+        began_s = time.monotonic()
+        changes = self._checksum_changes
+        self._complete_read_due_s = math.inf
+        try:
+            error = yield from self._read(server, {b"", *self._versions}, is_periodic=False, is_complete=True)
+        finally:
+            self._complete_read_due_s = began_s + _COMPLETE_READ_PAUSE_FACTOR * (time.monotonic() - began_s)
+        self._is_complete = error is None and changes == self._checksum_changes
+        return error
 
     def _check(self, server: ServerConnection | None, texts: set[bytes], is_periodic: bool) -> _Steps:
         """Read names until the definitions lead to no further ones."""
@@ -221,11 +168,15 @@ class CatalogCache(CatalogCheckSchedule):
             names = self._builder.find_reachable(texts) - checked
         return None
 
-    def _read(self, server: ServerConnection | None, names: set[bytes], is_periodic: bool) -> _Steps:
-        """Update ``names`` and the new objects. One session at a time reads the whole catalog."""
+    def _read(
+        self, server: ServerConnection | None, names: set[bytes], is_periodic: bool, *, is_complete: bool = False
+    ) -> _Steps:
+        """Update ``names`` and the new objects, or all objects. One session at a time loads the catalog."""
         began_s = time.monotonic()
         is_load = not (self._is_loaded or self._is_loading)
         newest_oid = OID_MAX if self._is_loading else self._newest_oid
+        if is_complete:
+            newest_oid = LAST_BUILTIN_OID
         sweep_size = SWEEP_SIZE if is_periodic and self._is_loaded else 0
         self._is_loading |= is_load
         try:
@@ -249,7 +200,7 @@ class CatalogCache(CatalogCheckSchedule):
             return error
         self._is_loaded |= is_load
         self._newest_oid = max(self._newest_oid, int(created_oid or 0))
-        if not is_load:
+        if not (is_load or is_complete):
             self._charge_excess(sum(int(count) for name, count, *_ in found if name and name in names), is_periodic)
         if sweep_size:
             self._advance_sweep(versions, swept_oid)
@@ -316,7 +267,6 @@ class CatalogCache(CatalogCheckSchedule):
             for name, definitions in other._builder.by_name.items():
                 self._builder.add(name, definitions)
             self._versions.update(other._versions)
-            self._read_version = self._reported_version
             self.hazards = other.hazards
             self.has_hazards = other.has_hazards
             self.reads_sequences = other.reads_sequences
@@ -345,12 +295,6 @@ class CatalogCache(CatalogCheckSchedule):
         self.reads_sequences |= new.sequence_readers is not None
         self._installed_count = self._change_count
         added = Hazards(dict(new.risks.items() - old.risks.items())) if new.settings <= old.settings else new
-        removed = dict(old.risks.items() - new.risks.items()) if old.settings <= new.settings else old.risks
-        for changed in (Hazards(added.risks, new.settings), Hazards(removed, old.settings)):
-            for history in self._histories if changed.risks else ():
-                history.apply_hazards(changed)
-        if added.risks or removed:
-            self._notify_sessions()
         if added.risks:
             self.on_hazards_added()
         if added.risks and (
@@ -381,5 +325,4 @@ class CatalogCache(CatalogCheckSchedule):
             fix = "allow the application's roles to read pg_catalog; until then every transaction is verified"
             log.warning("catalog.unreadable", database=self._database, reason=error.text, fix=fix)
         self._last_error = error.text
-        self.is_unreadable = error.sqlstate == _INSUFFICIENT_PRIVILEGE
         return False

@@ -12,7 +12,6 @@ from typing import Final
 from weakref import WeakSet
 
 from holdfast.core.model.proxy_status import DatabaseStatus
-from holdfast.core.model.stateful_code import StatefulCodeReport
 from holdfast.core.pgwire.replication import get_replication_mode
 from holdfast.proxy.admission.limiter import DatabaseStats
 from holdfast.proxy.pool.active_holds import ActiveHolds
@@ -69,10 +68,6 @@ class DatabaseRegistry:
         self.holds = ActiveHolds()
         self.on_hazards_added: Callable[[str], None] = lambda name: None
         """Callback for a database in which further objects can change session state."""
-        self.on_histories_rated: Callable[[str], None] = lambda name: None
-        """Callback for a database whose sessions may have to verify their state."""
-        self.code_report: StatefulCodeReport | None = None
-        """None unless the primary's agent watches the catalogs for this proxy."""
         self._by_name: dict[str, DatabaseState] = {}
         self._resumed = asyncio.Event()
 
@@ -96,18 +91,7 @@ class DatabaseRegistry:
         if source not in catalogs:
             catalogs[source] = CatalogCache(name, self.connections)
             catalogs[source].on_hazards_added = lambda: self.on_hazards_added(name)
-            catalogs[source].on_histories_rated = lambda: self.on_histories_rated(name)
-            catalogs[source].set_reported_version(self._get_reported_version(name))
         return catalogs[source]
-
-    def _get_reported_version(self, name: str) -> str:
-        return "" if self.code_report is None else self.code_report.versions.get(name, "")
-
-    def apply_code_report(self, report: StatefulCodeReport | None) -> None:
-        self.code_report = report
-        for name, database in self._by_name.items():
-            for catalog in database.catalogs.values():
-                catalog.set_reported_version(self._get_reported_version(name))
 
     def expire_catalogs(self, name: str) -> None:
         """Check the database's catalog after its next transaction."""

@@ -36,7 +36,6 @@ from holdfast.proxy.net.streams import SocketTransport, connect, connect_unix
 from holdfast.proxy.net.tls import get_channel_binding_data, negotiate_server_tls
 from holdfast.proxy.pool.server_connection_base import ServerConnectionBase
 from holdfast.proxy.pool.users import KeysMissingError, ServerCredentials, UserRegistry
-from holdfast.proxy.protocol.catalog_queries import NEXT_XID_SQL
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL, count_token_arguments
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
 from holdfast.proxy.protocol.inspection import Inspection, InspectionSteps, mark_own
@@ -54,10 +53,10 @@ _ROLE_CHECK_SQL: Final = (
     "select pg_catalog.pg_is_in_recovery(), case when pg_catalog.pg_is_in_recovery() then null "
     "else pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()) end, "
     "case when pg_catalog.pg_is_in_recovery() then null else pg_catalog.pg_current_wal_lsn() end, "
-    f"{TOKEN_SUPPORT_SQL}, {NEXT_XID_SQL}; commit"
+    f"{TOKEN_SUPPORT_SQL}; commit"
 )
 ROLE_CHECK_SQL: Final = "; ".join(map(mark_own, _ROLE_CHECK_SQL.split("; ")))
-"""One row for each setting; then the role, WAL file name (beginning with the timeline), LSN, token support and XID."""
+"""One row for each setting; then the role, WAL file name (beginning with the timeline), LSN and token support."""
 _USES_RESERVE_SQL: Final = (
     "begin isolation level read committed; set local statement_timeout = 0; set local search_path = pg_catalog; "
     "select /* holdfast */ count(*) > current_setting('max_connections')::int "
@@ -175,8 +174,6 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         self.cancel_key = b""
         self.checked_lsn = Lsn(0)
         """The primary's WAL position at the time of the role check."""
-        self.next_xid: int | None = None
-        """`NEXT_XID_SQL` at the time of the role check."""
         self.checked_s = 0.0
         """Monotonic time at which `checked_lsn` was received."""
         self.on_end: Callable[[ServerConnection], None] | None = None
@@ -459,8 +456,7 @@ class ServerConnection(ServerConnectionBase, asyncio.Protocol):
         if report is not None or len(rows) != len(_SHOWN_SETTINGS) + 2:
             raise ServerNotReadyError(report.text if report is not None else "unexpected result of role check")
         *values, version = (row[0] or b"" for row in rows[:-1])
-        in_recovery, wal_file, position, token_support, next_xid = rows[-1]
-        self.next_xid = int(next_xid or 0)
+        in_recovery, wal_file, position, token_support = rows[-1]
         self._record_shown_settings(values)
         if in_recovery == b"t":
             if self.target.is_primary:

@@ -31,8 +31,6 @@ cdef class UnverifiedStatements:
     cdef public bint is_infrequent
     cdef public bint needs_review
     cdef public object usage
-    cdef readonly object history
-    cdef readonly dict recorded
 
     @cython.locals(counts=bytearray, shape=Py_ssize_t, count=int)
     cpdef add(self, bytes sql)

@@ -2,9 +2,7 @@
 
 PostgreSQL does not announce catalog changes, and a query after every transaction would double the cost of short ones.
 The objects of an infrequent statement are therefore checked after its transaction, within a budget, and all others
-by a periodic check. A session with a `SessionHistory` takes no part in this.
-
-Times are in seconds on the caller's monotonic clock.
+by a periodic check. Times are in seconds on the caller's monotonic clock.
 """
 
 from __future__ import annotations
@@ -14,7 +12,6 @@ from typing import Final
 
 from holdfast.core.pgwire import headers
 from holdfast.core.pgwire.frames import HEADER_BYTES
-from holdfast.proxy.protocol.history import SessionHistory, UsedNames
 from holdfast.proxy.protocol.prerequisites import begins_transaction
 from holdfast.proxy.protocol.stateful_objects import NO_HAZARDS, Hazards, ObjectUsage
 
@@ -82,17 +79,7 @@ class CatalogCheckSchedule:
 class UnverifiedStatements:
     """The statements that a session has sent since its state was last known."""
 
-    __slots__ = (
-        "_bytes",
-        "_schedule",
-        "history",
-        "is_infrequent",
-        "needs_review",
-        "recorded",
-        "skipped",
-        "texts",
-        "usage",
-    )
+    __slots__ = ("_bytes", "_schedule", "is_infrequent", "needs_review", "skipped", "texts", "usage")
 
     def __init__(self, schedule: CatalogCheckSchedule) -> None:
         self._schedule = schedule
@@ -108,14 +95,6 @@ class UnverifiedStatements:
         self.is_infrequent = False
         self.needs_review = False
         """The end of the transaction must be handled on the general path."""
-        self.history: SessionHistory | None = None
-        self.recorded: dict[int, UsedNames] | None = None
-        """`SessionHistory.recent`, which compiled code reads without a call."""
-
-    def set_history(self, history: SessionHistory | None) -> None:
-        """Record further statements in ``history``; with None, have them followed by catalog checks instead."""
-        self.history = history
-        self.recorded = None if history is None else history.recent
 
     def add(self, sql: bytes) -> None:
         if self._bytes > _TEXTS_BYTES_MAX:
@@ -125,11 +104,6 @@ class UnverifiedStatements:
             self.needs_review = True
         self.texts.append(sql)
         self._bytes += len(sql) + 1
-        if self.history is not None and self.recorded is not None:
-            text_hash = headers.hash_names(sql, 0)
-            if text_hash not in self.recorded and not self.history.add(text_hash, sql):
-                self.needs_review = True
-            return
         counts = self._schedule.counts
         shape = headers.hash_shape(sql, 0)
         count = counts[shape]
@@ -167,7 +141,7 @@ class UnverifiedStatements:
         schedule = self._schedule
         if (
             self.needs_review
-            or (now_s >= schedule.due_s and self.history is None)
+            or now_s >= schedule.due_s
             or (self.is_infrequent and now_s >= schedule.budget_available_s)
         ):
             return False

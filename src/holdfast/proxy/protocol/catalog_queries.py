@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from holdfast.core.model.stateful_code import HAS_STATEFUL_CODE_SQL
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
 from holdfast.proxy.protocol.inspection import build_statement, build_transaction
 
@@ -36,7 +35,7 @@ _SHOW_MESSAGE_LEVEL: Final = b"".join(
 )
 
 # Each part of a relation depends on it, and replacing a part rewrites these rows of pg_depend. A table without parts
-# gets no checksum, so that its definition need not be read.
+# gets no checksum, so that its definition need not be read. `postgres.catalog_version` must cover the same rows.
 _VERSIONS_SQL: Final = f"""
 WITH objects (oid, name) AS NOT MATERIALIZED (
   SELECT oid, proname FROM pg_proc
@@ -148,29 +147,6 @@ UNION ALL SELECT relname, relname || '=', (SELECT relname || '=' FROM pg_class W
     UNION ALL SELECT tgconstrrelid FROM pg_trigger
       WHERE tgrelid = c.oid AND tgfoid IN (1646, 1647, 1650, 1651, 1652, 1653)
   ) AS cascades (child)"""
-
-NEXT_XID_SQL: Final = "pg_catalog.age('3'::pg_catalog.xid)"
-"""The next transaction ID, less a constant, as a signed number. This assigns none, and works on a standby."""
-_CALLABLE_SQL: Final = f"""
-SELECT {NEXT_XID_SQL}::text, string_agg(name, ' ') FROM (
-  SELECT proname::text FROM pg_proc UNION ALL SELECT typname FROM pg_type WHERE typrelid = 0 AND typarray <> 0
-  UNION ALL SELECT word FROM pg_get_keywords()) AS callable (name)"""
-_AGES_SQL: Final = """
-SELECT age::text, key FROM (
-  SELECT age(xmin), proname || '(' FROM pg_proc WHERE oid >= 16384
-  UNION SELECT age(xmin), (SELECT relname::text FROM pg_class WHERE oid = ev_class) FROM pg_rewrite WHERE oid >= 16384
-) AS ages (age, key) WHERE age > 0"""
-
-
-def build_survey_query() -> bytes:
-    """Return the messages that find out whether any definitions must be read before a session moves. The rows are:
-
-    - First whether the database may have stateful code.
-    - Then `NEXT_XID_SQL`, and all words that can precede a parenthesis in an expression.
-    - For each routine and view: the age of its definition in transactions, and its key.
-    """
-    queries = ("SET LOCAL enable_seqscan = on", HAS_STATEFUL_CODE_SQL, _CALLABLE_SQL, _AGES_SQL)
-    return build_transaction(_SETTINGS, *map(build_statement, queries))
 
 
 def build_versions_query(names: Iterable[bytes], newest_oid: int, swept_oid: int, sweep_size: int) -> bytes:

@@ -38,7 +38,7 @@ _CHAIN_BYTES_MIN: Final = len("end and chain")
 
 _NEVER_PLAIN: Final = re.compile(
     rb"advisory|set_config|deallocate|database|holdfast:\s*class|holdfast_class|snapshot\s*+(?:e?'|u&|[$/-])|"
-    rb'setseed|currval|lastval|u&"|' + re.escape(SETTING_PREFIX_BYTES)
+    rb'setseed|currval|lastval|terminate_backend|u&"|' + re.escape(SETTING_PREFIX_BYTES)
 )
 
 # C constants in the compiled module, hence without annotations.

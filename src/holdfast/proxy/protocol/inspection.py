@@ -51,7 +51,7 @@ _CUSTOM_SQL: Final = """
 
 InspectionRow = Sequence[bytes]
 InspectionRequest = tuple[bytes, Callable[[InspectionRow], None]]
-"""Messages up to a Sync, and the receiver of the rows."""
+"""Messages up to a Sync, and the receiver of the rows. Without messages, the step sends the Sync itself later."""
 InspectionSteps = Generator[InspectionRequest, m.ErrorReport | None, None]
 """A sequence of requests; the generator is sent the error of each, or None."""
 RowSteps = Generator[InspectionRequest, m.ErrorReport | None, list[InspectionRow] | m.ErrorReport]
@@ -161,7 +161,8 @@ class Inspection:
         except StopIteration:
             self.is_done = True
         else:
-            self._write(data)
+            if data:
+                self._write(data)
 
     def feed(self, data: bytes) -> None:
         """Process bytes from the server. Raises `ProtocolViolationError`."""

@@ -4,6 +4,7 @@ The analysis only decides when the proxy asks the server for a session's state (
 overestimates: objects are identified by name, regardless of schema, signature and case.
 
 An object's key is ``name(`` for a call, ``name=`` for a write to a relation, and ``name`` for any mention.
+A new kind of effect must also be added to the agent's coarser search in `postgres.catalog_version`.
 """
 
 from __future__ import annotations
@@ -81,7 +82,6 @@ _PLAIN_CALL: Final = (
     rb"(?:pg_catalog\.)?(?:set_config \( '[\w.]++' , '[\w.]*+' , false \)|pg_advisory_unlock_all \( \))(?: as \w++)?"
 )
 _PLAIN_CALLS: Final = re.compile(rb"select %b(?: , %b)*+" % (_PLAIN_CALL, _PLAIN_CALL))
-_REMOTE: Final = re.compile(rb"dblink|\bforeign\s++table\b")
 _SHORT_STRING: Final = re.compile(r"[\w.$]{1,200}", re.ASCII)
 _RISKY_WORDS: Final = frozenset(
     (
@@ -116,17 +116,6 @@ def _find_keys(code: bytes) -> set[bytes]:
     words = set(split_words(code))
     written = () if _WRITES.isdisjoint(words) else [word + b"=" for word in words]
     return words.union(written, ((called or member) + b"(" for called, member in _CALL.findall(code)))
-
-
-def find_used_keys(code: bytes) -> set[bytes]:
-    """Return the keys of the objects that lower-case code may use. That of an operator may have further symbols."""
-    words = {word[:_NAME_BYTES_MAX] for word in split_words(code) if not word.isdigit()}
-    keys = words | {b" " + symbols for symbols in _OPERATOR.findall(code)}
-    if not _WRITES.isdisjoint(words):
-        keys.update([word + b"=" for word in words])
-    calls = [called or member for called, member in _CALL.findall(code)]
-    keys.update([name[:_NAME_BYTES_MAX] + b"(" for name in calls if not name.isdigit()])
-    return keys
 
 
 def _normalize_key(key: bytes) -> bytes:
@@ -327,24 +316,6 @@ class Hazards:
             return False
         return bool(words & _NOTABLE_WORDS or Definition(b"", b"", b"", ddl).ratings or _SETS.search(ddl.lower()))
 
-    def may_gain_state_with(self, ddl: bytes) -> bool:
-        """Return `may_grow_with`, but only for the effects that matter on a dedicated connection."""
-        lowered = ddl.lower()
-        if _REMOTE.search(lowered):
-            return True
-        if any(each.is_named_in(b"alter " + ddl) for each in (self, self.untracked) if each is not None):
-            return True
-        if _RISKY_WORDS.isdisjoint(split_words(ddl)):
-            return False
-        ratings = Definition(b"", b"", b"", ddl).ratings
-        return _Effect.STATE in ratings or _Effect.UNTRACKED in ratings or _SETS.search(lowered) is not None
-
-    def rate_keys(self, keys: set[bytes]) -> StateChangeRisk:
-        """Return the highest risk of the result of `find_used_keys`."""
-        operators = b"".join(key for key in keys if key.startswith(b" ")) if self._symbols else b""
-        named = (self.risks[key] for key in keys & self.risks.keys())
-        return max((StateChangeRisk.NONE, *named, *(risk for symbol, risk in self._symbols if symbol in operators)))
-
     def rate(self, code: bytes, text: bytes) -> StateChangeRisk:
         """Return the highest risk of the names in lower-case ``code`` and the operators in ``text``."""
         named = (self.risks[key] for key in _find_keys(code) & self.risks.keys())
@@ -480,19 +451,12 @@ class HazardsBuilder:
             sequence_readers=self._build_subset(_Effect.READS_SEQUENCES),
         )
 
-    def build_users(self, keys: Iterable[bytes]) -> Hazards:
-        """Return the given objects and those that use them, as if they could change session state."""
-        return Hazards(self._spread([(_normalize_key(key), StateChangeRisk.POSSIBLE) for key in keys]))
-
     def _build_subset(self, effect: _Effect) -> Hazards | None:
         risks = self._propagate(effect)
         return Hazards(risks) if risks else None
 
     def _propagate(self, effect: _Effect) -> dict[bytes, StateChangeRisk]:
         pending = [(source.key, source.ratings[effect]) for source in self._sources if effect in source.ratings]
-        return self._spread(pending)
-
-    def _spread(self, pending: list[tuple[bytes, StateChangeRisk]]) -> dict[bytes, StateChangeRisk]:
         risks: dict[bytes, StateChangeRisk] = {}
         while pending:
             key, risk = pending.pop()

@@ -26,7 +26,7 @@ from holdfast.proxy.protocol.commit_tracking import (
     writes_at_commit,
 )
 from holdfast.proxy.protocol.response_queue import CommitToken, PendingResponse, ResponseState
-from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY, Hazards
+from holdfast.proxy.protocol.stateful_objects import NOTIFIES, WRITES_REMOTELY
 from holdfast.proxy.session.injected_messages import register_injected
 from holdfast.proxy.session.view import SessionView
 
@@ -162,38 +162,29 @@ def is_committing(session: SessionView) -> bool:
     return False
 
 
-@dataclass(frozen=True, slots=True)
-class OpenTransaction:
-    """The statements of a transaction, which can be compared with the catalog after the session has forgotten them."""
+def may_have_untracked_effects(session: SessionView) -> bool:
+    """Return whether the open transaction can take effect even though the WAL has no commit with its token.
 
-    texts: list[bytes] | None
-    """None if some were not kept."""
-    may_lack_xid: bool
+    A remote server commits before the local one, and a routine that only notifies leaves the transaction without an XID
+    until its commit.
+    """
+    queue = session.response_queue
+    ratings = _rate_untracked(session)
+    may_lack_xid = queue.status != m.IDLE and queue.writes != Writes.CERTAIN
+    return WRITES_REMOTELY in ratings or (may_lack_xid and NOTIFIES in ratings)
 
-    @classmethod
-    def describe(cls, session: SessionView) -> OpenTransaction:
-        queue = session.response_queue
-        return cls(session.activity.list_all_texts(), queue.status != m.IDLE and queue.writes != Writes.CERTAIN)
 
-    def may_have_untracked_effects(self, hazards: Hazards) -> bool:
-        """Return whether the transaction can take effect even though the WAL has no commit with its token.
+def may_write_remotely(session: SessionView) -> bool:
+    """Return whether the open transaction may have used dblink or a foreign table."""
+    return WRITES_REMOTELY in _rate_untracked(session)
 
-        A remote server commits before the local one, and a routine that only notifies leaves the transaction without an
-        XID until its commit.
-        """
-        return self.may_write_remotely(hazards) or (self.may_lack_xid and NOTIFIES in self._rate(hazards))
 
-    def may_write_remotely(self, hazards: Hazards) -> bool:
-        """Return whether the transaction may have used dblink or a foreign table."""
-        return WRITES_REMOTELY in self._rate(hazards)
-
-    def _rate(self, hazards: Hazards) -> list[int]:
-        objects = hazards.untracked
-        if objects is None:
-            return []
-        if self.texts is None:
-            return list(objects.risks.values())
-        return [objects.rate(text.lower(), text) for text in self.texts]
+def _rate_untracked(session: SessionView) -> list[int]:
+    objects = session.catalog.hazards.untracked
+    if objects is None:
+        return []
+    texts = session.activity.list_all_texts()
+    return list(objects.risks.values()) if texts is None else [objects.rate(text.lower(), text) for text in texts]
 
 
 def apply_synthesized(session: SessionView, pending: Iterable[PendingResponse]) -> None:

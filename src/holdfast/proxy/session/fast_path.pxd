@@ -66,7 +66,7 @@ cdef class FastPath(SessionBase):
 
     cdef _dispatch_client_data(self, bytes data, double now_s)
 
-    @cython.locals(batch=FastBatch, now_s=double, response=bytes, catalog=CatalogCheckSchedule, activity=UnverifiedStatements, text=bytes, shape=Py_ssize_t, is_exempt=bint, is_first=bint)
+    @cython.locals(batch=FastBatch, now_s=double, response=bytes, catalog=CatalogCheckSchedule, activity=UnverifiedStatements, shape=Py_ssize_t, is_exempt=bint, is_first=bint)
     cdef _dispatch_server_data(self, bytes data)
 
     @cython.locals(server=ServerConnectionBase)

@@ -225,18 +225,13 @@ class FastPath(SessionBase):
                 # A frequent statement in a database without hazards is not even recorded.
                 catalog = self.catalog
                 activity = self.activity
-                text = batch.data if batch.is_simple else batch.sql
-                if activity.recorded is not None:
-                    is_exempt = headers.hash_names(text, 5 * batch.is_simple) in activity.recorded
-                else:
-                    shape = headers.hash_shape(text, 5 * batch.is_simple)
-                    is_exempt = catalog.counts[shape] == 255 and now_s < catalog.due_s
-                if is_exempt and not (catalog.has_hazards or activity.texts or activity.needs_review):
-                    if activity.recorded is None:
-                        self.server.backend_state.unchecked_s = now_s
+                shape = headers.hash_shape(batch.data, 5) if batch.is_simple else headers.hash_shape(batch.sql, 0)
+                is_exempt = catalog.counts[shape] == 255 and now_s < catalog.due_s and not catalog.has_hazards
+                if is_exempt and not (activity.texts or activity.needs_review):
+                    self.server.backend_state.unchecked_s = now_s
                     if batch.status != _IDLE:
                         is_first = self.replies.queue.status == _IDLE
-                        activity.skipped = text if is_first else None
+                        activity.skipped = (batch.data if batch.is_simple else batch.sql) if is_first else None
                 elif not self._record_batch(self.server, response, now_s):
                     response = None
             if response is not None:
@@ -266,8 +261,7 @@ class FastPath(SessionBase):
         if self.fast_batch.status != _IDLE:
             return True
         if self.activity.try_discard(now_s):
-            if self.activity.recorded is None:
-                server.backend_state.unchecked_s = now_s
+            server.backend_state.unchecked_s = now_s
             return True
         if self._result_recorder is not None and self._result_recorder.add(response):
             self._result_recorder.finish()

@@ -11,7 +11,6 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.commit_settings import SKIPS_WAIT
 from holdfast.core.sql.readonly import is_read_only
-from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.commit_tracking import has_parameters
@@ -28,7 +27,7 @@ from holdfast.proxy.protocol.requests import Portals
 from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
 from holdfast.proxy.protocol.response_queue import EXTENDED_MESSAGES, PendingResponse
 from holdfast.proxy.session.attempt import EarlierLoss
-from holdfast.proxy.session.commit_tracking import OpenTransaction
+from holdfast.proxy.session.commit_tracking import may_have_untracked_effects, may_write_remotely
 from holdfast.proxy.session.confirmation import describe_interrupted_commit
 from holdfast.proxy.session.decisions import Restart
 from holdfast.proxy.session.listen import list_fatal_pins
@@ -68,7 +67,7 @@ def list_batch_statements(session: SessionView) -> list[bytes] | None:
 
 def _describe_session(session: SessionView) -> Fact:
     facts = Fact.NONE
-    if not (session.state.pins or session.may_have_hidden_state):
+    if not session.state.pins:
         facts |= Fact.RESTORABLE
     if session.response_queue.is_between_statements:
         facts |= Fact.BETWEEN_STATEMENTS
@@ -151,8 +150,7 @@ class Interruption:
     is_truncated: bool
     """True if the client has received part of a message, so that no error can follow."""
     is_abort_final: bool
-    """False if the transaction can take effect without a commit record in the WAL, according to the cached catalog."""
-    transaction: OpenTransaction
+    """False if the transaction can take effect without a commit record in the WAL."""
     may_have_state: bool
     """True if the transaction may have changed session state that only the server could have reported."""
     lost_at_s: float
@@ -213,21 +211,9 @@ class Interruption:
         self.facts &= ~Fact.MAY_RESOLVE
         if outcome is TransactionOutcome.COMMITTED:
             self.outcome = outcome
-        elif outcome is TransactionOutcome.ABORTED and self.is_abort_final and await self._confirm_abort(session):
+        elif outcome is TransactionOutcome.ABORTED and self.is_abort_final:
             self.outcome = outcome
             self.facts |= Fact.NOT_COMMITTED
-
-    async def _confirm_abort(self, session: SessionView) -> bool:
-        """Determine `is_abort_final` again from the primary's catalog, unless checks have kept the cache current."""
-        if session.activity.history is None:
-            return True
-        try:
-            # The approval of a new connection reads the objects that the session has named.
-            server = await session.endpoint.acquire(session)
-        except (HoldFailedError, ServerRefusedError):
-            return False
-        server.close()
-        return not self.transaction.may_have_untracked_effects(session.catalog.hazards)
 
     async def await_primary(self, session: SessionView) -> ServerConnection | None:
         """Carry out `Action.AWAIT_PRIMARY`, and return a connection to the primary of another epoch, if there is one.
@@ -277,8 +263,7 @@ def describe_loss(
     queue = session.response_queue
     routed = session.routed
     loss = classify_connection_loss(queue, commit_unconfirmed=commit_unconfirmed)
-    transaction = OpenTransaction.describe(session)
-    is_abort_final = not transaction.may_have_untracked_effects(session.catalog.hazards)
+    is_abort_final = not may_have_untracked_effects(session)
     is_terminated = server_error is not None and server_error.sqlstate == ADMIN_SHUTDOWN
     if session.attempt.is_read_only and loss.responses:
         loss = replace(loss, is_outcome_unknown=True)  # that of the first attempt
@@ -296,9 +281,7 @@ def describe_loss(
         was_idle_in_transaction=queue.is_between_statements and queue.status == m.IN_TRANSACTION,
         is_truncated=session.replies.inside_frame and not session.attempt.withheld,
         is_abort_final=is_abort_final,
-        transaction=transaction,
-        may_have_state=session.may_have_hidden_state
-        or bool(session.activity.summarize().rate(session.catalog.hazards)),
+        may_have_state=bool(session.activity.summarize().rate(session.catalog.hazards)),
         lost_at_s=time.time(),
         commit=describe_interrupted_commit(session, server, loss),
     )
@@ -363,7 +346,7 @@ def _plan_replay(
         return record.discard_reason
     if session.state.pins or not record.requests:
         return IneligibleReason.SESSION_STATE
-    if OpenTransaction.describe(session).may_write_remotely(session.catalog.hazards):
+    if may_write_remotely(session):
         return IneligibleReason.STATEMENT
     if record.execution_s * 1000 > ProxyTimeouts.max_replay_execution_ms:
         return IneligibleReason.DURATION

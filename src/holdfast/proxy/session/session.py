@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from holdfast.core.config.policy import ReadRoute
-from holdfast.core.config.timeouts import FINAL_ERROR_DELAY_S, ProxyTimeouts
+from holdfast.core.config.timeouts import FINAL_ERROR_DELAY_S
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.pgwire import messages as m
@@ -184,21 +184,6 @@ class Session(FastPath):
         has_requirement = self._placement is not None and self._placement.has_requirement
         return self.is_unblocked() and not (self.is_held or is_followed or has_requirement)
 
-    @property
-    def needs_current_state(self) -> bool:
-        """True if a feature relies on the session's state, or on the catalog, at a time when it cannot ask a server."""
-        if self.read_router is not None or self.record is not None or self.endpoint.stale_cache.is_enabled:
-            return True
-        if self.state.proxy_settings and get_proxy_setting(self.state.proxy_settings, ROUTE) == AUTO:
-            return True
-        is_listening = PinReason.LISTEN in self.state.pins
-        return is_listening and self.endpoint.routing.policy.restores_listen(self.login.user, self.login.database)
-
-    @property
-    def may_have_hidden_state(self) -> bool:
-        """True if an earlier transaction may have left state that the server has not been asked about."""
-        return self._state_check.has_doubt
-
     def _is_client_waiting(self) -> bool:
         queue = self.replies.queue
         if queue.is_copying_in:
@@ -300,7 +285,8 @@ class Session(FastPath):
         self.requests.add_commit_flags(scan_settings(startup.encode(errors="replace")) & SKIPS_WAIT)
         self.report_opt_out()
         self.apply_replay_policy()
-        self._state_check.start()
+        if self.pool_handle is not None:
+            self.catalog.require_definitions()
         self._reset_placement()
         self.apply_holds()
         if server is not None:
@@ -366,8 +352,6 @@ class Session(FastPath):
             return None
         if not (self.response_queue.is_idle and self.release_idle_server()):
             return None
-        if self.may_have_hidden_state:
-            self.state.pin(PinReason.UNVERIFIED)
         data = self.client_parser.take()
         self.timer.request = b""  # the request has not failed
         self.on_client_lost()
@@ -418,9 +402,6 @@ class Session(FastPath):
         server.on_hold = self.endpoint.must_hold(server)
         if self._confirmation.withheld and not self.endpoint.must_withhold(server):
             self._release_withheld(server, is_verified=False)
-        may_move = not self.state.pins and self.endpoint.has_better_target(server)
-        if may_move or self.endpoint.databases.is_database_paused(server.database):
-            self._prepare_to_move()
 
     def is_route_current(self, server: ServerConnection) -> bool:
         """Return whether `reroute` would only take the session, which uses ``server``, off the fast path."""
@@ -457,7 +438,7 @@ class Session(FastPath):
     def enable_read_routing(self, route: ReadRoute) -> None:
         """Create the read router. ``route`` applies unless the session sets ``holdfast.route``."""
         self.read_router = ReadRouter(self, route, self.get_throttling)
-        self.review_state()
+        self.catalog.require_definitions()
         self.endpoint.replicas.set_sampler_login(self.login.user, self.login.database)
         if self.socket is not None:
             self.attach_socket(self.socket)
@@ -490,8 +471,7 @@ class Session(FastPath):
     def _try_route(self, data: bytes) -> bool:
         router = self.read_router
         assert router is not None
-        is_parked_unverified = self._parked is not None and self._parked.has_unverified_state
-        if is_parked_unverified or self._state_check.has_history:  # a standby could lack some state
+        if self._parked is not None and self._parked.has_unverified_state:  # a standby would lack that state
             router.record_write()
             return False
         result = router.route(data)
@@ -642,11 +622,13 @@ class Session(FastPath):
     # Hold
 
     def _hold(self, request: Request) -> Decision:
-        """Stop a statement whose transaction has been lost, or that begins one while a command holds the clients."""
+        """Stop a statement whose transaction has been lost, or that must wait for a command's hold or for the agent."""
         if self._unreported_loss is not None:
             return self._report_lost_transaction(request, self._unreported_loss)
-        if not self.is_held or self._replay is not None:
+        if self._replay is not None:
             return None
+        if not self.is_held:
+            return self._state_check.await_agent_exit(request)
         queue = self.response_queue
         if queue.head is not None and not queue.in_batch:
             return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
@@ -736,7 +718,7 @@ class Session(FastPath):
         if server.on_hold or self.endpoint.must_withhold(server):
             return True
         is_bound = self.state.pins or (self._placement is not None and self._placement.is_bound)
-        return not is_bound and self.endpoint.has_better_target(server) and not self.may_have_hidden_state
+        return not is_bound and self.endpoint.has_better_target(server)
 
     async def _acquire_server(self, waiter: PoolWaiter | None = None) -> ServerConnection | Reject:
         requested_s = time.time()
@@ -767,17 +749,6 @@ class Session(FastPath):
             self.state.substituted |= substituted
         return server
 
-    async def approve_server(self, server: ServerConnection) -> None:
-        """Raise `ServerRefusedError` if the session may have state that ``server`` would lack after the replay."""
-        if server.parked_statements is None and not await self._state_check.is_restorable_on(server):
-            loss = classify_connection_loss(self.response_queue)
-            reason = "the session has left its previous server connection"
-            raise ServerRefusedError(build_pinned_session_error(loss, reason, [PinReason.UNVERIFIED]))
-
-    def copy_history(self, source: Session) -> None:
-        """Take over the unverified work of the session that this one replaces in another cluster."""
-        self._state_check.copy_history(source._state_check)
-
     def get_replay_steps(self, server: ServerConnection) -> list[ReplayStep]:
         """Return the steps that restore the session on ``server``, including the start of a transaction that moves."""
         preamble = find_preamble(self) or ()
@@ -803,7 +774,6 @@ class Session(FastPath):
             self.terminate(build_pinned_session_error(loss, reason, sorted(self.state.pins)))
             return
         self._attach(server)
-        self._state_check.on_attached(server)
         self.reroute()
         if self.state.channels and server is self.server:
             self.client.write(RESTORED_NOTICE)
@@ -1131,17 +1101,6 @@ class Session(FastPath):
         self.fall_back()
         return self._begin_state_check(b"")
 
-    def review_state(self) -> None:
-        """Follow a change of the catalog or the policy, now or at the end of the transaction."""
-        if self._state_check.is_review_due() and not self.is_closed:
-            self.activity.require_review()  # also if there is no server now
-            self.verify_if_idle()
-
-    def _prepare_to_move(self) -> None:
-        """Ask the server about any state that is in doubt, while it can still answer."""
-        if self.server is not None and self._state_check.begin_drain():
-            self.review_state()
-
     def _begin_state_check(self, response: bytes) -> bool:
         """Verify the state if necessary; return whether ``response`` is deferred until that is done."""
         inspection = self._state_check.begin(response, self.terminate)
@@ -1386,16 +1345,14 @@ class Session(FastPath):
         """
         if self.server is None:
             return True
-        self._prepare_to_move()
-        if not self._is_server_idle(self.server) or self._state_check.awaits_survey:
+        if not self._is_server_idle(self.server):
             return False
-        if not (self.state.pins or self.may_have_hidden_state or self.replies.inside_frame):
+        if not (self.state.pins or self.replies.inside_frame):
             self._detach(DetachReason.REPLACED)
         return True
 
     def mark_unused(self) -> None:
-        """Start observing whether the client uses its server connection, which is about to be shut down."""
-        self._prepare_to_move()
+        """Start observing whether the client uses its server connection."""
         self._is_unused = self.server is not None
 
     def close_unused_server(self) -> None:
@@ -1403,9 +1360,6 @@ class Session(FastPath):
         if self.server is not None and self._is_unused and self._wait_task is None:
             self.release_idle_server()
             self.endpoint.counters.idle_servers_closed += self.server is None
-            if self.inspection is not None or self._state_check.awaits_survey:
-                delay_s = ProxyTimeouts.release_interval_ms / 1000
-                asyncio.get_running_loop().call_later(delay_s, self.close_unused_server)
 
     def _release_query_permits(self) -> None:
         self._admission_control.release_query_permits()
@@ -1414,7 +1368,6 @@ class Session(FastPath):
         self._commit_tracking = None
         self._result_recorder = None
         self._confirmation.reset()
-        self._state_check.on_detached()
 
     # Restart
 

@@ -51,7 +51,7 @@ class StaleResults:
         """Do the same for the messages that an idle session sends on the general path, such as after a wait."""
         session = self._session
         batch = FastBatch()
-        if session.state.pins or session.may_have_hidden_state or not batch.try_begin(data, session.requests.texts):
+        if session.state.pins or not batch.try_begin(data, session.requests.texts):
             return None
         return self.start_recording(batch)
 
@@ -77,8 +77,7 @@ class StaleResults:
         state = session.state
         response_queue = session.response_queue
         batch = FastBatch()
-        is_unusual = state.pins or self._session.may_have_hidden_state
-        if is_unusual or response_queue.status != m.IDLE or not response_queue.is_between_statements:
+        if state.pins or response_queue.status != m.IDLE or not response_queue.is_between_statements:
             return None
         if get_wait_for_token(state.proxy_settings, session.login.parameters) is not None:
             return None  # a cached result may be older than the token

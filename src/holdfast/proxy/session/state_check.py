@@ -2,31 +2,29 @@
 
 The client receives the end of its response only afterwards. It therefore never relies on state that the proxy has yet
 to learn of, and a pooled connection is not released before its state is known.
-
-On a dedicated connection, the state matters only when the session moves. Verification is therefore *deferred*: the
-session keeps a `SessionHistory`, and asks its server before a planned move. After a loss, it continues only if the new
-server's catalog shows that the history cannot have left any state.
 """
 
 from __future__ import annotations
 
-import math
+import asyncio
 import re
 import time
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Final
 
-from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
+from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
 from holdfast.core.sql.commit_settings import HIDES_WARNINGS, scan_settings
+from holdfast.core.sql.exclusive_database_access import find_exclusive_database, may_terminate_others
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.core.sql.script import split_statements
 from holdfast.core.sql.session_effects import PinReason, mentions_execute
+from holdfast.proxy.pool.catalog import VersionSteps
 from holdfast.proxy.pool.server_connection import ServerConnection
 from holdfast.proxy.protocol.connection_loss import ADMIN_SHUTDOWN
-from holdfast.proxy.protocol.history import SessionHistory, build_texts
 from holdfast.proxy.protocol.inspection import (
     SET_CONFIG_OID,
     Inspection,
@@ -38,22 +36,17 @@ from holdfast.proxy.protocol.inspection import (
     fetch_rows,
     fetch_state,
 )
+from holdfast.proxy.protocol.request import Request
 from holdfast.proxy.protocol.response_queue import PendingResponse
 from holdfast.proxy.protocol.state_base import EMPTY_SET
 from holdfast.proxy.protocol.stateful_objects import StateChangeRisk, split_words
+from holdfast.proxy.session.decisions import Decision, Stall, Wait
 from holdfast.proxy.session.phase import Phase
 from holdfast.proxy.session.view import SessionView
 
-IMMEDIATE_CHECKS_MAX: Final = 4
-"""State queries that a session does not defer, so that state from the setup of a connection survives a crash."""
-
-_CATALOG_ATTEMPTS: Final = 3
-_DISCARD_ALL: Final = re.compile(rb"\s*+discard\s++all[\s;]*+", re.IGNORECASE)
-_LASTING_PINS: Final = frozenset((PinReason.ADVISORY_LOCK, PinReason.CURSOR, PinReason.LISTEN, PinReason.TEMPORARY))
-_MAY_UNPIN: Final = re.compile(
-    rb"advisory_unlock|\b(?:drop|unlisten|close|deallocate|discard|reset|do)\b", re.IGNORECASE
-)
 _STATE_RELEASING_KEYWORDS: Final = frozenset((b"drop", b"unlisten", b"close", b"deallocate", b"discard", b"reset"))
+_VISIBLY_RELEASED_PINS: Final = frozenset((PinReason.ADVISORY_LOCK, PinReason.LISTEN, PinReason.UNNAMED_SETTING))
+"""Pins that only code with a risk can release. In contrast, any function may drop a temporary table."""
 _READING_KEYWORDS: Final = frozenset((b"as", b"partition"))
 _PARAMETER: Final = re.compile(rb"\$(\d{1,5})\b")
 _WORD: Final = re.compile(rb"[\w.]{1,200}")
@@ -70,14 +63,11 @@ class StateCheck:
     """Verification of one session's state."""
 
     __slots__ = (
-        "_checks_left",
-        "_detached_s",
-        "_drain_ends_s",
-        "_history",
-        "_history_xid",
+        "_has_agent_left",
         "_is_commit_unverified",
         "_session",
         "_verified_pins",
+        "_version",
         "deferred_response",
     )
 
@@ -86,103 +76,36 @@ class StateCheck:
         self.deferred_response = b""  # the end of the client's response
         self._is_commit_unverified = False  # the deferred response may acknowledge a cancelled commit
         self._verified_pins: frozenset[PinReason] = EMPTY_SET
-        self._history = session.catalog.create_history() if session.pool_handle is None else None
-        self._history_xid: int | None = None  # the next transaction ID at a time before the history began
-        self._checks_left = IMMEDIATE_CHECKS_MAX
-        self._detached_s = -math.inf
-        self._drain_ends_s = 0.0  # 0 unless a move has been announced
+        self._version: asyncio.Future[CatalogVersion] | None = None  # the answer for which the running check waits
+        self._has_agent_left = False  # for the statement that is about to be sent
 
-    @property
-    def has_history(self) -> bool:
-        return self._history is not None and not self._history.is_empty
-
-    @property
-    def has_doubt(self) -> bool:
-        return self._history is not None and bool(self._history.risk)
-
-    @property
-    def awaits_survey(self) -> bool:
-        """True while another session reads what this one needs to decide whether to ask its server."""
-        return self._session.catalog.is_drain_survey_running and self.has_history
-
-    def _may_defer(self) -> bool:
+    def await_agent_exit(self, request: Request) -> Decision:
+        """Hold a statement that the agent's connection for catalog checks would delay or fail, until that is closed."""
         session = self._session
-        report = session.endpoint.databases.code_report
-        if session.pool_handle is not None or report is None or report.hides_warnings:
-            return False
-        is_reported = not session.endpoint.routing.is_standby_region
-        return is_reported and not (session.needs_current_state or session.catalog.is_unreadable)
+        if self._has_agent_left or request.kind not in (m.QUERY, m.PARSE, m.BIND):
+            return None
+        sql = request.sql or b""
+        database = "" if may_terminate_others(sql) else find_exclusive_database(sql)
+        if database is None:
+            return None
+        target = session.endpoint.routing.get_primary() if session.server is None else session.server.target
+        if target is None:
+            return None
+        if session.response_queue.head is not None:
+            return Stall()
 
-    def start(self) -> None:
-        """Defer verification from now on, if that is possible."""
-        activity = self._session.activity
-        if self._may_defer():
-            activity.set_history(self._history)
-        if self.is_review_due():
-            activity.require_review()
+        async def release() -> None:
+            await session.endpoint.catalog_versions.release(target, database)
+            self._has_agent_left = True
 
-    def is_review_due(self) -> bool:
-        """Return whether a session that defers verification has a reason to run `begin`."""
-        if self._session.activity.history is None:
-            return False
-        if self._is_unfinished():
-            return True
-        return self.has_history if self._drain_ends_s else self.has_doubt and self._checks_left > 0
-
-    def begin_drain(self) -> bool:
-        """Stop deferring for a while, because the session is about to move. Return whether that is a change."""
-        if self._session.activity.history is None or time.monotonic() < self._drain_ends_s:
-            return False
-        self._drain_ends_s = time.monotonic() + ProxyTimeouts.drain_check_window_ms / 1000
-        return True
-
-    def on_attached(self, server: ServerConnection) -> None:
-        if self._history_xid is None or not self.has_history:
-            self._history_xid = server.next_xid
-        if self.is_review_due():
-            self._session.activity.require_review()
-
-    def on_detached(self) -> None:
-        self._detached_s = time.monotonic()
-        self._drain_ends_s = 0.0
-
-    def copy_history(self, source: StateCheck) -> None:
-        """Continue the history of ``source``, whose transaction IDs belong to another cluster."""
-        if source._history is not None and source.has_history:
-            self._history = self._history or self._session.catalog.create_history()
-            self._history.copy_from(source._history)
-            self._detached_s = source._detached_s
-
-    async def is_restorable_on(self, server: ServerConnection) -> bool:
-        """Return whether the catalog of a new connection shows that the history has left no state on the last one.
-
-        Raises `ServerUnavailableError`.
-        """
-        session = self._session
-        history = self._history
-        if history is None or history.is_empty:
-            return True
-        since_s = self._detached_s if session.server is None else time.monotonic()
-
-        def rate() -> InspectionSteps:
-            for _ in range(_CATALOG_ATTEMPTS):  # a query gives up if it has to wait for a lock
-                if history.risk or (
-                    yield from session.catalog.rate_history(server, history, self._history_xid, since_s)
-                ):
-                    return
-            history.add_risk(StateChangeRisk.POSSIBLE)
-
-        async with session.catalog.survey_lock:
-            await server.inspect(rate())
-        if history.risk:
-            return False
-        history.clear()
-        return True
+        return Wait(release)
 
     def record_activity(self, kind: int, response: PendingResponse | None, buffer: bytes, start: int) -> None:
         """Record the code that the client's message at ``start`` runs."""
         session = self._session
         activity = session.activity
+        if self._has_agent_left and kind in (m.QUERY, m.EXECUTE, m.SYNC):
+            self._has_agent_left = False
         if kind == m.FUNCTION_CALL:
             oid = int.from_bytes(buffer[start + HEADER_BYTES : start + HEADER_BYTES + 4], "big")
             activity.add(b"do 'set_config()'" if oid == SET_CONFIG_OID else b"do 'holdfast_call_%d()'" % oid)
@@ -214,110 +137,30 @@ class StateCheck:
             style := session.replies.reported_parameters.get("DateStyle")
         ):
             session.state.adopt_date_style(style)
-        history = session.activity.history
-        steps = self._check_state(server, terminate) if history is None else self._check_deferred(server, history)
-        inspection = Inspection(steps, server.write)
+        inspection = Inspection(self._check_state(server, terminate), server.write)
         if inspection.is_done:
             return None
         self.deferred_response = response
         return inspection
 
-    def _check_deferred(self, server: ServerConnection, history: SessionHistory) -> InspectionSteps:
-        """Add the transaction's risk to ``history``. Ordinarily, this sends nothing."""
+    def _ask_agent(self, server: ServerConnection) -> VersionSteps:
+        """Return the version of the catalog. The server receives only a Sync, which it neither logs nor counts."""
         session = self._session
-        state = session.state
-        catalog = session.catalog
-        activity = session.activity
-        was_hidden = self.hides_warnings(server)
-        has_run_ddl = state.take_has_run_ddl()
-        if has_run_ddl and any(map(catalog.hazards.may_gain_state_with, activity.texts)):
-            yield from catalog.refresh(server, activity.texts)
-        if catalog.is_outdated and not catalog.is_unreadable:
-            yield from catalog.reload(server)
-        may_unpin = bool(state.pins) and (session.replies.has_failed or any(map(_MAY_UNPIN.search, activity.texts)))
-        self._record_risk(history, may_unpin or (has_run_ddl and state.may_create_temporary))
-        if self._drain_ends_s and not history.is_empty:
-            yield from catalog.rate_before_move(server, history, self._history_xid)
-        if not self._may_defer():
-            if not history.is_empty:
-                yield from self._verify_history(server, history)
-            if history.is_empty:
-                activity.set_history(None)
-        elif history.risk and self._drain_ends_s:
-            yield from self._verify_history(server, history)
-        elif history.risk and self._checks_left and (may_unpin or _LASTING_PINS.isdisjoint(state.pins)):
-            self._checks_left -= 1
-            yield from self._verify_history(server, history)
-        self._detect_unverified_commit(server, was_hidden)
-        if self._drain_ends_s and time.monotonic() > self._drain_ends_s:
-            self._drain_ends_s = 0.0
-        activity.clear()
-        if PinReason.UNVERIFIED in state.pins or self._is_unfinished():
-            activity.require_review()
+        version = None if session.routed else session.endpoint.catalog_versions.request(server.target, server.database)
+        if version is None:
+            return UNKNOWN_CATALOG_VERSION
 
-    def _is_unfinished(self) -> bool:
-        """Return whether the catalog has yet to be read, or the session has yet to stop deferring."""
-        session = self._session
-        return session.activity.history is not None and (session.catalog.is_outdated or not self._may_defer())
+        def resume(_: object) -> None:
+            # The response advances the inspection, and shows that the backend has outlived the agent's sample.
+            if self._version is version and session.server is server:
+                server.write(m.SYNC_MESSAGE)
 
-    def _record_risk(self, history: SessionHistory, is_in_doubt: bool) -> None:
-        session = self._session
-        state = session.state
-        hazards = session.catalog.hazards
-        texts = session.activity.texts
-        usage = session.activity.summarize()
-        risk = usage.rate(hazards)
-        if risk is StateChangeRisk.OPAQUE:
-            state.pin(PinReason.UNNAMED_SETTING)
-        is_in_doubt |= state.pins != self._verified_pins or b"pg_temp" in usage.words
-        is_in_doubt |= PinReason.LISTEN in state.pins and not state.channels
-        is_in_doubt |= session.server is not None and session.server.has_unverified_state
-        if len(texts) == 1 and _DISCARD_ALL.fullmatch(texts[0]) and not (session.replies.has_failed or state.pins):
-            history.clear()
-        elif risk or is_in_doubt:
-            history.add_risk(StateChangeRisk.POSSIBLE, usage.settings | hazards.settings)
-            # The history now stands for these, and unlike a pin it allows the fast path and commit tokens.
-            state.unpin(PinReason.SETTING)
-            state.unpin(PinReason.UNVERIFIED)
-        self._verified_pins = state.pins
-
-    def _verify_history(self, server: ServerConnection, history: SessionHistory) -> InspectionSteps:
-        """Read the session's state, and forget ``history`` if that succeeds."""
-        catalog = self._session.catalog
-        survey = catalog.survey
-        # Only the definitions tell which custom parameters to read. Before a move, they have just been checked.
-        if not self._drain_ends_s or catalog.is_drain_survey_running or catalog.has_failed:
-            is_current = yield from catalog.refresh(server, build_texts(history.list_keys()))
-            if not (is_current or catalog.is_unreadable):
-                return
-        if (yield from self._read_state(self._list_settings(history.settings), history.risk)) is None:
-            return
-        self._verified_pins = self._session.state.pins
-        server.mark_state_verified()
-        history.clear(() if survey is None else survey.list_absent(history))
-        if survey is not None and self._drain_ends_s:
-            self._history_xid = survey.next_xid
-
-    def _list_settings(self, used: Iterable[bytes]) -> list[str]:
-        names = [name.decode() for name in self._session.catalog.hazards.settings.union(used)]
-        return [*names, "application_name", *self._session.state.settings]
-
-    def _read_state(
-        self, names: list[str], risk: StateChangeRisk
-    ) -> Generator[InspectionRequest, m.ErrorReport | None, list[InspectionRow] | None]:
-        """Replace the session's state by the server's, and return the rows; on an error, pin it and return None."""
-        session = self._session
-        rows = yield from fetch_state(names)
-        if isinstance(rows, m.ErrorReport):
-            session.state.pin(PinReason.UNVERIFIED)
-            session.activity.require_review()
-            return None
-        session.state.reconcile(rows, session.login)
-        changed = (name + b"=" + value for kind, name, value in rows if kind in (b"set", b"privileged"))
-        session.requests.add_commit_flags(scan_settings(b";".join(changed)))
-        if risk is StateChangeRisk.OPAQUE:
-            session.state.pin(PinReason.UNNAMED_SETTING)
-        return rows
+        self._version = version
+        version.add_done_callback(resume)
+        yield b"", lambda row: None
+        if not version.done():
+            raise ProtocolViolationError("unexpected ReadyForQuery message")
+        return version.result()
 
     def _needs_catalog(self, now_s: float) -> bool:
         activity = self._session.activity
@@ -353,13 +196,12 @@ class StateCheck:
         must_query |= PinReason.LISTEN in state.pins and not state.channels
         was_hidden = self.hides_warnings(server)
         must_query |= state.has_run_ddl and state.may_create_temporary
-        is_periodic = now_s >= catalog.due_s
         if self._needs_catalog(now_s):
             earlier = session.activity.usage
             texts = [*session.activity.texts, *(earlier.words if earlier is not None else ())]
-            is_current = yield from catalog.refresh(server, texts)
+            is_current = yield from catalog.refresh(server, texts, self._ask_agent(server))
             self._detect_unverified_commit(server, was_hidden)
-            must_query |= not is_current or bool(state.pins)
+            must_query |= not is_current or not state.pins <= _VISIBLY_RELEASED_PINS
         elif session.activity.texts:
             server.backend_state.mark_unchecked(now_s)
             if session.activity.is_infrequent:
@@ -371,13 +213,21 @@ class StateCheck:
         must_query |= bool(state.pins) and not _STATE_RELEASING_KEYWORDS.isdisjoint(usage.words)
         is_shared = session.pool_handle is not None and not self._verified_pins
         if risk or must_query or (server.has_unverified_state and not is_shared):
-            names = self._list_settings(usage.settings)
+            names = [name.decode() for name in usage.settings | catalog.hazards.settings]
+            names += ("application_name", *state.settings)
+            rows = yield from fetch_state(names)
+            if isinstance(rows, m.ErrorReport):
+                state.pin(PinReason.UNVERIFIED)
+                session.activity.require_review()
+                return
             own_settings = dict(state.settings)
             own_pins = state.pins
-            rows = yield from self._read_state(names, risk)
-            if rows is None:
-                return
+            state.reconcile(rows, session.login)
+            changed = (name + b"=" + value for kind, name, value in rows if kind in (b"set", b"privileged"))
+            session.requests.add_commit_flags(scan_settings(b";".join(changed)))
             self._detect_unverified_commit(server, was_hidden)
+            if risk is StateChangeRisk.OPAQUE:
+                state.pin(PinReason.UNNAMED_SETTING)
             if server.has_unverified_state and is_shared:
                 is_own = state.pins <= own_pins and state.settings.keys() <= own_settings.keys()
                 if is_own and state.settings != own_settings:
@@ -387,8 +237,6 @@ class StateCheck:
             self._verified_pins = state.pins
             server.mark_state_verified()
         session.activity.clear()
-        if is_periodic:  # it has covered the session's earlier transactions
-            self.start()
 
     def hides_warnings(self, server: ServerConnection) -> bool:
         """Return whether warnings may be suppressed, and flag the session if a routine that it uses can do so."""
@@ -438,6 +286,7 @@ class StateCheck:
         result = self.deferred_response, self._is_commit_unverified
         self.deferred_response = b""
         self._is_commit_unverified = False
+        self._version = None
         return result
 
     def _pin_unverified(self, server: ServerConnection, threshold: StateChangeRisk) -> None:
@@ -450,9 +299,6 @@ class StateCheck:
     def on_server_lost(self, server: ServerConnection) -> None:
         is_checking = self._session.inspection is not None
         self._pin_unverified(server, StateChangeRisk.POSSIBLE if is_checking else StateChangeRisk.LIKELY)
-        # The client may rely on a lock, and so must learn of the loss at once. Only a commit is resolved first.
-        if self.has_doubt and not any(response.token for response in self._session.response_queue.pending()):
-            self._session.state.pin(PinReason.UNVERIFIED)
 
 
 def _is_reproduced(

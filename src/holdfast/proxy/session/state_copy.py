@@ -16,4 +16,3 @@ def copy_session_state(source: Session, target: Session) -> None:
     target.replace_prepared(dict(source.state.prepared), dict(source.state.shapes))
     state.mark_outdated(source.state.outdated)
     state.copy_pins(source.state)
-    target.copy_history(source)

@@ -71,6 +71,10 @@ class Agent:
         if path == "outcomes":
             results = (TokenResult(query.token, self._look_up(query), "", "") for query in parse_token_queries(data))
             return serialize_token_results(tuple(results))
+        if path.startswith("catalog-version"):
+            random = self._network.random
+            version = {"checksum": random.choice(("1", "1", "1", "2", "")), "has_stateful_code": random.random() < 0.5}
+            return json.dumps(version).encode()
         if path == "backend-waits":
             waits = {pid: _WAIT_NAMES[each.wait] for pid, each in servers.processes.items() if each.wait in _WAIT_NAMES}
             return json.dumps({"waits": waits}).encode()

@@ -13,7 +13,6 @@ from holdfast.core.config.policy import Policy
 from holdfast.core.config.settings import DcsSettings, ListenerSettings, ProxySettings
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.quarantine import QuarantinedQuery, QuarantineState
-from holdfast.core.model.stateful_code import StatefulCodeReport
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import fingerprint
 from holdfast.proxy.endpoint.endpoint import EndpointKind
@@ -122,7 +121,6 @@ class Scenario:
         timeouts = Timeouts(hold_timeout_ms=hold_timeout_ms)
         settings = ProxySettings(proxy=listener, dcs=DcsSettings(endpoints=("http://127.0.0.1:1",)), timeouts=timeouts)
         await self.dcs.put(KEYS.policy, Policy(**policy).to_json())
-        await self.dcs.put(KEYS.stateful_code, StatefulCodeReport({}).to_json())
         await self._faults.publish_cluster()
         if not self._is_healthy and random.random() < 0.15:
             query = fingerprint(random.choice((s.READ, s.INSERT)).text.replace(b"#", b"1"))

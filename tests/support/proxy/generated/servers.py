@@ -242,13 +242,6 @@ class Process(Backend):
     def answer(self, text: bytes, values: Row) -> list[Row]:
         if b"_lsn()" in text:
             return [self._report_position(text)]
-        if b"WITH calls AS" in text:
-            self._servers.coverage["catalog survey"] += 1
-            return [[b"false"]]
-        if b"AS callable" in text:
-            return [[b"1", b"add_entry deadlock set_config pg_advisory_lock select"]]
-        if b"AS ages" in text:
-            return []
         if b"AS versions" in text:
             return [[b"", b"true", b"", b""]]  # no object changes session state
         if b"'initial role'" in text:
@@ -269,8 +262,8 @@ class Process(Backend):
         lsn = str(to_lsn(len(self.ledger.commits) if replayed is None else replayed)).encode()
         if b"pg_is_in_recovery" in text:
             if replayed is None:
-                return [b"f", b"%08X" % self._servers.epoch, lsn, b"t", b"1"]
-            return [b"t", None, None, b"t", b"1"]
+                return [b"f", b"%08X" % self._servers.epoch, lsn, b"t"]
+            return [b"t", None, None, b"t"]
         if b"pg_last_wal_replay_lsn" in text:
             return [str(to_lsn(self.node.replayed)).encode()]
         if replayed is not None:

@@ -1,0 +1,137 @@
+"""Requests for a `CatalogVersion` to the agent of a session's server."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+from typing import Final
+from urllib.parse import urlencode
+
+import aiohttp
+import structlog
+from pydantic import ValidationError
+
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.model.api_version import build_api_url
+from holdfast.core.model.catalog_version import (
+    CATALOG_RELEASE_PATH,
+    CATALOG_VERSION_PATH,
+    UNKNOWN_CATALOG_VERSION,
+    CatalogVersion,
+)
+from holdfast.core.model.errors import ConfigurationError
+from holdfast.proxy.routing.router import Routing, ServerTarget
+from holdfast.system.security.http_client import create_session
+from holdfast.system.tasks import cancel_and_wait
+from holdfast.system.waiting import Wait
+
+log = structlog.get_logger(__name__)
+
+_REQUEST_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError, ValidationError, ConfigurationError)
+_SOURCES_MAX: Final = 1000
+
+
+@dataclass(slots=True)
+class _Source:
+    """One database on one server."""
+
+    url: str
+    answers: list[asyncio.Future[CatalogVersion]] = field(default_factory=list)
+    task: asyncio.Task[None] | None = None
+    retry_at_s: float = 0.0
+    is_failing: bool = False
+
+
+class CatalogVersionClient:
+    """The requests of one port. Each serves all checks that began before it was sent."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._sources: dict[tuple[str, str], _Source] = {}
+        self._http_session: aiohttp.ClientSession | None = None
+
+    def request(self, target: ServerTarget, database: str) -> asyncio.Future[CatalogVersion] | None:
+        """Return a future for a version that is sampled after this call, or None if it is not worth waiting for."""
+        # A name that is not ASCII has no known encoding.
+        if target.is_remote or not (target.api_url and database.isascii() and self._routing.agent_token.headers):
+            return None
+        source = self._get_source(target, database)
+        if time.monotonic() < source.retry_at_s:
+            return None
+        loop = asyncio.get_running_loop()
+        source.task = source.task or loop.create_task(self._run(source))
+        if source.is_failing:  # the task finds out whether the agent has recovered
+            return None
+        source.answers.append(loop.create_future())
+        return source.answers[-1]
+
+    async def release(self, target: ServerTarget, database: str) -> None:
+        """Ask the agent to leave a database, or all if the name is empty. Failures are ignored."""
+        url = _build_url(target, CATALOG_RELEASE_PATH, database)
+        try:
+            async with (
+                Wait(ProxyTimeouts.catalog_release_timeout_ms / 1000),
+                self._get_http_session().post(url, headers=self._routing.agent_token.headers) as response,
+            ):
+                await response.read()
+        except _REQUEST_ERRORS as error:
+            log.debug("catalog.release_failed", node=target.node, reason=str(error) or "timeout")
+
+    async def close(self) -> None:
+        await cancel_and_wait(*(source.task for source in self._sources.values()))
+        if self._http_session is not None:
+            await self._http_session.close()
+            self._http_session = None
+
+    def _get_source(self, target: ServerTarget, database: str) -> _Source:
+        key = target.api_url, database
+        if key not in self._sources:
+            if len(self._sources) >= _SOURCES_MAX:
+                self._sources = {other: source for other, source in self._sources.items() if source.task}
+            self._sources[key] = _Source(_build_url(target, CATALOG_VERSION_PATH, database))
+        return self._sources[key]
+
+    def _get_http_session(self) -> aiohttp.ClientSession:
+        if self._http_session is None:
+            self._http_session = create_session(self._routing.agent_tls, aiohttp.ClientTimeout())
+        return self._http_session
+
+    async def _run(self, source: _Source) -> None:
+        try:
+            while source.answers or source.is_failing:
+                count = len(source.answers)
+                version = await self._fetch(source)
+                if not version.checksum:
+                    source.retry_at_s = time.monotonic() + ProxyTimeouts.catalog_version_retry_ms / 1000
+                    return
+                _answer(source, count, version)
+        finally:
+            source.task = None
+            _answer(source, len(source.answers), UNKNOWN_CATALOG_VERSION)
+
+    async def _fetch(self, source: _Source) -> CatalogVersion:
+        try:
+            async with (
+                Wait(ProxyTimeouts.catalog_version_timeout_ms / 1000, max_factor=4),
+                self._get_http_session().get(source.url, headers=self._routing.agent_token.headers) as response,
+            ):
+                response.raise_for_status()
+                version = CatalogVersion.model_validate_json(await response.read())
+        except _REQUEST_ERRORS as error:
+            if not source.is_failing:
+                log.info("catalog.version_unavailable", url=source.url, reason=str(error) or "timeout")
+            source.is_failing = True
+            return UNKNOWN_CATALOG_VERSION
+        source.is_failing = False
+        return version
+
+
+def _build_url(target: ServerTarget, path: str, database: str) -> str:
+    return f"{build_api_url(target.api_url, path)}?{urlencode({'database': database})}"
+
+
+def _answer(source: _Source, count: int, version: CatalogVersion) -> None:
+    for answer in source.answers[:count]:
+        answer.set_result(version)
+    del source.answers[:count]
