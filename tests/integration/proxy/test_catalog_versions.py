@@ -59,7 +59,7 @@ DRIVER_COMMANDS = (
     "select set_config('TimeZone', 'Europe/Berlin', false), set_config('my.user', 'a', false)",
     "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;",
 )
-AGENT_SESSIONS = "select from pg_stat_activity where application_name = 'holdfast_agent' and datname <> 'postgres'"
+AGENT_SESSIONS = "select 1 from pg_stat_activity where application_name = 'holdfast_agent' and datname <> 'postgres'"
 
 
 @dataclass
