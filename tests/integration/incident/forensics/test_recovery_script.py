@@ -177,6 +177,20 @@ CASES = {
     "skipping_check": build_booking("IF NOT is_free(NEW.seat) THEN RETURN NULL; END IF"),
     "dynamic_check": build_booking("EXECUTE 'SELECT 1 / is_' || 'free($1)::int' USING NEW.seat"),
     "check_with_lasting_effect": build_booking("PERFORM pg_advisory_lock_shared(1); ASSERT is_free(NEW.seat)"),
+    "check_with_setting": build_booking("ASSERT current_setting('app.shop', true) IS NULL OR is_free(NEW.seat)"),
+    "updated_new_row": Case(
+        "CREATE TABLE stays (state text);"
+        + build_trigger(
+            "TRIGGER f BEFORE UPDATE ON stays FOR EACH ROW",
+            "ASSERT NOT EXISTS (SELECT FROM stays WHERE state = 'sold')",
+        ),
+        {
+            "INSERT INTO stays VALUES ('new'); UPDATE stays SET state = 'sold'": "cannot be checked",
+            "INSERT INTO stays VALUES ('new')": "restored",
+        },
+        "INSERT INTO stays VALUES ('sold')",
+        "count(*) = 1 FROM stays WHERE state = 'sold'",
+    ),
     "stock_check": Case(
         FAMILY
         + build_trigger(

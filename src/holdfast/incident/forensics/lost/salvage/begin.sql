@@ -22,7 +22,7 @@ CREATE TEMP TABLE lost_table (
   locate_sql text, delete_sql text, update_sql text, insert_sql text, check_sql text[] DEFAULT '{}');
 CREATE TEMP TABLE lost_sequence (schema text, name text, last_value bigint, problem text);
 CREATE TEMP TABLE lost_transaction (
-  number int PRIMARY KEY, xid xid, state text, reason text, depends_on int[], gid text, id text,
+  number int PRIMARY KEY, xid xid, state text, reason text, depends_on int[], gid text, id text, update_counts jsonb,
   new_xmin text, reused_serial text);
 CREATE TEMP TABLE lost_row (
   number int, table_id int, before jsonb, after jsonb, before_xmin text, written_by int,

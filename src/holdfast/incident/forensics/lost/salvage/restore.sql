@@ -5,7 +5,7 @@ CREATE TEMP TABLE lost_key (key jsonb, number int);  -- referenced keys that los
 CREATE TEMP TABLE lost_trigger (trigger_id oid, enable_sql text);  -- what is disabled until the end
 CREATE TEMP TABLE lost_trigger_class (
   table_id int, trigger_ids oid[], name name, type int, update_of text[],
-  purpose text, targets text[], modifies boolean, notifies boolean, varying_columns text[]);
+  purpose text, targets text[], modifies boolean, notifies boolean, checks_updates boolean, varying_columns text[]);
 CREATE TEMP TABLE lost_reference (child int, parent int, source text);  -- possible ones, without a foreign key
 CREATE INDEX ON lost_reference (child);
 CREATE INDEX ON lost_key USING hash (key);
@@ -290,6 +290,7 @@ CREATE FUNCTION pg_temp.classify_trigger(
   OUT targets text[],  -- such as "insert orders"
   OUT modifies boolean,  -- it may update or delete rows
   OUT notifies boolean,
+  OUT checks_updates boolean,  -- it may compare an update with other rows in a way that it does not compare an insert
   OUT varying_columns text[]  -- those that it sets from the clock, the session, a generator or their own value
 ) LANGUAGE plpgsql AS $$
 DECLARE
@@ -341,6 +342,7 @@ BEGIN
             '|.*similarity.*_op'
             '|moddatetime|insert_username|autoinc|tsvector_update_trigger.*|suppress_redundant_updates_trigger)$'))) THEN
     purpose := 'unknown';
+    checks_updates := t.tgtype & 16 <> 0;
     RETURN;
   END IF;
   notifies := words && '{notify,pg_notify}';
@@ -360,9 +362,14 @@ BEGIN
   END IF;
   reads := EXISTS (SELECT FROM pg_class
                     WHERE oid = ANY (relations) AND array_remove(pg_temp.list_words(relname), '') <@ words);
+  checks_updates := (reads OR modifies) AND t.tgtype & 16 <> 0 AND (t.tgtype & 4 = 0 OR words && '{tg_op,old}');
   purpose := CASE
     WHEN 'copy' = ANY (words) OR EXISTS (SELECT FROM pg_foreign_table WHERE ftrelid = ANY (relations))
       THEN CASE WHEN reads OR modifies THEN 'unknown' ELSE 'effect' END
+    -- A trial lacks the client's role and settings. That is harmless if they are only inserted, as for an audit.
+    WHEN (reads OR modifies) AND regexp_replace(source, '\minsert\s+into((?!\m(select|on|returning)\M)[^;])*;', '', 'gi')
+         ~* '\m(current_(setting|user|role)|(session|system)_user|user(?!")|pg_has_role|pg_settings|show)\M'
+      THEN 'unknown'
     WHEN t.tgconstraint <> 0 THEN 'constraint'
     -- A trial cannot tell a row that a BEFORE trigger skipped from one that another trigger has changed already.
     WHEN reads AND t.tgtype & 3 = 3
@@ -396,6 +403,18 @@ CREATE FUNCTION pg_temp.list_fired(int, text) RETURNS SETOF lost_trigger_class L
       ELSE type & 16 <> 0
            AND (SELECT bool_or(before -> a IS DISTINCT FROM after -> a OR NOT after ? a) FROM unnest(update_of) a)
                IS NOT FALSE END) $$;
+
+-- Only the final version of a row is salvaged. Return a trigger that a trial would miss for this reason, because
+-- the transaction may have updated a row that it had inserted.
+CREATE FUNCTION pg_temp.find_missed_trigger(lost lost_transaction, table_number int, relation regclass) RETURNS text
+LANGUAGE sql STABLE AS $$
+  SELECT CASE WHEN count(*) = 0 THEN NULL WHEN (
+           SELECT bool_or(before IS NULL) AND count(*) FILTER (WHERE before IS NOT NULL AND after IS NOT NULL) < (
+                    SELECT sum((lost.update_counts ->> concat_ws('.', current_database(), nspname, relname))::bigint)
+                      FROM pg_temp.list_partitions(relation) p JOIN pg_class c ON c.oid = p
+                           JOIN pg_namespace n ON n.oid = relnamespace)
+             FROM lost_row WHERE number = lost.number AND table_id = table_number) THEN min(name::text) END
+    FROM lost_trigger_class WHERE table_id = table_number AND checks_updates $$;
 
 -- The effects of triggers and rules are among the lost rows. No other session sees them disabled.
 CREATE PROCEDURE pg_temp.disable_triggers(relation regclass) LANGUAGE plpgsql AS $$
@@ -686,7 +705,8 @@ BEGIN
     RETURN failure;
   END IF;
   SELECT format('depends on transaction %s, which is not restored, if %s refers to its row; otherwise, use '
-                '--accept-unverified %s', xid, source, lost.xid) INTO failure FROM lost_reference JOIN lost_transaction ON number = parent
+                '--accept-unverified %s', xid, source, lost.xid)
+    INTO failure FROM lost_reference JOIN lost_transaction ON number = parent
    WHERE child = lost.number AND state NOT IN ('restored', 'already restored')
      AND lost.state <> 'accepted' ORDER BY 1;
   IF FOUND THEN
@@ -703,8 +723,9 @@ BEGIN
       RETURN format('lacks the effects of the new trigger %I on %s', t.new_trigger, t.relation);
     END IF;
     SELECT min(name::text) INTO detail FROM pg_temp.list_fired(lost.number, 'unknown')
-     WHERE table_id = t.id AND lost.state <> 'accepted';
-    IF detail IS NOT NULL THEN
+     WHERE table_id = t.id;
+    detail := coalesce(detail, pg_temp.find_missed_trigger(lost, t.id, t.relation));
+    IF detail IS NOT NULL AND lost.state <> 'accepted' THEN
       RETURN format('cannot be checked by trigger %I on %s; if that would accept its rows, use --accept-unverified %s',
                     detail, t.relation, lost.xid);
     END IF;

@@ -210,8 +210,9 @@ def _generate_transaction(
         yield ";\n"
     depends_on = "{" + ",".join(map(str, sorted(needed))) + "}"
     name = f"{source.report.get_timeline(lost)}:{source.report.divergence_lsn}:{lost.xid}"
+    updates = {relation: counts.updated for relation, counts in lost.relations.items() if counts.updated}
     values = _format_values(
-        number, str(lost.xid), transaction.state, transaction.reason, depends_on, lost.in_doubt_gid, name
+        number, str(lost.xid), transaction.state, transaction.reason, depends_on, lost.in_doubt_gid, name, updates
     )
     yield f"INSERT INTO lost_transaction VALUES ({values});\n"
 
