@@ -20,6 +20,7 @@ from typing import Final
 import structlog
 
 from holdfast.system.cgroups import list_groups
+from holdfast.system.file_status import path_exists
 from holdfast.system.procfs import read_kernel_file
 
 log = structlog.get_logger(__name__)
@@ -74,14 +75,14 @@ def _divide_group(unit: Path) -> bool:
     for pid in _list_members(unit):
         _move_tree(pid, unit / Subgroup.AGENT, with_descendants=False)
     # Version 2 enables controllers only below a group that has no processes of its own.
-    if (unit / "cgroup.controllers").exists():
+    if path_exists(unit / "cgroup.controllers"):
         for controller in sorted({"cpu", "io"}.intersection((unit / "cgroup.controllers").read_text().split())):
             (unit / "cgroup.subtree_control").write_text(f"+{controller}")
     for subgroup, weight in _WEIGHTS.items():
         for name, factor in (_CPU_FILES | _IO_FILES).items():
-            if (unit / subgroup / name).exists():
+            if path_exists(unit / subgroup / name):
                 (unit / subgroup / name).write_text(str(factor * weight))
-    return any((unit / Subgroup.AGENT / name).exists() for name in _CPU_FILES)
+    return any(path_exists(unit / Subgroup.AGENT / name) for name in _CPU_FILES)
 
 
 @contextmanager
