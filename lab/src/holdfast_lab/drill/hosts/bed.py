@@ -24,7 +24,14 @@ from holdfast.postgres.installation import (
 from holdfast_lab.drill.hosts import namespaces
 from holdfast_lab.drill.hosts.cleanup import claim_directory, list_cgroups, remove_leftovers
 from holdfast_lab.drill.hosts.cpu_groups import create_cpu_group
-from holdfast_lab.drill.hosts.disk import LAB_DIR, PACKAGE_DIR, copy_disk, create_disk, list_program_paths
+from holdfast_lab.drill.hosts.disk import (
+    LAB_DIR,
+    PACKAGE_DIR,
+    copy_disk,
+    create_disk,
+    list_program_paths,
+    write_drop_in,
+)
 from holdfast_lab.drill.hosts.host import SUBSTITUTE_COMMAND, BootOptions, Host, ServiceManager
 from holdfast_lab.sandbox.etcd_installation import find_etcd
 
@@ -106,6 +113,10 @@ class Bed:
             create_disk(host.disk, options.programs, self._service_environment)
         else:
             copy_disk(host.disk, system)
+        if options.cpu_group is not None:
+            # With version 1 of control groups, this imitates the delegation that systemd performs with version 2.
+            groups = " ".join(f"/sys/fs/cgroup/{controller}/system.slice/%n" for controller in ("cpu", "blkio"))
+            write_drop_in(host.disk, "agent", "delegation", f"[Service]\nExecStartPre=-+chown -f postgres {groups}\n")
         return host
 
     def add_host(self, name: str, address: str, *, has_services: bool = True) -> Host:
