@@ -62,3 +62,31 @@ async def test_queue_keeps_moving_when_the_woken_statements_never_run() -> None:
     while clients.waiting:
         assert 0 < len(clients.take_woken()) <= clients.bursts.counter.min_window
         clients.bursts.wake_stalled()
+
+
+async def test_saturating_query_is_released_once_no_execution_outlasts_a_sample() -> None:
+    clients = Clients()
+    clients.end_one(1)
+    clients.bursts.apply_sample([], is_saturated=True)
+    for loads in ([(QUERY, 1.0)], []):
+        for _ in range(12):
+            clients.end_one(5)
+        assert clients.waiting
+        clients.bursts.apply_sample(loads, is_saturated=True)
+    assert not clients.bursts.waiting
+
+
+async def test_brief_excess_of_a_cheap_query_widens_its_window() -> None:
+    bursts = BurstLimiter()
+    bursts.set_server_cpus(2)
+    counter = bursts.counter
+    usage = SessionUsage()
+    counter.begin(usage, QUERY, True, 0)
+    counter.end(usage, 1)
+    while not counter.is_window_full(QUERY):
+        usage = SessionUsage()
+        counter.begin(usage, QUERY, True, 0)
+    bursts.join(QUERY, SessionUsage())
+    counter.end(usage, 1)
+    counter.begin(usage, QUERY, True, 1)
+    assert not counter.is_window_full(QUERY)

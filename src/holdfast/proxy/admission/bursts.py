@@ -52,6 +52,7 @@ class _Burst:
     evidence: _Evidence = field(default_factory=_Evidence)
     is_confirmed: bool = False
     extensions: int = 0
+    completed_since_sample: int = 0
 
 
 class BurstLimiter:
@@ -113,13 +114,22 @@ class BurstLimiter:
     def apply_sample(self, loads: Iterable[tuple[int, float]], *, is_saturated: bool) -> None:
         """Widen the windows that leave capacity unused. ``loads`` has the bucket and the load of each statement."""
         sampled = {}
+        loaded = set()
         for bucket, load in loads:
             if (burst := self.waiting.get(bucket)) is not None:
                 burst.evidence.observations += 1
                 burst.evidence.load += load
                 sampled[bucket] = burst
-        for burst in self.waiting.values():
+            if load:
+                loaded.add(bucket)
+        for bucket, burst in list(self.waiting.items()):
             burst.evidence.has_saturated |= is_saturated
+            is_moving = burst.completed_since_sample >= self.counter.min_window
+            burst.completed_since_sample = 0
+            # Expensive executions would collect in the window. Without any, the queue costs more than the query.
+            if is_moving and bucket not in loaded and self._can_be_cheap(bucket):
+                sampled.pop(bucket, None)
+                self._admit(bucket, len(burst.queue))
         for bucket, burst in sampled.items():
             evidence = burst.evidence
             evidence.samples += 1
@@ -132,6 +142,12 @@ class BurstLimiter:
             elif is_light or (evidence.samples >= _UNSATURATED_SAMPLES_MIN and not evidence.has_saturated):
                 burst.evidence = _Evidence()
                 self._admit(bucket, min(len(burst.queue), max(running, self.counter.min_window)))
+
+    def _can_be_cheap(self, bucket: int) -> bool:
+        queue = self.waiting[bucket].queue
+        if bucket == SHARED_BUCKET or not queue:
+            return False
+        return self.counter.has_completed_within(queue[0].statement_hash, MODERATE_MS)
 
     def wake_stalled(self) -> None:
         """Refill the empty windows. A woken statement passes on no turn if it is rejected, or counted elsewhere."""
@@ -191,8 +207,12 @@ class BurstLimiter:
     def _on_progress(self, bucket: int, duration_ms: float) -> None:
         burst = self.waiting[bucket]
         burst.evidence.completed += 1
+        burst.completed_since_sample += 1
         is_growing = duration_ms < EXPENSIVE_MS and not (burst.is_confirmed or burst.evidence.has_saturated)
         is_growing &= burst.evidence.completed % _COMPLETIONS_PER_SLOT == 0
+        # A steady load exceeds its window often, but too briefly for the other rules.
+        cpu_share = self._cpus / max(self._cpus, self.counter.running_count)
+        is_growing |= len(burst.queue) == 1 and duration_ms * cpu_share < EXPENSIVE_MS
         self._widen(bucket, is_growing)
         if bucket == SHARED_BUCKET:
             self._move_known_queries()
