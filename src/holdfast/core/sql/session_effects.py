@@ -337,6 +337,8 @@ _ANALYZERS: Final[dict[str, Callable[[Statement], list[SessionEffect]]]] = {
     "do": _analyze_do,
     "load": _analyze_load,
 }
+_NEEDS_TOKENS: Final = re.compile(rb"temp|set_config|advisory|u&")
+"""Text without which `_analyze_select` and `_analyze_create` find nothing."""
 PLAIN_TAGS: Final = (b"SELECT", b"INSERT", b"UPDATE", b"DELETE", b"MERGE", b"COPY", b"BEGIN", b"EXPLAIN", b"CALL")
 
 
@@ -352,5 +354,7 @@ def may_have_effect(tag: bytes, sql: bytes) -> bool:
 
 def find_effects(statement: Statement, values: Sequence[bytes | None] = ()) -> list[SessionEffect]:
     """Return the effects of a completed statement. `values` are its bound parameters."""
-    analyzer = _ANALYZERS.get(statement.word(0))
+    analyzer = _ANALYZERS.get(statement.head[0].decode("latin-1"))
+    if analyzer in (None, _analyze_create) and not _NEEDS_TOKENS.search(statement.sql.lower()):
+        return []
     return analyzer(statement) if analyzer is not None else _analyze_select(statement, values)

@@ -261,6 +261,8 @@ class SessionState(SessionStateBase):
 
     def _iter_executed(self, statement: Statement) -> Iterator[Statement]:
         """Yield the prepared statements run by EXECUTE, including under EXPLAIN ANALYZE or CREATE TABLE AS."""
+        if b"execute" not in statement.code:  # tokens are costly
+            return
         for index, token in enumerate(statement.tokens):
             if token == (TokenKind.WORD, "execute"):
                 name = statement.name(index + 1).encode("latin-1")
