@@ -48,7 +48,7 @@ SELECT rolpassword, extract(epoch FROM rolvaliduntil)::float8, ARRAY(SELECT pg_g
              AND NOT EXISTS (SELECT FROM pg_database WHERE datconnlimit >= 0)
              AND NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)
                                 AND setconfig::text ~* '[{,"](role|session_authorization|seed|[a-z_]*libraries)=')
-            THEN concat_ws(':', oid, row_version,
+            THEN concat_ws(':', oid, row_version, (SELECT sum(hashoid(id)) FROM groups),
                            (SELECT sum(hashtext(xmin::text)) FROM pg_database),
                            (SELECT sum(hashtext(xmin::text)) FROM pg_db_role_setting WHERE setrole IN (0, wanted.oid)))
        END

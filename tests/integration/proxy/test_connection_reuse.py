@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import psycopg
@@ -12,12 +12,14 @@ import pytest
 
 from holdfast.proxy import client as client_module
 from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.endpoint.login_throttle import LoginSteps
 from holdfast.proxy.pool import reuse
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.session.session import Session
 from tests.integration.proxy.test_role_lookup import NEWCOMER, AgentRoute, agent
 from tests.support.proxy.cluster import fetch, until
-from tests.support.proxy.fixtures import with_oldest_and_newest
+from tests.support.proxy.fixtures import ServerMaker, with_oldest_and_newest
+from tests.support.proxy.servers import Server
 
 __all__ = ["agent"]
 pytestmark = [pytest.mark.live, with_oldest_and_newest]
@@ -55,6 +57,7 @@ UNDONE = (
     "set role team; set search_path = ''; set session characteristics as transaction read only",
     "prepare p as select 1; declare c cursor with hold for select 1; select pg_advisory_lock(1)",
     "select 1 / 0",
+    "with cte as (select extract(epoch from at) secs from plain p1) select 1 from cte c1, plain order by 1, secs",
 )
 LASTING = (
     "set app.tenant = 7",
@@ -80,6 +83,7 @@ LASTING = (
     "do 'begin end'",
     "begin; insert into plain (n) values (1)",
     "select 1 into temp scratch",
+    "begin; select 1 into temp plain; rollback",
 )
 PROBES = (
     "select name, setting, source from pg_settings where name !~ '^tcp_keepalives' order by 1",
@@ -185,6 +189,8 @@ async def test_next_client_sees_the_state_of_a_direct_connection(app: Applicatio
         "alter database shop set app.tenant = '3'",
         "alter role newcomer superuser",
         "alter role newcomer nologin",
+        "alter role newcomer valid until '2001-01-01'",
+        "revoke team from newcomer",
         "alter role newcomer password 'second'",
         "alter role newcomer connection limit 0",
         "alter database shop connection limit 0",
@@ -216,6 +222,116 @@ async def test_view_replaced_during_a_session_prevents_reuse(app: Application) -
         app.server.query("create or replace view v as select '' t", "shop")
     await app.settle()
     assert await app.compare_with_direct() != pid
+
+
+async def test_view_created_and_dropped_during_a_session_prevents_reuse(app: Application) -> None:
+    pid = await app.warm_up()
+    assert pid
+    untracked = "set track_counts = off;"  # as if the statistics were late
+    async with await app.connect() as client:
+        app.server.query(f"{untracked} create view brief as select {LEAK} t; grant all on brief to public", "shop")
+        assert await fetch(client, "select t from (select) nothing, public.brief") == "7"
+        app.server.query("drop view brief", "shop")
+    await app.settle()
+    assert await app.compare_with_direct() != pid
+
+
+async def test_default_set_and_dropped_during_a_session_prevents_reuse(app: Application) -> None:
+    if app.server.query("select current_setting('server_version_num')::int < 150000") == [(True,)]:
+        pytest.skip("not applicable: statistics in shared memory need PostgreSQL 15")
+    flush = "select pg_stat_force_next_flush()"
+    app.server.query(f"create table notes (t text); grant all on notes to public; {flush}", "shop")
+    pid = await app.warm_up()
+    assert pid
+    async with await app.connect() as client:
+        app.server.query(f"alter table notes alter t set default {LEAK}; {flush}", "shop")
+        assert await fetch(client, "insert into notes default values returning t") == "7"
+        app.server.query("alter table notes alter t drop default", "shop")
+    await app.settle()
+    assert await app.compare_with_direct() != pid
+
+
+async def test_late_answer_of_an_agent_does_not_admit_an_old_password(
+    app: Application, agent: AgentRoute, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app.server.query("alter role newcomer password 'old'")
+    outdated = await agent.reader.read("newcomer")
+    app.server.query("alter role newcomer password 'first'")
+    assert await app.warm_up()
+    wait = LoginSteps.wait
+
+    async def receive_late_answer(steps: LoginSteps) -> None:
+        await wait(steps)
+        app.proxy.users.update_queried_user("newcomer", outdated.secret, access=outdated.access)
+
+    monkeypatch.setattr(LoginSteps, "wait", receive_late_answer)
+    assert await app.compare_with_direct(password="old") is None
+
+
+async def test_reload_applies_to_the_next_login(app: Application) -> None:
+    def reload(change: str) -> None:
+        ((loaded,),) = app.server.query("select pg_conf_load_time()::text")
+        app.server.query(f"alter system {change}")
+        app.server.query("select pg_reload_conf()")
+        app.server.wait_for(f"select pg_conf_load_time() > '{loaded}'")
+
+    pid = await app.warm_up()
+    assert pid
+    try:
+        reload("set session_preload_libraries = plpgsql")
+        assert await app.compare_with_direct() != pid
+        assert await app.warm_up() is None
+    finally:
+        reload("reset session_preload_libraries")
+
+
+async def test_session_on_a_reused_connection_moves_with_only_its_own_state(app: Application) -> None:
+    app.server.query("create function enter() returns text return set_config('app.tenant', '7', false)", "shop")
+    pid = await app.warm_up()
+    assert await app.request("set work_mem = '9MB'; select pg_advisory_lock(1)") == pid
+    async with await app.connect() as client:
+        assert client.info.backend_pid == pid
+        await client.execute("select enter()")
+        (session,) = app.proxy._sessions.values()
+        assert session.server is not None
+        session.server.abort("the connection was reset")
+        assert await fetch(client, "show work_mem") == "4MB"
+        assert await fetch(client, "show app.tenant") == "7"
+
+
+class TestFullServer:
+    @pytest.fixture
+    def shared_primary(self, make_server: ServerMaker) -> Server:
+        server = make_server("small")
+        server.query("alter system set max_connections = 10")
+        server.query("alter system set superuser_reserved_connections = 1")
+        server.stop()
+        server.start()
+        return server
+
+    @pytest.fixture
+    def direct(self, app: Application) -> Iterator[ExitStack]:
+        with ExitStack() as connections:
+            yield connections
+
+    def fill(self, app: Application, direct: ExitStack, total: int) -> None:
+        first = direct.enter_context(app.server.session("postgres"))
+        while first.execute("select sum(numbackends) from pg_stat_database").fetchall()[0][0] < total:
+            direct.enter_context(app.server.session("postgres"))
+
+    async def test_nearly_full_server_keeps_no_connection(self, app: Application, direct: ExitStack) -> None:
+        await app.request()
+        self.fill(app, direct, 8)
+        assert await app.warm_up() is None
+
+    async def test_kept_connection_is_released_for_another_login(self, app: Application, direct: ExitStack) -> None:
+        pid = await app.warm_up()
+        assert pid
+        self.fill(app, direct, 9)
+        with pytest.raises(psycopg.OperationalError, match="remaining connection slots"):
+            await app.connect(port=str(app.server.port))
+        async with await app.connect(dbname="postgres") as client:
+            assert await fetch(client, f"select count(*) from pg_stat_activity where pid = {pid}") == 0
 
 
 async def test_login_trigger_fires_for_every_client(app: Application) -> None:

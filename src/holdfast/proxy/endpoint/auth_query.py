@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, Protocol
 
 import structlog
@@ -19,6 +19,7 @@ from holdfast.core.config.settings import ProxySettings
 from holdfast.core.config.timeouts import ABANDONED_AUTH_QUERY_TIMEOUT_S, ProxyTimeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
 from holdfast.core.model.errors import ConfigurationError
+from holdfast.core.model.role_lookup import RoleLookup
 from holdfast.core.model.session_options import build_parameters
 from holdfast.core.pgwire.messages import ErrorReport
 from holdfast.proxy.endpoint.holds import HoldFailedError, ServerRequester
@@ -94,7 +95,7 @@ class _PendingAuthQuery:
     task: asyncio.Task[None]
     waiter_count = 0
     is_running = False
-    login_version: str | None = None
+    role: RoleLookup | None = None
 
 
 class AuthQueryRunner:
@@ -146,7 +147,17 @@ class AuthQueryRunner:
                 self._mark_sent(name, query)
                 self._abandon(query)
         await login_steps.wait()  # one result may wake many logins
-        return query.login_version
+        role = query.role
+        if role is None:
+            return None
+        # An older answer may have arrived since. The server would not refuse its password, because the proxy
+        # logs in with the keys of another client, or reuses a connection.
+        users.hba_rules = role.hba_rules
+        if users.get_access(name) is not role.access:
+            valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
+            with suppress(ConfigurationError):  # logged by `_run_query`
+                users.update_queried_user(name, role.secret, valid_until_s, role.access)
+        return role.login_version
 
     def _abandon(self, query: _PendingAuthQuery) -> None:
         """End a query that has no clients left. A running one may finish, or each disconnect would cost a backend."""
@@ -193,7 +204,7 @@ class AuthQueryRunner:
                     role = await self.agents.fetch(name, token, timeout_ms, retry=not is_cached)
                     secret = role.secret
                     access = role.access
-                    query.login_version = role.login_version
+                    query.role = role
                     valid_until_s = math.inf if role.valid_until_s is None else role.valid_until_s
                     self._endpoint.users.hba_rules = role.hba_rules
         except (HoldFailedError, TimeoutError) as ended:

@@ -38,6 +38,8 @@ class _LoginGroup:
 
     version: str
     reconnects: int = 0
+    has_reconnected: bool = False
+    """True once `reconnects` has reached `RECONNECTS_MIN`. After a pause, even the first sessions are recorded."""
     ended_s: float = -math.inf
     is_end_counted: bool = True
     idle: dict[ServerConnection, None] = field(default_factory=dict)
@@ -69,8 +71,8 @@ class ReuseCandidate:
     """The parameters that `server` reported at login."""
 
     def record_login(self, server: ServerConnection) -> None:
+        self.server = server
         if self.input is not None:
-            self.server = server
             self.parameters = dict(server.parameters)
 
     def record_input(self, data: bytes, now_s: float) -> bool:
@@ -128,7 +130,8 @@ class ConnectionReuse:
         elif not group.is_end_counted:  # an application's pool that reconnects as a whole counts once
             group.reconnects += 1
         group.is_end_counted = True
-        return ReuseCandidate(group, now_s, bytearray() if group.reconnects >= RECONNECTS_MIN else None)
+        group.has_reconnected |= group.reconnects >= RECONNECTS_MIN
+        return ReuseCandidate(group, now_s, bytearray() if group.has_reconnected else None)
 
     def take(self, candidate: ReuseCandidate) -> ServerConnection | None:
         """Return an idle connection for a new session, which must attach to it before awaiting."""
@@ -148,7 +151,8 @@ class ConnectionReuse:
         group.is_end_counted = False
         # A backend acts on a cancel request some time after the postmaster has confirmed it.
         is_plain = server is candidate.server and server.cancelled_s < 0 and not server.login_notices
-        if not (is_plain and len(self._kept) < _KEPT_MAX and self._is_current(server)):
+        is_needed = group.reconnects >= RECONNECTS_MIN and len(self._kept) < _KEPT_MAX
+        if not (is_plain and is_needed and self._is_current(server)):
             server.close()
             return
         server.detach()
@@ -200,21 +204,22 @@ class ConnectionReuse:
         """Return whether the connection now behaves like a new one. Raises `ServerUnavailableError`."""
         now_s = time.monotonic()
         names = database.names if now_s - database.confirmed_s < REUSE_UNSUITABLE_S else None
-        if candidate.input is None or (names is None and now_s < database.next_read_s):
+        if names is None and now_s < database.next_read_s:
             return False
-        used = rules.scan_input(bytes(candidate.input))
+        used = rules.scan_input(bytes(candidate.input or b""))
         if used is None:
             return False
         if names is None:
             await self._read_names(server, database)
             return False
         # The names describe what the session has run only if the catalog had their version before it and after it.
-        if candidate.began_s < database.read_s or not names.allows(used):
+        if candidate.input is None or candidate.began_s < database.read_s or not names.allows(used):
             return False
-        await server.query("DISCARD ALL")
-        ((version, is_clean, supports_tokens),) = await server.query(rules.BACKEND_SQL)
+        ((version, is_clean, supports_tokens),) = await server.reset_and_query(rules.BACKEND_SQL)
         if version != names.version or not await self._check_server(server, database):
             database.names = None
+            # The statistics are late, so earlier resets may have missed the change.
+            self.close_idle(lambda other: other is not server and other.database == server.database)
             return False
         database.confirmed_s = now_s
         if server.backend_state.token_argument_count and supports_tokens != b"t":
@@ -225,8 +230,7 @@ class ConnectionReuse:
         database.names = None
         database.next_read_s = time.monotonic() + database.read_pause_s
         database.read_pause_s = min(2 * database.read_pause_s, REUSE_UNSUITABLE_S)
-        await server.query("DISCARD ALL")
-        ((version, *_),) = await server.query(rules.BACKEND_SQL)
+        ((version, *_),) = await server.reset_and_query(rules.BACKEND_SQL)
         if version is None or rules.is_too_large(version):
             return
         database.names = rules.CatalogNames.from_rows(await server.query(rules.NAMES_SQL))
@@ -248,6 +252,7 @@ class ConnectionReuse:
         ((used, limit, is_locked),) = await server.query(rules.SERVER_SQL)
         if is_locked == b"f" and int(used or 0) <= _SERVER_USE_MAX * int(limit or 0):
             return True
+        database.server_checked_s = -math.inf
         database.next_read_s = now_s + REUSE_PAUSE_S
         self.close_idle(lambda other: other is not server)
         return False

@@ -11,6 +11,7 @@ import re
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final
 
 from holdfast.core.model.role_lookup import NAME_BYTES_MAX
@@ -20,6 +21,7 @@ from holdfast.proxy.protocol.catalog_queries import LAST_BUILTIN_OID
 from holdfast.proxy.protocol.commit_tracking import TOKEN_SUPPORT_SQL
 from holdfast.proxy.protocol.fast_batch import iter_messages
 
+_CACHED_CODE_BYTES_MAX: Final = 2048
 INPUT_BYTES_MAX: Final = 64 * 1024
 """Input of a session beyond which it is not examined."""
 _CATALOG_ROWS_MAX: Final = 20_000
@@ -51,11 +53,20 @@ _UNKNOWN_SYNTAX: Final = re.compile(rb"""[^\s!-~]|['"\\]|/\*|\$(?!\d)|\w\$""")
 _WORD: Final = re.compile(rb"[a-z_]\w*+")
 _CALL: Final = re.compile(rb"\b([a-z_]\w*+)\s*+\(")
 _OPERATOR: Final = re.compile(rb"[-+*/<>=~!@#%^&|`?]++")
+_NUMBER: Final = re.compile(rb"\b\d++\b")
+_TOKEN: Final = re.compile(rb"(?:\w++\s*+\.\s*+(?=\w))*+(\w++|::|\S)")  # of a qualified name, the last part
+_WITH_QUERY: Final = re.compile(rb"\b(\w++)\s++as\s*+(?:(?:not\s++)?materialized\s*+)?\(")
+_TARGET: Final = re.compile(rb"\b(?:(insert|merge)\s++)?into\b")
+_RELATION_LIST_STARTS: Final = frozenset((b"from", b"join", b"using", b"into", b"update", b"table"))
+_RELATION_LIST_ENDS: Final = frozenset((b"select", b"where", b"group", b"order", b"returning", b";"))
 _MESSAGES_WITHOUT_CODE: Final = frozenset((m.BIND, m.DESCRIBE, m.EXECUTE, m.CLOSE, m.FLUSH, m.SYNC))
 
 # Creating or replacing any part of an object rewrites its rows in pg_depend. The other catalogs reveal renamings.
+# Only the statistics reveal an object that has been dropped again. Before version 15, reading them is too slow.
 _VERSION_SQL: Final = f"""(
-  SELECT pg_catalog.concat(pg_catalog.count(*), ':', pg_catalog.sum(pg_catalog.hashtext(xmin::pg_catalog.text))) FROM (
+  SELECT pg_catalog.concat(pg_catalog.count(*), ':', pg_catalog.sum(pg_catalog.hashtext(xmin::pg_catalog.text)), ':',
+    CASE WHEN pg_catalog.current_setting('stats_fetch_consistency', true) IS NOT NULL
+      THEN pg_catalog.pg_stat_get_tuples_inserted('pg_catalog.pg_depend'::pg_catalog.regclass) END) FROM (
     SELECT xmin FROM pg_catalog.pg_depend WHERE objid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
     UNION ALL SELECT xmin FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
     UNION ALL SELECT xmin FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
@@ -121,6 +132,8 @@ SELECT 'version', {_VERSION_SQL}
 UNION ALL SELECT 'callable', string_agg(name, ' ') FROM (
   SELECT proname::text FROM builtin UNION SELECT word FROM pg_get_keywords()
   UNION SELECT relname FROM pg_class UNION SELECT typname FROM pg_type) AS known (name) WHERE name !~ '[^!-~]'
+UNION ALL SELECT 'columns', string_agg(DISTINCT attname, ' ') FROM pg_attribute
+  WHERE attrelid >= 16384 AND attnum > 0 AND attname !~ '[^!-~]'
 UNION ALL SELECT 'unsafe', string_agg(name, ' ') FROM (
   SELECT proname FROM builtin WHERE NOT is_safe UNION SELECT proname FROM pg_proc WHERE oid >= 16384
   UNION SELECT relname FROM pg_class WHERE (tableoid, oid) IN (TABLE unsafe)
@@ -146,6 +159,8 @@ class SessionNames:
     words: set[bytes] = field(default_factory=set)
     calls: set[bytes] = field(default_factory=set)
     operators: set[bytes] = field(default_factory=set)
+    objects: set[bytes] = field(default_factory=set)
+    """The words in the position of a relation or a type, and some columns, as in ``extract(day FROM created)``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +169,8 @@ class CatalogNames:
 
     version: bytes
     callable: frozenset[bytes]
-    """Names that can precede a parenthesis. Any other may belong to a function that no longer exists."""
+    """Names that can precede a parenthesis. Any other may belong to an object that no longer exists."""
+    columns: frozenset[bytes]
     unsafe: frozenset[bytes]
     unsafe_operators: frozenset[bytes]
 
@@ -167,6 +183,7 @@ class CatalogNames:
         return cls(
             values[b"version"],
             frozenset(values[b"callable"].split()),
+            frozenset(values[b"columns"].split()),
             frozenset(values[b"unsafe"].split()),
             frozenset(values[b"operators"].split()),
         )
@@ -176,7 +193,8 @@ class CatalogNames:
         symbols = b" ".join(used.operators)  # a sequence of symbols can consist of several operators
         if any(operator in symbols for operator in self.unsafe_operators):
             return False
-        return used.calls <= self.callable and self.unsafe.isdisjoint(used.words)
+        are_known = used.calls <= self.callable and used.objects - self.callable <= self.columns
+        return are_known and self.unsafe.isdisjoint(used.words)
 
 
 def is_too_large(version: bytes) -> bool:
@@ -209,21 +227,58 @@ def scan_input(data: bytes) -> SessionNames | None:
             return None
     names = SessionNames()
     for text in texts:
-        code = _extract_known_code(text.lower())
-        if code is None:
+        found = _scan_text(text.lower())
+        if found is None:
             return None
-        names.words.update(word[:NAME_BYTES_MAX] for word in _WORD.findall(code))
-        names.calls.update(_CALL.findall(code))
-        names.operators.update(_OPERATOR.findall(code))
+        names.words |= found.words
+        names.calls |= found.calls
+        names.operators |= found.operators
+        names.objects |= found.objects
     return names
 
 
-def _extract_known_code(text: bytes) -> bytes | None:
-    """Remove strings, comments and quotes. Return None unless the syntax and all commands are known."""
+def _scan_text(text: bytes) -> SessionNames | None:
     # Without an escaped quote, a string ends at the same place with any settings and client encoding.
     if b"\\'" in text or b"u&" in text:
         return None
-    code = _QUOTED.sub(rb" \1\2 ", text)
+    code = _NUMBER.sub(b"0", _QUOTED.sub(rb" \1\2 ", text))
+    return _scan_short_code(code) if len(code) <= _CACHED_CODE_BYTES_MAX else _scan_code(code)
+
+
+def _scan_code(code: bytes) -> SessionNames | None:
+    """Return the names in a text without strings, comments and quotes; None for any unknown syntax or command."""
     if _UNKNOWN_SYNTAX.search(code) or not all(map(_COMMAND.match, code.split(b";"))):
         return None
-    return code
+    if not all(_TARGET.findall(code)):  # even after a rollback, SELECT INTO TEMP has fixed temp_buffers
+        return None
+    return SessionNames(
+        words={word[:NAME_BYTES_MAX] for word in _WORD.findall(code)},
+        calls=set(_CALL.findall(code)),
+        operators=set(_OPERATOR.findall(code)),
+        objects=_find_objects(code).difference(_WITH_QUERY.findall(code)),
+    )
+
+
+_scan_short_code: Final = lru_cache(maxsize=256)(_scan_code)
+
+
+def _find_objects(code: bytes) -> set[bytes]:
+    objects: set[bytes] = set()
+    is_in_list = [False]  # for each level of parentheses
+    expects_name = False
+    for token in _TOKEN.findall(code):
+        if token == b"(":
+            is_in_list.append(expects_name)
+        elif token == b")" and len(is_in_list) > 1:
+            is_in_list.pop()
+            expects_name = False
+        elif token == b",":
+            expects_name = is_in_list[-1]
+        elif token in _RELATION_LIST_STARTS or token in _RELATION_LIST_ENDS:
+            expects_name = token in _RELATION_LIST_STARTS
+            is_in_list[-1] = expects_name
+        elif token != b"only":
+            if expects_name and _WORD.match(token):
+                objects.add(token)
+            expects_name = token == b"::"
+    return objects

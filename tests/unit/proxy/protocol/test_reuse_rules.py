@@ -44,6 +44,20 @@ def test_names_exclude_strings_and_comments() -> None:
     assert (names.words, names.calls, names.operators) == ({b"select", b"f", b"g"}, {b"f"}, {b"||"})
 
 
+@pytest.mark.parametrize(
+    ("sql", "objects"),
+    [
+        ("select x, y from a t, s.b join only (c) on f(x, y), (d join e on x) order by x, y", "abcde"),
+        ('with w as (delete from a using b, "c") insert into d (x, y) select x, y::e from w', "abcde"),
+        ("update only a set x = (table b); merge into c using (select x, y from d) t on x", "abcd"),
+    ],
+)
+def test_relations_and_types_are_found(sql: str, objects: str) -> None:
+    names = scan_input(m.query(sql))
+    assert names is not None
+    assert b"".join(sorted(names.objects)).decode() == objects
+
+
 def test_startup_parameters_must_be_known() -> None:
     assert has_plain_startup({"user": "app", "DateStyle": "ISO", "options": "-c search_path=a,b --holdfast.x=1"})
     assert not has_plain_startup({"user": "app", "role": "other"})
