@@ -410,9 +410,11 @@ CREATE FUNCTION pg_temp.find_missed_trigger(lost lost_transaction, table_number 
 LANGUAGE sql STABLE AS $$
   SELECT CASE WHEN count(*) = 0 THEN NULL WHEN (
            SELECT bool_or(before IS NULL) AND count(*) FILTER (WHERE before IS NOT NULL AND after IS NOT NULL) < (
-                    SELECT sum((lost.update_counts ->> concat_ws('.', current_database(), nspname, relname))::bigint)
-                      FROM pg_temp.list_partitions(relation) p JOIN pg_class c ON c.oid = p
-                           JOIN pg_namespace n ON n.oid = relnamespace)
+                    SELECT sum(value::bigint) FROM jsonb_each(lost.update_counts)
+                     WHERE key ~ '["/]'  -- a quoted or unknown name counts for every table
+                        OR key IN (SELECT concat_ws('.', current_database(), nspname, relname)
+                                     FROM pg_temp.list_partitions(relation) p JOIN pg_class c ON c.oid = p
+                                          JOIN pg_namespace n ON n.oid = relnamespace))
              FROM lost_row WHERE number = lost.number AND table_id = table_number) THEN min(name::text) END
     FROM lost_trigger_class WHERE table_id = table_number AND checks_updates $$;
 
