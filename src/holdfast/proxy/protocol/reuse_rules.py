@@ -34,7 +34,7 @@ _SETTING: Final = rb"""(?:
 """Parameters that every role may set, and that RESET restores without a trace."""
 _STARTUP_PARAMETER: Final = re.compile(rb"user|database|options|" + _SETTING, re.VERBOSE)
 _STARTUP_OPTIONS: Final = re.compile(
-    rb"(?:\s*+(?:-c\s*+|--)(?:%b|holdfast\.\w++)=[^\s\\]*+)*+\s*+" % _SETTING, re.VERBOSE
+    rb"(?>(?:\s*+(?:-c\s*+|--)(?:%b|holdfast\.\w++)=[^\s\\]*+)*)\s*+" % _SETTING, re.VERBOSE
 )
 _COMMAND: Final = re.compile(
     rb"""[\s(]*+(?:\Z
@@ -47,7 +47,7 @@ _COMMAND: Final = re.compile(
 )
 # A nested comment or an unusual name does not match as a whole, and thus remains for `_UNKNOWN_SYNTAX`.
 _QUOTED: Final = re.compile(
-    rb"""'[^']*+'|--[^\n\r]*+|/\*(?:[^*/]|\*(?!/)|/(?!\*))*+\*/|"([a-z_]\w*+)"(?!")|(".*|/\*.*)""", re.DOTALL
+    rb"""'[^']*+'|--[^\n\r]*+|/\*(?>(?:[^*/]|\*(?!/)|/(?!\*))*)\*/|"([a-z_]\w*+)"(?!")|(".*|/\*.*)""", re.DOTALL
 )
 _UNKNOWN_SYNTAX: Final = re.compile(rb"""[^\s!-~]|['"\\]|/\*|\$(?!\d)|\w\$""")
 _WORD: Final = re.compile(rb"[a-z_]\w*+")

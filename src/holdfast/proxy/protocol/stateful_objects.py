@@ -81,7 +81,7 @@ _READ_SETTING: Final = re.compile(rb"current_setting\s*+\(\s*+'++(\w++\.[\w.]++)
 _PLAIN_CALL: Final = (
     rb"(?:pg_catalog\.)?(?:set_config \( '[\w.]++' , '[\w.]*+' , false \)|pg_advisory_unlock_all \( \))(?: as \w++)?"
 )
-_PLAIN_CALLS: Final = re.compile(rb"select %b(?: , %b)*+" % (_PLAIN_CALL, _PLAIN_CALL))
+_PLAIN_CALLS: Final = re.compile(rb"select %b(?>(?: , %b)*)" % (_PLAIN_CALL, _PLAIN_CALL))
 _SHORT_STRING: Final = re.compile(r"[\w.$]{1,200}", re.ASCII)
 _RISKY_WORDS: Final = frozenset(
     (
