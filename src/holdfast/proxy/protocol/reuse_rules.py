@@ -54,7 +54,7 @@ _WORD: Final = re.compile(rb"[a-z_]\w*+")
 _CALL: Final = re.compile(rb"\b([a-z_]\w*+)\s*+\(")
 _OPERATOR: Final = re.compile(rb"[-+*/<>=~!@#%^&|`?]++")
 _NUMBER: Final = re.compile(rb"\b\d++\b")
-_TOKEN: Final = re.compile(rb"(?:\w++\s*+\.\s*+(?=\w))*+(\w++|::|\S)")  # of a qualified name, the last part
+_TOKEN: Final = re.compile(rb"(?>(?:\w++\s*+\.\s*+(?=\w))*)(\w++|::|\S)")  # of a qualified name, the last part
 _WITH_QUERY: Final = re.compile(rb"\b(\w++)\s++as\s*+(?:(?:not\s++)?materialized\s*+)?\(")
 _TARGET: Final = re.compile(rb"\b(?:(insert|merge)\s++)?into\b")
 _RELATION_LIST_STARTS: Final = frozenset((b"from", b"join", b"using", b"into", b"update", b"table"))
