@@ -62,6 +62,7 @@ ENVIRONMENT = {
     "HOLDFAST_INSTALLER": "Installer for `./holdfast`: `uv`, `venv` or `pip`. Default: the first one available.",
     "HOLDFAST_DRILL_NAMESPACE": "Internal: set by `holdfast lab drill` after it enters its network namespace.",
     "HOLDFAST_DRILL_SERVICE_MANAGER": "`systemd` or `substitute`: what starts the services on the hosts of a drill.",
+    "HOLDFAST_PROGRAM_OWNER": "Internal: lets a background process find and end the programs of its predecessor.",
     "HOLDFAST_ENV_DIR": "Directory for the environments of `./holdfast`. Default: the clone, or the user's cache.",
     "HOLDFAST_CLUSTER": f"{_HOOK} the cluster name.",
     "HOLDFAST_NODE": f"{_HOOK} the node whose agent runs the command.",
