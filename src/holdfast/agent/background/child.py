@@ -35,7 +35,7 @@ from holdfast.core.model.api_version import API_PREFIX
 from holdfast.core.model.requester import Requester
 from holdfast.dcs.etcd import EtcdDcs
 from holdfast.system import pacing, schedule
-from holdfast.system.clock import CoalescingLoop, monotonic_ms
+from holdfast.system.clock import CoalescingLoop
 from holdfast.system.disk import run_on_disk_thread
 from holdfast.system.http_server import Handler, cache_under_load
 from holdfast.system.orphans import kill_orphans, program_owner
@@ -87,15 +87,9 @@ async def _run(
     context = BackgroundContext(settings, dcs, resources, stream, timeouts)
     services = create(context)
 
-    async def publish_reports() -> None:
-        while True:
-            context.refresh()
-            resources.report.publish(services.build_report(), monotonic_ms())
-            await pacing.tick(timeouts.heartbeat_interval_ms)
-
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(context.services.run(service)) for service in services.tasks]
-        tasks.append(group.create_task(publish_reports()))
+        tasks.append(group.create_task(context.publish_reports(services.build_report)))
         tasks.append(group.create_task(_serve_http(resources.listener, context, services)))
         await context.receive_replies()
         for task in tasks:

@@ -12,6 +12,7 @@ from pydantic import JsonValue
 from holdfast.agent.background.interface import (
     AgentRequest,
     AgentState,
+    BackgroundReport,
     Call,
     CancelCall,
     ChildMessage,
@@ -34,6 +35,7 @@ from holdfast.dcs.event_log import EventLog
 from holdfast.dcs.interface import Dcs
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.schema import NO_LOCK_WAIT
+from holdfast.system import pacing
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.resolver import use_published_address
 from holdfast.system.services import OptionalServices
@@ -101,11 +103,12 @@ class BackgroundContext:
     ) -> None:
         self.settings = settings
         self.dcs = dcs
-        self.event_log: EventLog = _ForwardedEventLog(dcs, settings, stream.send)
+        self.event_log: EventLog = _ForwardedEventLog(dcs, settings, self._send_event)
         self._shared = resources.state
         self._report = resources.report
         self._stream = stream
         self._timeouts = timeouts
+        self._build_report: Callable[[], BackgroundReport] = BackgroundReport
         self._applied: AgentState | None = None
         self._findings: dict[str, tuple[Finding, ...]] = {}
         self._call_ids = itertools.count()
@@ -183,6 +186,19 @@ class BackgroundContext:
         if self._findings.get(check) != current:
             self._findings[check] = current
             self._stream.send(ReplaceFindings(check, current))
+
+    async def publish_reports(self, build_report: Callable[[], BackgroundReport]) -> None:
+        """Publish the report, which is also this process's heartbeat, until cancelled."""
+        self._build_report = build_report
+        while True:
+            self.refresh()
+            self._report.publish(build_report(), monotonic_ms())
+            await pacing.tick(self._timeouts.heartbeat_interval_ms)
+
+    def _send_event(self, event: RecordEvent) -> None:
+        # Whoever has seen the event must find its effect in the status.
+        self._report.publish(self._build_report(), monotonic_ms())
+        self._stream.send(event)
 
     async def call(self, request: AgentRequest) -> object:
         """Have the agent execute a request, and return the result. Raises its `HoldfastError`."""
