@@ -57,6 +57,7 @@ class SlotService:
     ) -> None:
         self._agent = agent
         self._instance = instance
+        self._listing_lock = asyncio.Lock()
         self._client = client
         self._observe = observe
         self._report = report
@@ -205,7 +206,8 @@ class SlotService:
 
     async def list_names(self) -> list[str]:
         """Name the slots of the running or stopped server. Raises `HoldfastError` and `OSError`."""
-        return await self._instance.run_disk_io("slot names", partial(list_persistent, self._instance.layout))
+        async with self._listing_lock:  # a concurrent call would be taken for a stalled one
+            return await self._instance.run_disk_io("slot names", partial(list_persistent, self._instance.layout))
 
     async def list_not_ready(self, node: str) -> list[str]:
         """Describe the slots that a switchover to ``node`` would lose."""
