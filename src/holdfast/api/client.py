@@ -18,12 +18,12 @@ from holdfast.core.config.settings import ClientSettings
 from holdfast.core.config.timeouts import (
     COMMAND_DCS_TIMEOUT_MS,
     COMMAND_REQUEST_TIMEOUT_S,
-    MAX_TIMEOUT_PERIODS,
     CommandTimeouts,
     Timeouts,
 )
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, NodeState
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.errors import (
     ConfigurationError,
     DcsUnavailableError,

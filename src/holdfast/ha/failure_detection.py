@@ -9,8 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from holdfast.core.config.thresholds import Thresholds
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS, Timeouts
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.node_health import DiskSpace, NodeHealth
 from holdfast.core.model.node_report import EvidenceItem, HealthState, HealthStatus
 from holdfast.core.model.server_view import ServerStatus

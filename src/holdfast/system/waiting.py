@@ -23,8 +23,14 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Final, Self
 
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS, POLL_RANGE_S
-from holdfast.core.model.deadline import Backoff, Deadline, WaitOutcome, choose_poll_interval_s
+from holdfast.core.model.deadline import (
+    MAX_TIMEOUT_PERIODS,
+    POLL_RANGE_S,
+    Backoff,
+    Deadline,
+    WaitOutcome,
+    choose_poll_interval_s,
+)
 from holdfast.system.cpu_wait import CpuWaitMeter, PidSource, cpu_wait_listener
 
 _MIN_SAMPLES: Final = 4

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Hashable, Iterable
 
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.server_view import ServerStatus
 from holdfast.system.cpu_wait import CpuWaitMeter, PidSource

@@ -17,7 +17,7 @@ from pathlib import Path
 import structlog
 
 from holdfast.core.config.settings import FencingSettings
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system import schedule
 from holdfast.system.clock import monotonic_ms

@@ -13,10 +13,6 @@ MAX_LEASE_MS = 120_000
 
 HTTP_KEEPALIVE_INTERVAL_S = 10
 """Silence after which the kernel probes a connection to an agent or proxy. The kernel there answers."""
-MAX_TIMEOUT_PERIODS = 16
-"""Multiple of its timeout for which a request may wait for a process that is slow but alive."""
-POLL_RANGE_S = (0.05, 0.5)
-"""Bounds of the interval at which a wait polls its condition, unless clients are held meanwhile."""
 PROGRAM_IDLE_TIMEOUT_S = 60.0
 """Time without any work after which a program such as pg_rewind is stopped; doubled for its next run."""
 MAX_FENCING_RETRY_DELAY_MS = 300_000

@@ -8,6 +8,11 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final
 
+# These are not in `timeouts`, whose import of pydantic would delay the start of the lease watchdog.
+MAX_TIMEOUT_PERIODS: Final = 16
+"""Multiple of its timeout for which a request may wait for a process that is slow but alive."""
+POLL_RANGE_S: Final = (0.05, 0.5)
+"""Bounds of the interval at which a wait polls its condition, unless clients are held meanwhile."""
 _HEADROOM: Final = 2
 _ROUNDING_S: Final = 1e-6
 _POLL_FRACTION: Final = 0.2

@@ -14,8 +14,9 @@ from functools import partial
 import structlog
 
 from holdfast.core.config.settings import ProxySettings
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS, ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.client_identity import ClientIdentity
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.core.pgwire import messages as m

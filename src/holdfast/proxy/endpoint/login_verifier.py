@@ -12,8 +12,9 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Protocol
 
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS, ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.config.traffic_classes import DEFAULT_CLASS
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.core.model.role_lookup import (
     CHECK_PATH,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS
 from holdfast.core.model.proxy_status import BreakerStatus
 from holdfast.proxy.admission.circuit_breaker import AttemptOutcome, BreakerLimits, BreakerState, CircuitBreaker
 from holdfast.proxy.pool.server_connection import ServerNotReadyError, ServerRefusedError, ServerUnavailableError

@@ -6,8 +6,7 @@ import time
 from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager
 
-from holdfast.core.config.timeouts import MAX_TIMEOUT_PERIODS
-from holdfast.core.model.deadline import Backoff
+from holdfast.core.model.deadline import MAX_TIMEOUT_PERIODS, Backoff
 from holdfast.core.model.node_report import ProxyContactResult
 from holdfast.proxy.net.limits import PARAMETER_CACHE_MAX
 from holdfast.proxy.pool.server_connection import ServerUnavailableError
