@@ -116,6 +116,7 @@ class Wait:
         self._sampled_s = self._began_s
         self._deadline = Deadline(self.timeout_s, max_factor, self._began_s)
         self._position = _NOT_OBSERVED
+        self._has_advanced = False
         self._pending: asyncio.TimerHandle | asyncio.Future[bool] | None = None
 
     @classmethod
@@ -132,6 +133,7 @@ class Wait:
         """Call `restart` unless ``position`` equals the previous one."""
         if position != self._position:
             self._position = position
+            self._has_advanced = not self._is_fixed
             self.restart()
 
     async def until(self, condition: WaitCondition) -> WaitOutcome:
@@ -167,7 +169,9 @@ class Wait:
                 # A long poll of a remote process has waited for that process. One of a local process was itself
                 # extended, possibly for a process that the meter has not seen.
                 self._sample(now_s, self._sample_interval_s if self._is_local else math.inf)
-            self.outcome = self._deadline.decide(now_s)
+            if not self._has_advanced:  # however short the timeout, a poll that found progress is not the last
+                self.outcome = self._deadline.decide(now_s)
+            self._has_advanced = False
         return self.outcome not in (None, WaitOutcome.DONE)
 
     def _choose_pause_s(self) -> float:
