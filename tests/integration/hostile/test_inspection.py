@@ -193,8 +193,11 @@ async def test_lost_rows_are_listed_salvaged_and_applied_without_elevating_user_
     login = {"user": OWNER, "password": hostile.PASSWORD}
     await setup.as_superuser("b", f"ALTER TABLE public.granted OWNER TO {quote_identifier(OWNER)}")  # has a trigger
     xids = [t.xid for t in lost.client_transactions]
+    unverified = build_script(lost, excluded=frozenset(xids[1:]))  # the triggers use dynamic SQL
+    assert "the recovery is not complete" in await setup.run_psql("b", unverified, **login)
     for excluded in (xids[1:], xids[-1:]):
-        assert await setup.run_psql("b", build_script(lost, excluded=frozenset(excluded)), **login) == ""
+        accepted = build_script(lost, excluded=frozenset(excluded), accepted=frozenset(xids))
+        assert await setup.run_psql("b", accepted, **login) == ""
     assert "the recovery is not complete" in await setup.run_psql("b", script, **login)
     setup.assert_contained()
     assert await setup.as_superuser("b", "SELECT relname FROM pg_class WHERE relforcerowsecurity") == [("guarded",)]
