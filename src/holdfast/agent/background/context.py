@@ -196,7 +196,7 @@ class BackgroundContext:
             await pacing.tick(self._timeouts.heartbeat_interval_ms)
 
     def _send_event(self, event: RecordEvent) -> None:
-        # Whoever has seen the event must find its effect in the status.
+        # An operator who has seen the event must find its effect in the status.
         self._report.publish(self._build_report(), monotonic_ms())
         self._stream.send(event)
 
