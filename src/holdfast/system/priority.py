@@ -53,7 +53,7 @@ default_subgroup: Final[ContextVar[Subgroup | None]] = ContextVar("default_subgr
 def reserve_capacity() -> None:
     """Create the subgroups and sort the unit's processes into them. Call this when the agent starts.
 
-    A failure is only logged, because the agent also works without control groups.
+    The agent also works without control groups, so a failure is logged, and reported by ``holdfast check setup``.
     """
     is_reserved = False
     for unit in _find_delegated_groups():
@@ -62,6 +62,18 @@ def reserve_capacity() -> None:
         except OSError as error:
             log.warning("capacity.not_reserved", group=str(unit), error=str(error))
     log.info("capacity.checked", is_reserved=is_reserved)
+
+
+def has_server_subgroup(postmaster_pid: int) -> bool | None:
+    """Return whether a server has a CPU weight of its own; None if it does not run in the agent's unit."""
+    if not any(Path(group).name == AGENT_UNIT for group in list_groups(postmaster_pid, "name=systemd")):
+        return None
+    groups = map(Path, list_groups(postmaster_pid, "cpu"))
+    return any(group.name == Subgroup.POSTGRESQL and _has_cpu_weight(group) for group in groups)
+
+
+def _has_cpu_weight(group: Path) -> bool:
+    return any(path_exists(group / name) for name in _CPU_FILES)
 
 
 def _divide_group(unit: Path) -> bool:
@@ -82,7 +94,7 @@ def _divide_group(unit: Path) -> bool:
         for name, factor in (_CPU_FILES | _IO_FILES).items():
             if path_exists(unit / subgroup / name):
                 (unit / subgroup / name).write_text(str(factor * weight))
-    return any(path_exists(unit / Subgroup.AGENT / name) for name in _CPU_FILES)
+    return _has_cpu_weight(unit / Subgroup.AGENT)
 
 
 @contextmanager

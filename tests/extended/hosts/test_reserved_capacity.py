@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 from pathlib import Path
 
@@ -55,3 +56,11 @@ async def test_server_keeps_running_in_its_subgroup_after_a_crash_of_the_agent()
         assert await wait_until(is_adopted, 120, interval_s=0.5)
         assert postmaster.is_alive()
         check_groups()
+
+        (find_group(cluster.agent("n1")) / "cgroup.procs").write_text(str(postmaster.pid))
+        done = await asyncio.to_thread(cluster.hosts["n1"].attempt, "holdfast check setup --json")
+        findings = [
+            finding for finding in json.loads(done.stdout)["findings"] if finding["code"] == "reserved_capacity"
+        ]
+        severities = {finding["subject"]: finding["severity"] for finding in findings}
+        assert severities == {"n1": "warning", "n2": "passed", "n3": "passed"}

@@ -77,7 +77,7 @@ class Workstation:
             result
             for result in results
             if result["severity"] != "passed"
-            and not result["code"].startswith(("open_files", "memory_overcommit", "disk_"))
+            and not result["code"].startswith(("open_files", "memory_overcommit", "reserved_capacity", "disk_"))
             and (result["code"], result["severity"]) != ("clock_skew", "unknown")  # the host is too busy to tell
             and result["code"] != "etcd_permissions"  # a defect of the installed etcd release
             and (result["code"], result["severity"]) != ("backup_repository", "warning")  # the hosts share no storage

@@ -241,7 +241,7 @@ GROUPS: Final = (
         "holdfast_versions postgresql_versions etcd_versions etcd_version postgresql_programs backup_engine "
         "discovery agent proxy region connection tls certificate_files certificate_expiry clock_skew open_files "
         "memory_overcommit disk_space disk_inodes disk_encryption backup_repository etcd_health etcd_alarms "
-        "etcd_size etcd_permissions etcd_authentication etcd_members not_checked",
+        "etcd_size etcd_permissions etcd_authentication etcd_members reserved_capacity not_checked",
         Area.SETUP,
         "admin/doctor.md",
         "`holdfast check setup` repeats this check.",

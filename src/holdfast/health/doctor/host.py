@@ -17,8 +17,10 @@ from holdfast.core.config.settings import NodeSettings, PostgresSettings, TlsSet
 from holdfast.core.model.errors import ConfigurationError, HoldfastError
 from holdfast.health.doctor.types import CertificateFacts, DiskFacts, HostFacts, PostgresFacts
 from holdfast.postgres.installation import ENVIRONMENT_VARIABLE, find_default_installation, find_installation
+from holdfast.postgres.process import PidFile
 from holdfast.system.file_status import path_exists
 from holdfast.system.pending_connections import read_file_limit
+from holdfast.system.priority import has_server_subgroup
 from holdfast.system.security.tls import verify_files
 
 _ENCRYPTING_TARGETS: Final = ("CRYPT-LUKS", "CRYPT-PLAIN")
@@ -33,6 +35,8 @@ def collect_host_facts(settings: NodeSettings | WitnessSettings) -> HostFacts:
     if isinstance(settings, NodeSettings):
         postgres = _inspect_postgres(settings.postgres)
         data_dir = settings.postgres.data_dir
+        if (pid_file := PidFile.read(data_dir)) is not None:
+            postgres = replace(postgres, has_control_group=has_server_subgroup(pid_file.pid))
         if settings.backup.repository is not None and settings.backup.scheduled and postgres.version is not None:
             major = postgres.version[0]
             uses_http = settings.backup.uses_http or settings.backup.second.uses_http

@@ -233,6 +233,8 @@ def _check_host(name: str, host: HostFacts, now_s: float) -> Results:
     if host.postgres is not None:
         yield _check_postgres(name, host.postgres)
         yield _check_overcommit(name, host.overcommit_mode)
+        if host.postgres.has_control_group is not None:
+            yield _check_control_group(name, host.postgres)
         if host.postgres.backup_problem is not None:
             yield _check_pgbackrest(name, host.postgres)
     for disk in host.disks:
@@ -310,6 +312,16 @@ def _check_overcommit(name: str, mode: int | None) -> Finding:
     return check.warning(
         f"vm.overcommit_memory is {mode}, so the kernel may kill PostgreSQL when memory runs out",
         "Set vm.overcommit_memory = 2 and a vm.overcommit_ratio that suits the host's swap space in /etc/sysctl.d.",
+    )
+
+
+def _check_control_group(name: str, postgres: PostgresFacts) -> Finding:
+    check = _Check("reserved_capacity", name)
+    if postgres.has_control_group:
+        return check.passed("PostgreSQL has a control group of its own")
+    return check.warning(
+        "PostgreSQL has no control group of its own, so busy backends slow down the agent and a failover",
+        "Boot with version 2 of control groups, and restart holdfast-agent in system.slice with Delegate=cpu io.",
     )
 
 

@@ -43,6 +43,8 @@ class PostgresFacts:
     """The reason why pgBackRest is unusable: empty if it is usable, and None if no backups are scheduled."""
     backup_advice: str | None = None
     """The reason to install a newer release of pgBackRest."""
+    has_control_group: bool | None = None
+    """Whether the server has a CPU weight of its own; None unless it runs in the agent's systemd unit."""
 
 
 @dataclass(frozen=True, slots=True)

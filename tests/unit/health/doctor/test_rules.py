@@ -83,6 +83,8 @@ CASES = [
     (host(postgres=replace(POSTGRES, backup_problem="pgBackRest is not installed")), "error backup_engine"),
     (host(postgres=replace(POSTGRES, backup_problem="", backup_advice="install 2.57")), "warning backup_engine"),
     (host(open_file_limit=1024), "warning open_files"),
+    (host(postgres=replace(POSTGRES, has_control_group=True)), ""),
+    (host(postgres=replace(POSTGRES, has_control_group=False)), "warning reserved_capacity"),
     (host(overcommit_mode=0), "warning memory_overcommit"),
     (host(overcommit_mode=None), "unknown memory_overcommit"),
     (host(certificate=CertificateFacts("key mismatch")), "error certificate_files"),
