@@ -172,16 +172,28 @@ class EtcdWatch:
         start = str(self._checkpoint.revision)
         return {"create_request": {**build_key_range(self._prefix), "start_revision": start, "progress_notify": True}}
 
-    async def _receive(self, stream: GatewayStream) -> list[WatchEvent] | None:
-        """Return the changes in the next message, or None after a compaction; raise `StreamBrokenError`."""
+    async def _await_message(self, stream: GatewayStream) -> JsonObject:
+        """Return the next message, and ask for one whenever etcd is silent; raise `StreamBrokenError`."""
         pause_s = self._timeout_s / 3 if self._state is _WatchState.LIVE else self._retry_s
         allowed_s = self._silence_timeout.current_s
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        # Silence is normal until the first request, so the `Wait` need not wake the process to sample it.
+        message = await stream.receive(pause_s)
         try:
-            async with Wait(self._silence_timeout):
-                while (message := await stream.receive(pause_s)) is None:
+            async with Wait(allowed_s - pause_s):
+                while message is None:
                     stream.send({"progress_request": {}})
+                    message = await stream.receive(pause_s)
         except TimeoutError:
+            self._silence_timeout.record_timeout(allowed_s)
             raise StreamBrokenError(f"{stream.endpoint}: no message for {allowed_s * 1000:.0f} ms") from None
+        self._silence_timeout.record_response(loop.time() - started_s)
+        return message
+
+    async def _receive(self, stream: GatewayStream) -> list[WatchEvent] | None:
+        """Return the changes in the next message, or None after a compaction; raise `StreamBrokenError`."""
+        message = await self._await_message(stream)
         if message.get("canceled"):
             if int(message.get("compact_revision", 0)) == 0:
                 raise StreamBrokenError(f"{stream.endpoint}: {message.get('cancel_reason', 'watch cancelled')}")
