@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import hmac
 import json
+import ssl
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -84,6 +85,7 @@ class RoleChangeHooks:
         self._kill_ms = kill_ms
         self._wall_ms = wall_ms
         self._role = "unknown"
+        self._tls: ssl.SSLContext | None = None
         self._pending: asyncio.Queue[RoleChange] = asyncio.Queue(MAX_PENDING_CHANGES)
 
     def set_role(self, role: str, epoch: int) -> None:
@@ -141,10 +143,12 @@ class RoleChangeHooks:
         headers = {"Content-Type": "application/json"}
         if webhook.secret_file is not None:
             headers[SIGNATURE_HEADER] = sign(body, webhook.secret_file)
+        if self._tls is None:  # aiohttp's own context may lack the system's CAs (`holdfast.cli.imports`)
+            self._tls = await asyncio.to_thread(ssl.create_default_context)
         timeout = aiohttp.ClientTimeout(total=self.settings.timeout_s)
         async with (
             aiohttp.ClientSession(timeout=timeout) as session,
-            session.post(webhook.url, data=body, headers=headers) as response,
+            session.post(webhook.url, data=body, headers=headers, ssl=self._tls) as response,
         ):
             return f"HTTP status {response.status}"
 

@@ -16,7 +16,7 @@ import click
 from holdfast import __version__
 from holdfast.cli.cluster_lookup import read_config
 from holdfast.cli.exit_status import TerminatedError, run_async
-from holdfast.cli.imports import import_structlog
+from holdfast.cli.imports import import_aiohttp, import_structlog
 from holdfast.core.model.errors import ConfigurationError
 from holdfast.system import daemon, memory
 from holdfast.system.clock import BootTimeLoop
@@ -98,6 +98,7 @@ def agent(config: Path, bootstrap: bool, supervised: bool, check: bool) -> None:
         from holdfast.system.priority import reserve_capacity
 
         reserve_capacity()  # before the slow imports, which would compete with every backend of a running server
+    import_aiohttp(settings)
     from holdfast.agent.persistent_state import PersistentStateFile
     from holdfast.agent.run import run_node
     from holdfast.system.disk import DiskExecutor
@@ -132,6 +133,7 @@ def witness(config: Path, check: bool) -> None:
     read_settings = partial(_load_settings, config, WitnessSettings)
     settings = read_settings()
     _configure_logs(witness=settings.witness.name)
+    import_aiohttp(settings)
     from holdfast.agent.run import run_witness
 
     if not check:
@@ -182,6 +184,7 @@ def proxy(config: Path) -> None:
 async def _run_proxy(
     settings: ProxySettings, read_settings: Callable[[], ProxySettings], inherited: list[socket.socket]
 ) -> None:
+    import_aiohttp(settings)
     from holdfast.proxy.cluster_move import connect_dcs
     from holdfast.proxy.process import run_proxy
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from holdfast.core.config.settings import ClientSettings
+    from holdfast.core.config.settings import ClientSettings, NodeSettings, ProxySettings, WitnessSettings
 
 
 def import_structlog() -> None:
@@ -24,8 +24,8 @@ def import_structlog() -> None:
             del sys.modules["rich"]
 
 
-def import_aiohttp(settings: ClientSettings) -> None:
-    """Import aiohttp for a command that connects only to the cluster.
+def import_aiohttp(settings: ClientSettings | NodeSettings | ProxySettings | WitnessSettings) -> None:
+    """Import aiohttp for a process that passes a TLS context with each request.
 
     The import parses all certificate authorities of the system twice, for default contexts. That is skipped if the
     cluster has its own authority; a request that used those contexts anyway would trust fewer servers, never more.

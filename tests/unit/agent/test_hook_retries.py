@@ -1,11 +1,16 @@
-"""Repetition of ``hooks.on_role_change``."""
+"""Repetition of ``hooks.on_role_change``, and the verification of webhooks."""
 
 from __future__ import annotations
 
+import ssl
+from pathlib import Path
+
 import pytest
+import trustme
+from aiohttp import test_utils, web
 
 from holdfast.agent.hooks import RoleChange, RoleChangeHooks
-from holdfast.core.config.settings import HookSettings
+from holdfast.core.config.settings import HookSettings, WebhookSettings
 from holdfast.dcs.event_log import EventLog
 from holdfast_lab.memory_dcs import MemoryDcs
 from tests.support.ha.builders import TIMEOUTS
@@ -21,3 +26,27 @@ async def test_hanging_hook_is_repeated_unless_the_role_has_changed(is_outdated:
     await hooks._run_command(RoleChange("main", "n1", "primary", "standby", 2, 0))
     outcomes = [event.detail["outcome"] for event in event_log.recent]
     assert outcomes == [f"killed after {limit_s} s (timeout)" for limit_s in limits_s]
+
+
+@pytest.mark.parametrize("is_trusted", [False, True])
+async def test_webhook_is_verified_with_system_authorities_that_aiohttp_lacks(
+    is_trusted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = trustme.CA()
+    bundle = tmp_path / "system.crt"
+    (authority if is_trusted else trustme.CA()).cert_pem.write_to_path(bundle)
+    monkeypatch.setenv("SSL_CERT_FILE", str(bundle))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        return web.Response()
+
+    server = test_utils.RawTestServer(handle)
+    await server.start_server(ssl=context)
+    async with server:
+        event_log = EventLog(MemoryDcs("main"), "n1", TIMEOUTS)
+        settings = HookSettings(webhooks=(WebhookSettings(url=str(server.make_url("/"))),), max_attempts=1)
+        hooks = RoleChangeHooks(settings, "main", "n1", event_log, 30_000)
+        await hooks._post_all(RoleChange("main", "n1", "primary", "standby", 2, 0))
+    assert [event.detail["ok"] for event in event_log.recent] == [is_trusted]

@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+import trustme
 
 OPTIONAL = {"boto3", "botocore", "cryptography", "holdfast_lab", "jinja2", "opentelemetry", "pygments", "rich", "yaml"}
 START = "from holdfast.cli import daemons; daemons._configure_logs()"
+COUNT_AUTHORITIES = """
+import gc, ssl
+from holdfast.cli import main
+main(standalone_mode=False)
+print(sum(each.cert_store_stats()["x509"] for each in gc.get_objects() if type(each) is ssl.SSLContext))
+"""
+WITNESS = """
+cluster = {name = "main", nodes = ["n1", "n2"], witnesses = ["w"]}
+witness = {name = "w", replication_password_file = "/dev/null"}
+api = {host = "127.0.0.1", port = 8008, token_file = "/dev/null"}
+dcs.endpoints = ["https://127.0.0.1:1"]
+"""
+TLS = 'tls = {ca_file = "/dev/null", cert_file = "/dev/null", key_file = "/dev/null"}'
 
 
 @pytest.mark.parametrize(
@@ -26,3 +42,14 @@ def test_process_loads_no_library_that_it_does_not_use(code: str, unused: set[st
     command = [sys.executable, "-c", f"{code}; import sys; print(*sys.modules)"]
     loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
     assert (OPTIONAL | unused).intersection(loaded) == set()
+
+
+@pytest.mark.parametrize("has_own_authority", [False, True])
+def test_daemon_loads_the_system_authorities_only_without_its_own(has_own_authority: bool, tmp_path: Path) -> None:
+    bundle = tmp_path / "system.crt"
+    trustme.CA().cert_pem.write_to_path(bundle)
+    config = tmp_path / "witness.toml"
+    config.write_text(WITNESS + TLS if has_own_authority else WITNESS)
+    command = [sys.executable, "-c", COUNT_AUTHORITIES, "run", "witness", "--check", "--config", str(config)]
+    count = int(subprocess.check_output(command, env={**os.environ, "SSL_CERT_FILE": str(bundle)}))
+    assert (count == 0) is has_own_authority
