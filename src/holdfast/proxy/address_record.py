@@ -18,7 +18,7 @@ from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.dcs.interface import Dcs
 from holdfast.dcs.leased_record import LeasedRecord
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 
 _CLIENT_COUNT_TOLERANCE_RATIO = 0.05
 
@@ -67,3 +67,4 @@ class AddressPublisher:
         """Keep the count current until cancelled. A proxy that fails cannot report it afterwards."""
         async for _ in schedule.every(PROXY_CLIENT_COUNT_INTERVAL_S):
             self.publish_client_count(len(sessions))
+            await pacing.wait_if_idle()

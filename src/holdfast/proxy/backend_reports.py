@@ -16,7 +16,7 @@ from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.proxy_backends import PROXY_BACKENDS_PATH, ProxyBackends
 from holdfast.proxy.pool.server_connection import open_backends
 from holdfast.proxy.routing.router import Routing
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 from holdfast.system.security.http_client import create_session
 
 log = structlog.get_logger(__name__)
@@ -44,6 +44,7 @@ async def report_backends(get_cluster: Callable[[], tuple[Routing, str]]) -> Non
                         sent[url] = _SentReport(pids)
                         requests.create_task(_send(session, routing, url, secret, sent[url]))
                 await schedule.delay(BACKEND_REPORT_DELAY_S)
+                await pacing.wait_if_idle()
 
 
 def _is_due(last: _SentReport | None, pids: frozenset[int]) -> bool:

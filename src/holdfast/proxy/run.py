@@ -65,6 +65,7 @@ from holdfast.proxy.file_limit import RESERVED_FILES, count_connections, raise_f
 from holdfast.proxy.garbage_collection import QUIET_PERIOD_S
 from holdfast.proxy.group import WorkerGauge, WorkerGroup
 from holdfast.proxy.hold_requests import HoldExecutor
+from holdfast.proxy.idle import detect_idleness
 from holdfast.proxy.net.limits import (
     EVICTIONS_PER_S,
     PARAMETER_CACHE_MAX,
@@ -81,7 +82,7 @@ from holdfast.proxy.pool.databases import DatabaseRegistry
 from holdfast.proxy.pool.login_timeouts import LoginTimeouts
 from holdfast.proxy.pool.pool import PoolLimits
 from holdfast.proxy.pool.reclaim import ConnectionReclaimer
-from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.pool.server_connection import ServerConnection, open_backends
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import ListenPorts
 from holdfast.proxy.reads.standbys import ReadReplicaSet
@@ -96,7 +97,7 @@ from holdfast.proxy.session.deadlines import SessionTimeoutEnforcer
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.statement_observer import StatementObserver
 from holdfast.proxy.status import render_proxy_metrics
-from holdfast.system import schedule, systemd, virtual_address
+from holdfast.system import pacing, schedule, systemd, virtual_address
 from holdfast.system.http_server import anonymous_capacity
 from holdfast.system.log_limit import LogRateLimiter
 from holdfast.system.pending_connections import PendingConnections, read_file_limit
@@ -127,6 +128,7 @@ class Proxy:
         group: WorkerGroup | None = None,
     ) -> None:
         self._home = home or self
+        self.pacer: pacing.Pacer = pacing.Pacer(lambda: None) if home is None else home.pacer
         self.group = group or WorkerGroup()
         self.users = users
         self.routing = Routing(settings.cluster.name)
@@ -348,7 +350,16 @@ class Proxy:
             partial(report_backends, lambda: (self.active.routing, self.active._process_secret)),
             partial(systemd.feed_watchdog, lambda: self.active.routing.policy.paused, set_watchdog),
         ]
-        self._service_tasks += [asyncio.create_task(self.services.run(service)) for service in services]
+        if supervisor is None:  # workers share their limits, so one without clients still has work
+            services.append(partial(detect_idleness, self.pacer, self._has_connections))
+        self._service_tasks += [asyncio.create_task(self._run_service(service)) for service in services]
+
+    def _has_connections(self) -> bool:
+        return bool(self.clients) or any(open_backends.values())
+
+    async def _run_service(self, service: Service) -> None:
+        pacing.current_pacer.set(self.pacer)
+        await self.services.run(service)
 
     def start_guest(self, settings: ProxySettings, dcs: Dcs) -> Proxy:
         """Start a proxy for another cluster. Raises `ConfigurationError`."""
@@ -398,7 +409,7 @@ class Proxy:
                 partial(endpoint.pools.run, endpoint.kind, self._record_event),
                 endpoint.probe_servers,
             ]
-        self._service_tasks = [asyncio.create_task(self.services.run(service)) for service in services]
+        self._service_tasks = [asyncio.create_task(self._run_service(service)) for service in services]
 
     async def drain(self) -> None:
         """Stop accepting, and close each client between two transactions, for at most `proxy.shutdown_timeout_s`."""
@@ -477,6 +488,7 @@ class Proxy:
         await self.observer.close()
 
     def _accept_client(self, endpoint_kind: EndpointKind, sock: socket.socket) -> None:
+        self.pacer.resume()
         client = ProxyClient(self.active, self.active.endpoints[endpoint_kind])
         self.pending_logins.add(client)
         self.clients.add(client)
@@ -649,6 +661,8 @@ class Proxy:
         return self.mover.find_refusal(is_replication=is_replication)
 
     def _reroute(self, *, is_repeated: bool = False) -> None:
+        if not is_repeated:
+            self.pacer.resume()
         self._update_health()
         self.replicas.reroute()
         self.replication.reroute()

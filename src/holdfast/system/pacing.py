@@ -1,6 +1,6 @@
-"""Longer intervals for an agent's periodic tasks while the cluster is idle (`holdfast.ha.idle` decides when).
+"""Longer intervals for the periodic tasks of an idle process (`holdfast.ha.idle` and `holdfast.proxy.idle` decide).
 
-Waking a sleeping process costs more than most checks, so the tasks of an idle agent also wake at the same moments.
+Waking a sleeping process costs more than most checks, so the tasks of an idle one also wake at the same moments.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from holdfast.system.clock import monotonic_ms
 
 
 class Pacer:
-    """The idle state of one agent. ``on_resume`` is called whenever that state ends."""
+    """The idle state of one agent or proxy. ``on_resume`` is called whenever that state ends."""
 
     def __init__(self, on_resume: Callable[[], None]) -> None:
         self._on_resume = on_resume
@@ -71,7 +71,7 @@ class Pacer:
 
 
 current_pacer: Final[ContextVar[Pacer | None]] = ContextVar("current_pacer", default=None)
-"""The pacer of the agent that has started this task. Without one, a task is never idle."""
+"""The pacer of the agent or proxy that has started this task. Without one, a task is never idle."""
 
 
 def is_idle() -> bool:
@@ -99,6 +99,12 @@ async def pause(interval_ms: int, idle_interval_ms: int = Timeouts.idle_check_in
             return
         interval_ms -= monotonic_ms() - started_ms
     await schedule.delay(interval_ms / 1000)
+
+
+async def wait_if_idle() -> None:
+    """Wait for the next idle check or for `resume`, in a task with its own schedule. Otherwise do not yield."""
+    if (pacer := current_pacer.get()) is not None and pacer.is_idle:
+        await pacer.wait_for_tick(Timeouts.idle_check_interval_ms)
 
 
 async def tick(interval_ms: int) -> None:

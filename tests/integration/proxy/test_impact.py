@@ -10,6 +10,7 @@ import psycopg
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY
+from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.event import Event
 from holdfast.core.model.traffic_series import TrafficSeries
 from holdfast.proxy.endpoint.endpoint import EndpointKind
@@ -53,6 +54,27 @@ async def test_event_records_held_statements_and_longest_wait(pair: Pair) -> Non
     assert event.source == f"proxy {socket.gethostname()}:{pair.cluster.write_port}", "every host has 127.0.0.1"
     for connection in connections:
         await connection.close()
+
+
+async def test_idle_proxy_resumes_for_its_first_client_and_records_the_impact(
+    cluster: Cluster, shared_primary: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("holdfast.proxy.run.open_backends", {})  # other tests share this process
+    monkeypatch.setattr(Timeouts, "idle_check_interval_ms", 500)
+    await cluster.serve(shared_primary, 1)
+    proxy = await cluster.start(hold_timeout_ms=200)
+    proxy.start_process_services()
+    await until(lambda: proxy.pacer.is_idle)
+    async with await cluster.connect() as connection:
+        assert not proxy.pacer.is_idle
+        await cluster.open_epoch()
+        await until(lambda: not proxy.is_serving())
+        with pytest.raises(psycopg.Error):
+            await fetch(connection, "select 1")
+    series = TrafficSeries.from_detail((await first_impact_event(cluster)).detail["traffic"])
+    assert series is not None
+    assert sum(series.failed) == 1
+    await until(lambda: proxy.pacer.is_idle)
 
 
 async def test_hold_timeout_is_recorded_as_refused(cluster: Cluster, shared_primary: Server) -> None:

@@ -20,7 +20,7 @@ from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.sampling import PRIMARY
 from holdfast.proxy.admission.throttle import Throttle
 from holdfast.proxy.routing.router import Routing
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 from holdfast.system.security.http_client import create_session
 from holdfast.system.waiting import Wait
 
@@ -89,6 +89,8 @@ async def poll_activity(throttle: Throttle, admission: Admission, routing: Routi
             throttle.update(None)
             throttle.bursts.wake_stalled()
             await _pause(throttle)
+            if not throttle.has_limits and throttle.write_restriction is None:
+                await pacing.wait_if_idle()
 
 
 def _find_agents(throttle: Throttle, routing: Routing, *, is_write_port: bool) -> dict[str, str]:

@@ -84,7 +84,7 @@ from holdfast.proxy.reads.standby_selection import EpochLsn
 from holdfast.proxy.reads.standbys import ReadReplicaSet
 from holdfast.proxy.routing.route_cache import LeaseDeadline, RouteCache
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
@@ -693,7 +693,10 @@ class Endpoint:
         """Periodically probe servers whose circuit breaker is open, so that it closes even without client traffic."""
         async for _ in schedule.every(ProxyTimeouts.server_probe_interval_ms / 1000):
             targets = [t for t in self._list_targets() if not self.breakers.is_closed(t)]
-            await asyncio.gather(*map(self._probe, targets))
+            if targets:
+                await asyncio.gather(*map(self._probe, targets))
+            else:
+                await pacing.wait_if_idle()
 
     async def _probe(self, target: ServerTarget) -> None:
         if self._last_login_parameters is None:

@@ -13,7 +13,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.traffic_series import TrafficSample, TrafficSeries, build_traffic_series
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.endpoint.token_source import TokenSource
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 
 SAMPLE_INTERVAL_S = 0.1
 QUIET_SAMPLES = 10
@@ -113,6 +113,10 @@ class CommitGapMonitor:
         self._serving_s = 0.0
         self._detail: dict[str, JsonValue] | None = None
 
+    @property
+    def is_measuring(self) -> bool:
+        return self._detail is not None
+
     def on_primary_serving(self, epoch: int) -> None:
         """Start a measurement if ``epoch`` is new. Call this before any statement is sent to its primary."""
         if epoch == self._epoch:
@@ -175,6 +179,16 @@ class ImpactMonitor:
             if quiet_samples >= QUIET_SAMPLES:
                 quiet_samples = 0
                 self.flush()
+            if pacing.is_idle() and self._began_s is None and not self.commit_gap.is_measuring:
+                await self._skip_samples()
+
+    async def _skip_samples(self) -> None:
+        """Wait while there are no clients, and repeat the last sample for that time: a series needs even steps."""
+        started_s = time.monotonic()
+        await pacing.wait_if_idle()
+        for _ in range(min(SAMPLES_MAX, int((time.monotonic() - started_s) / SAMPLE_INTERVAL_S))):
+            last = self._samples[-1]
+            self._samples.append(last._replace(at_ms=last.at_ms + 1000 * SAMPLE_INTERVAL_S))
 
     def sample(self) -> bool:
         """Take a sample. Return whether the counters are unchanged and no statement is held."""

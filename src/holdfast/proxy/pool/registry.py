@@ -20,7 +20,7 @@ from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
 from holdfast.proxy.pool.reuse import ConnectionReuse
 from holdfast.proxy.routing.route_cache import RouteCache
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 
 POLL_INTERVAL_S = 1.0
 
@@ -122,6 +122,7 @@ class PoolManager:
     async def run(self, port: str, record_event: _RecordEvent) -> None:
         """Expire connections and waiters, and record events for nearly full pools, until cancelled."""
         async for _ in schedule.every(POLL_INTERVAL_S):
+            await pacing.wait_if_idle()
             for pool in self:
                 pool.expire()
             self._time_out_waiters(time.monotonic())

@@ -50,7 +50,7 @@ from holdfast.proxy.reads.eligibility_cache import EligibilityCache
 from holdfast.proxy.reads.standby_pool import StandbyPools
 from holdfast.proxy.reads.wal_sources import AgentSampleError, AgentWalSource, is_port_reachable, query_wal_sample
 from holdfast.proxy.routing.router import Routing, ServerTarget
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 
 log = structlog.get_logger(__name__)
 
@@ -481,6 +481,7 @@ class ReadReplicaSet:
     async def run(self) -> None:
         """Expire idle connections until cancelled."""
         async for _ in schedule.every(1.0):
+            await pacing.wait_if_idle()
             for replica in self._members:
                 replica.pools.expire()
 

@@ -21,7 +21,7 @@ from holdfast.proxy.routing.router import Routing
 from holdfast.proxy.session.commit_tracking import is_committing
 from holdfast.proxy.session.fatal_errors import may_commit
 from holdfast.proxy.session.session import Session
-from holdfast.system import schedule
+from holdfast.system import pacing, schedule
 
 
 class SessionTimeoutEnforcer:
@@ -45,6 +45,7 @@ class SessionTimeoutEnforcer:
     async def run(self) -> None:
         """Check sessions forever. Like the agents, skip checks during a change of primary and in maintenance mode."""
         async for _ in schedule.every(lambda: self._timeouts().limit_check_interval_ms / 1000):
+            await pacing.wait_if_idle()
             policy = self._routing.policy
             cluster_state = self._routing.primary_state
             is_serving = cluster_state is not None and cluster_state.phase is EpochPhase.SERVING
