@@ -90,7 +90,7 @@ async def test_unresponsive_proxy_is_an_alarm_and_one_out_of_reach_unknown(clust
     proxies = (
         ProxyRecord("dead:1", "dead:1", "dead:2", NOWHERE),
         ProxyRecord.build("another host", "127.0.0.1", 1, 2, 3),
-        ProxyRecord.build("plain", "0.0.0.0", 1, 2, None),
+        ProxyRecord.build("plain", "127.0.0.1", 1, 2, None),
     )
     cluster.topology = ClusterTopology("main", proxies=proxies)
     findings = check_proxies(await query_proxies(cluster), serving=True)

@@ -466,7 +466,7 @@ _PROXY_RECONNECTING = Finding(
 def _describe_proxy_warnings(response: ProxyResponse) -> Iterator[Finding]:
     if not response.was_queried:
         detail = f"It {response.problem}."
-        severity = Severity.NOTICE if response.serves_other_cluster else Severity.UNKNOWN
+        severity = Severity.NOTICE if response.serves_other_cluster or response.answers_clients else Severity.UNKNOWN
         yield Finding("proxy_not_checked", severity, "the proxy cannot be checked from here", detail)
     if response.status is None:
         return

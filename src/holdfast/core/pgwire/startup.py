@@ -28,6 +28,7 @@ _CANCEL: Final = (1234 << 16) | 5678
 _TLS: Final = (1234 << 16) | 5679
 _GSS: Final = (1234 << 16) | 5680
 _HEADER = struct.Struct("!II")
+GSS_REQUEST: Final = _HEADER.pack(8, _GSS)
 TLS_REQUEST: Final = _HEADER.pack(8, _TLS)
 
 
