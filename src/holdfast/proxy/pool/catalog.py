@@ -76,6 +76,7 @@ class CatalogCache(CatalogCheckSchedule):
         self._last_error = ""
         self._checksum = ""  # the agent's answer to the last check
         self._checksum_changes = 0
+        self._is_changing = False  # that answer differed from the one before it
         self._is_complete = False  # all objects have been read since that checksum appeared
         self._complete_read_due_s = -math.inf
         self._is_stateless = False  # the last answer made the definitions unnecessary
@@ -105,8 +106,16 @@ class CatalogCache(CatalogCheckSchedule):
         self._schedule_last_check()
         if not (self._is_loaded or self._is_stateless):
             self.due_s = -math.inf
-        version = UNKNOWN_CATALOG_VERSION if ask_agent is None else (yield from ask_agent)
-        error = yield from self._check_version(server, version, {*texts, *samples.values()}, is_periodic)
+        checked = {*texts, *samples.values()}
+        if self._is_changing and not (is_periodic or self._is_stateless or self._is_complete):
+            # During a migration, the agent would scan the whole catalog only to report another change.
+            try:
+                error = yield from self._check(server, checked, is_periodic)
+            finally:
+                self._forget_complete_read()  # one may have begun meanwhile, on another server
+        else:
+            version = UNKNOWN_CATALOG_VERSION if ask_agent is None else (yield from ask_agent)
+            error = yield from self._check_version(server, version, checked, is_periodic)
         if self._installed_count != self._change_count:
             self._install()
         if error is not None:
@@ -121,6 +130,7 @@ class CatalogCache(CatalogCheckSchedule):
     ) -> _Steps:
         """Read nothing, everything, or what ``texts`` can reach, depending on the agent's answer."""
         is_unchanged = version.checksum == self._checksum
+        self._is_changing = self._is_loaded and not is_unchanged
         self._record_checksum(version.checksum)
         has_effects = version.has_stateful_code or self.has_hazards or self.hazards.untracked is not None
         self._is_stateless = not (has_effects or self._needs_definitions)
@@ -139,8 +149,11 @@ class CatalogCache(CatalogCheckSchedule):
     def _record_checksum(self, checksum: str) -> None:
         if checksum != self._checksum:
             self._checksum = checksum
-            self._checksum_changes += 1
-            self._is_complete = False
+            self._forget_complete_read()
+
+    def _forget_complete_read(self) -> None:
+        self._checksum_changes += 1
+        self._is_complete = False
 
     def _read_completely(self, server: ServerConnection | None) -> _Steps:
         began_s = time.monotonic()

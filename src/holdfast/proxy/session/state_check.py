@@ -66,6 +66,7 @@ class StateCheck:
         "_has_agent_left",
         "_is_commit_unverified",
         "_session",
+        "_verified_checksum",
         "_verified_pins",
         "_version",
         "deferred_response",
@@ -76,6 +77,7 @@ class StateCheck:
         self.deferred_response = b""  # the end of the client's response
         self._is_commit_unverified = False  # the deferred response may acknowledge a cancelled commit
         self._verified_pins: frozenset[PinReason] = EMPTY_SET
+        self._verified_checksum = ""  # that of the catalog just before the last state query, if it is known
         self._version: asyncio.Future[CatalogVersion] | None = None  # the answer for which the running check waits
         self._has_agent_left = False  # for the statement that is about to be sent
 
@@ -187,6 +189,13 @@ class StateCheck:
             return False
         return all(_STATE_RELEASING_KEYWORDS.isdisjoint(split_words(text)) for text in activity.texts)
 
+    def _may_have_lost_pin(self, checksum: str) -> bool:
+        """Return whether code without a risk may have released a pin, given the catalog's checksum if it is known."""
+        pins = self._session.state.pins - _VISIBLY_RELEASED_PINS
+        if checksum and checksum == self._verified_checksum:  # it covers temporary objects
+            pins -= {PinReason.TEMPORARY}
+        return bool(pins)
+
     def _check_state(self, server: ServerConnection, terminate: Callable[[m.ErrorReport], None]) -> InspectionSteps:
         session = self._session
         state = session.state
@@ -196,12 +205,15 @@ class StateCheck:
         must_query |= PinReason.LISTEN in state.pins and not state.channels
         was_hidden = self.hides_warnings(server)
         must_query |= state.has_run_ddl and state.may_create_temporary
+        checksum = ""
         if self._needs_catalog(now_s):
             earlier = session.activity.usage
             texts = [*session.activity.texts, *(earlier.words if earlier is not None else ())]
+            self._version = None
             is_current = yield from catalog.refresh(server, texts, self._ask_agent(server))
             self._detect_unverified_commit(server, was_hidden)
-            must_query |= not is_current or not state.pins <= _VISIBLY_RELEASED_PINS
+            checksum = "" if self._version is None else self._version.result().checksum
+            must_query |= not is_current or self._may_have_lost_pin(checksum)
         elif session.activity.texts:
             server.backend_state.mark_unchecked(now_s)
             if session.activity.is_infrequent:
@@ -235,6 +247,7 @@ class StateCheck:
                 if not is_own:
                     terminate(_UNVERIFIED_STATE_ERROR)
             self._verified_pins = state.pins
+            self._verified_checksum = checksum
             server.mark_state_verified()
         session.activity.clear()
 
