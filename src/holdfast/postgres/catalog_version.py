@@ -8,21 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
+import psutil
 import structlog
 
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
 from holdfast.core.model.errors import HoldfastError
+from holdfast.core.model.quoting import quote_literal
 from holdfast.core.model.session_options import SERVER_DEFAULT
 from holdfast.postgres.admin import new_admin_session
 from holdfast.postgres.instance import Instance
 from holdfast.postgres.login_check import HAS_NO_LOGIN_LOCK
-from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
+from holdfast.postgres.session import APPLICATION_NAME, DATABASE, SuperuserSession
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
@@ -32,16 +34,42 @@ DATABASES_MAX: Final = 8
 """The number of databases that are sampled at a time."""
 CATALOG_ROWS_MAX: Final = 50_000
 """Size from which the checksum costs several times as much as a proxy's own check, which reads only a few names."""
-SESSION_SETTINGS: Final = {"client_min_messages": SERVER_DEFAULT, "log_min_duration_statement": "-1"}
+_REUSE_ROWS_MAX: Final = 20_000
+"""Size at which the checksum takes about as long as starting a backend."""
+_REUSE_CONNECTIONS_MAX_RATIO: Final = 0.75
+"""Fraction of ``max_connections`` above which a proxy must keep no connection without a client."""
+SESSION_SETTINGS: Final = {
+    "client_min_messages": SERVER_DEFAULT,
+    "log_min_duration_statement": "-1",
+    "idle_session_timeout": str(Timeouts.catalog_session_ms),  # in case the agent freezes
+    "plan_cache_mode": "force_generic_plan",
+    # `_SAMPLE_QUERY` counts the entries of a bitmap scan in its own process.
+    "track_counts": "on",
+    "enable_bitmapscan": "on",
+    "enable_indexscan": "off",
+    "enable_seqscan": "off",
+    "max_parallel_workers_per_gather": "0",
+}
 _CACHED_VERSIONS_MAX: Final = 1000
+_EXIT_POLL_RANGE_S: Final = (0.005, 0.05)
 
+_CONNECTION_COUNT: Final = "(SELECT sum(pg_stat_get_db_numbackends(oid)) FROM pg_database)"
 _HAS_SPARE_CONNECTIONS: Final = f"""datconnlimit = -1 AND datallowconn AND NOT datistemplate
-  AND (SELECT sum(pg_stat_get_db_numbackends(oid)) FROM pg_database) + {DATABASES_MAX}
+  AND {_CONNECTION_COUNT} + {DATABASES_MAX}
     < current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
       - coalesce(current_setting('reserved_connections', true)::int, 0)"""
-_DATABASE_QUERY: Final = (
-    f"SELECT oid FROM pg_database WHERE datname = %s AND {_HAS_SPARE_CONNECTIONS} AND {HAS_NO_LOGIN_LOCK}"
-)
+_IS_NOT_CLAIMED: Final = """NOT EXISTS (SELECT FROM pg_locks
+  WHERE classid = 'pg_database'::regclass AND objid = pg_database.oid AND mode IN ('ShareLock', 'AccessExclusiveLock'))
+"""
+"""False while a command, such as DROP DATABASE, needs the database without sessions."""
+_DATABASE_QUERY: Final = f"""
+SELECT oid, NOT pg_is_in_recovery() AND datdba NOT IN (SELECT oid FROM pg_roles WHERE rolsuper) FROM pg_database
+ WHERE datname = %s AND {_HAS_SPARE_CONNECTIONS} AND {HAS_NO_LOGIN_LOCK} AND {_IS_NOT_CLAIMED}"""
+"""A database that may be entered, and whether a role that cannot terminate the agent's session can drop it."""
+_LOCK_SQL: Final = f"""BEGIN; SET LOCAL lock_timeout = 1;
+SET LOCAL idle_in_transaction_session_timeout = {2 * Timeouts.catalog_session_ms};
+SELECT pg_get_object_address('database', ARRAY[%s], '{{}}')"""
+"""This takes an ACCESS SHARE lock on a database. The transaction keeps no snapshot and no other lock."""
 _OIDS_QUERY: Final = "SELECT oid FROM pg_database WHERE %s IN ('', datname::text)"
 _OWN_BACKENDS_QUERY: Final = f"""
 SELECT 1 FROM pg_stat_activity
@@ -54,9 +82,13 @@ UNION ALL SELECT 1 FROM pg_settings
 
 # This covers all rows from which the proxy's `catalog_queries` derive their checksums. The two built-in functions
 # write a commit token, and their rows have the privileges.
+#
+# An object that was created and dropped again leaves only dead entries in the index of pg_depend, which a bitmap scan
+# counts. VACUUM can remove them, so the statistics are read too. Those can be late, and are slow before version 15.
+_INDEX_ENTRIES: Final = "pg_stat_get_xact_tuples_returned('pg_depend_depender_index'::regclass)"
 _SAMPLE_QUERY: Final = f"""
-SELECT concat_ws(':', oid, size, total), pg_conf_load_time()::text FROM pg_database, (
-  SELECT count(*), sum(hashtextextended(xmin::text, 0)) FROM (
+WITH scan (entries_before, sums, entries_after) AS MATERIALIZED (SELECT {_INDEX_ENTRIES}, (
+  SELECT ARRAY[count(*), sum(hashtextextended(xmin::text, 0))] FROM (
     SELECT xmin FROM pg_proc WHERE oid >= 16384
     UNION ALL SELECT xmin FROM pg_proc WHERE oid IN (3577, 5060)
     UNION ALL SELECT xmin FROM pg_class WHERE oid >= 16384
@@ -65,13 +97,22 @@ SELECT concat_ws(':', oid, size, total), pg_conf_load_time()::text FROM pg_datab
     UNION ALL SELECT xmin FROM pg_operator WHERE oid >= 16384
     UNION ALL SELECT xmin FROM pg_cast WHERE oid >= 16384
     UNION ALL SELECT xmin FROM pg_event_trigger
-    LIMIT {CATALOG_ROWS_MAX}) AS versions) AS sums (size, total)
- WHERE datname = %s AND datname = current_database() AND size < {CATALOG_ROWS_MAX} AND {_HAS_SPARE_CONNECTIONS}"""
+    LIMIT {CATALOG_ROWS_MAX}) AS versions), {_INDEX_ENTRIES})
+SELECT concat_ws(':', oid, sums[1], sums[2]), pg_conf_load_time()::text,
+  CASE WHEN sums[1] < {_REUSE_ROWS_MAX}
+    AND {_CONNECTION_COUNT} <= {_REUSE_CONNECTIONS_MAX_RATIO} * current_setting('max_connections')::int
+  THEN concat_ws(':', entries_after - entries_before, CASE WHEN current_setting('server_version_num')::int >= 150000
+    THEN pg_stat_get_tuples_inserted('pg_depend'::regclass) + pg_stat_get_vacuum_count('pg_depend'::regclass)
+      + pg_stat_get_autovacuum_count('pg_depend'::regclass) END) ELSE '' END
+  FROM pg_database, scan
+ WHERE datname = %s AND datname = current_database() AND sums[1] < {CATALOG_ROWS_MAX} AND {_HAS_SPARE_CONNECTIONS}"""
+_UNCLAIMED_SAMPLE_QUERY: Final = f"{_SAMPLE_QUERY} AND {_IS_NOT_CLAIMED}"
 
 _SOURCE_PATTERN: Final = (
     'set_config|setseed|advisory_(un)?lock|pg_settings|pg_temp|pg_notify|spi_|_to_xml|ts_stat|ts_rewrite|min_messages|u&"'
     "|[[:<:]](execute|(un)?listen|notify|prepare|deallocate|discard|reset|temp|temporary|hold)[[:>:]]"
     "|(^|;|[*]/|--.*|[[:<:]](begin|then|else|loop))[[:space:]]*[[:<:]]set[[:>:]]"
+    "|current_setting"  # only a function that reads a custom parameter may reveal its name
 )
 # This must be true whenever the proxy's `stateful_objects` would find an effect. It has the snapshot of the checksum.
 _ANALYSIS_QUERY: Final = f"""
@@ -127,19 +168,21 @@ class CatalogSampler:
     """Reader of the catalogs of one server. A sample serves all requests that arrived before it began."""
 
     def __init__(
-        self, get_session: Callable[[], SuperuserSession], open_session: Callable[[str], SuperuserSession]
+        self, get_session: Callable[[str], SuperuserSession], open_session: Callable[[str], SuperuserSession]
     ) -> None:
-        """``get_session`` returns a shared session, and ``open_session`` a new one in the given database."""
+        """``get_session`` returns the persistent session for a purpose, ``open_session`` a new one in a database."""
         self._get_session = get_session
         self._open_session = open_session
         self._active: dict[str, tuple[_Requests, asyncio.Task[None]]] = {}
-        self._versions: dict[tuple[str, str], CatalogVersion] = {}  # by checksum and time of the last reload
+        self._has_stateful_code: dict[str, bool] = {}  # by checksum
+        self._accepted_load_times: dict[str, str] = {}  # by database: the last reload that left warnings enabled
+        self._lock_session_use = asyncio.Lock()
         self._paused_until_s: dict[int, float] = {}  # by OID, because a new database may take the name at once
 
     @classmethod
     def for_instance(cls, instance: Instance) -> CatalogSampler:
         open_session = partial(new_admin_session, instance, settings=SESSION_SETTINGS, is_probe=True)
-        return cls(partial(instance.get_session, "durability"), open_session)
+        return cls(instance.get_session, open_session)
 
     async def sample(self, database: str) -> CatalogVersion:
         """Return the current version, or `UNKNOWN_CATALOG_VERSION` if the database cannot or should not be read."""
@@ -154,7 +197,7 @@ class CatalogSampler:
 
     async def release(self, database: str) -> None:
         """Leave a database, or all if the name is empty, and stay out for a while. Raises `PostgresError`."""
-        session = self._get_session()
+        session = self._get_session("durability")
         for (oid,) in await session.fetch(_OIDS_QUERY, (database,)):
             self._pause(oid, Timeouts.catalog_release_ms)
         await cancel_and_wait(*(task for name, (_, task) in self._active.items() if database in ("", name)))
@@ -179,38 +222,88 @@ class CatalogSampler:
 
     async def _serve(self, database: str, requests: _Requests) -> None:
         try:
-            rows = await self._get_session().fetch(_DATABASE_QUERY, (database,))
-            if not rows or time.monotonic() < self._paused_until_s.get(rows[0][0], 0):
-                return
-            async with aclosing(self._open_session(database)) as session:
-                while count := len(requests.answers):
-                    requests.has_arrived.clear()
-                    version = await self._read(session, database)
-                    if version is None:
-                        self._pause(rows[0][0], Timeouts.catalog_refusal_ms)
-                        break
-                    requests.answer(count, version)
-                    with suppress(TimeoutError):
-                        async with Wait.fixed(Timeouts.catalog_idle_timeout_ms / 1000):
-                            await requests.has_arrived.wait()
-                self._end(database, requests)  # a request that arrives from now on starts another task
+            while requests.answers:
+                rows = await self._get_session("durability").fetch(_DATABASE_QUERY, (database,))
+                if not rows or time.monotonic() < self._paused_until_s.get(rows[0][0], 0):
+                    break
+                oid, needs_lock = rows[0]
+                async with AsyncExitStack() as stack:
+                    if needs_lock:
+                        await stack.enter_async_context(self._lock_database(database))
+                    session = self._open_session(database)
+                    stack.push_async_callback(_log_out, session)
+                    if not await self._answer_requests(session, database, requests):
+                        self._pause(oid, Timeouts.catalog_refusal_ms)
+                        requests.answer(len(requests.answers), UNKNOWN_CATALOG_VERSION)
         except (HoldfastError, OSError) as error:
             log.debug("catalog.sample_failed", database=database, error=str(error))
+        self._end(database, requests)  # a request that arrives from now on starts another task
 
-    async def _read(self, session: SuperuserSession, database: str) -> CatalogVersion | None:
-        rows = await session.fetch(_SAMPLE_QUERY, (database,))
+    @asynccontextmanager
+    async def _lock_database(self, database: str) -> AsyncIterator[None]:
+        """Make DROP DATABASE wait. With FORCE, it would fail if it may not terminate the agent's session.
+
+        The lock must outlast that session, and therefore needs another one.
+        """
+        async with AsyncExitStack() as stack:
+            if self._lock_session_use.locked():
+                session = await stack.enter_async_context(aclosing(self._open_session(DATABASE)))
+            else:  # this saves a login for each transaction of a nearly idle application
+                await stack.enter_async_context(self._lock_session_use)
+                session = self._get_session("database lock")
+            try:
+                await session.fetch(_LOCK_SQL % quote_literal(database))
+                yield
+            except BaseException:
+                await session.close()
+                raise
+            await session.fetch("COMMIT")
+
+    async def _answer_requests(self, session: SuperuserSession, database: str, requests: _Requests) -> bool:
+        """Serve requests until they cease or the session is too old. Return False if the database must not be read."""
+        idle_timeout_s = Timeouts.catalog_idle_timeout_ms / 1000
+        end_s = time.monotonic() + Timeouts.catalog_session_ms / 1000
+        locks_read_s = time.monotonic()
+        while (count := len(requests.answers)) and time.monotonic() < end_s:
+            requests.has_arrived.clear()
+            query = _SAMPLE_QUERY
+            if time.monotonic() - locks_read_s >= idle_timeout_s:  # pg_locks briefly blocks the lock manager
+                query = _UNCLAIMED_SAMPLE_QUERY
+                locks_read_s = time.monotonic()
+            version = await self._read(session, database, query)
+            if version is None:
+                return False
+            requests.answer(count, version)
+            with suppress(TimeoutError):
+                async with Wait.fixed(idle_timeout_s):
+                    await requests.has_arrived.wait()
+        return True
+
+    async def _read(self, session: SuperuserSession, database: str, query: str) -> CatalogVersion | None:
+        rows = await session.fetch(query, (database,))
+        if rows and rows[0][0] not in self._has_stateful_code:
+            rows = await session.fetch(_ANALYSIS_QUERY, (database,))
+            if len(self._has_stateful_code) >= _CACHED_VERSIONS_MAX:
+                self._has_stateful_code.clear()
+                self._accepted_load_times.clear()
+            self._has_stateful_code.update((row[0], row[-1]) for row in rows)
         if not rows:
             return None
-        checksum, load_time = rows[0]
-        if known := self._versions.get((checksum, load_time)):
-            return known
-        rows = await session.fetch(_ANALYSIS_QUERY, (database,))
-        # Only a client's own backend can tell whether a default that suppresses warnings applies to it.
-        if not rows or await session.fetch(_HIDES_WARNINGS_QUERY, as_superuser=True):
-            return None
-        checksum, load_time, has_stateful_code = rows[0]
-        version = CatalogVersion(checksum=checksum, has_stateful_code=has_stateful_code)
-        if len(self._versions) >= _CACHED_VERSIONS_MAX:
-            self._versions.clear()
-        self._versions[checksum, load_time] = version
+        checksum, load_time, history, *_ = rows[0]
+        version = CatalogVersion(
+            checksum=checksum, has_stateful_code=self._has_stateful_code[checksum], history=history
+        )
+        if self._accepted_load_times.get(database) != load_time:
+            # Only a client's own backend can tell whether a default that suppresses warnings applies to it.
+            if await session.fetch(_HIDES_WARNINGS_QUERY, as_superuser=True):
+                return None
+            self._accepted_load_times[database] = load_time
         return version
+
+
+async def _log_out(session: SuperuserSession) -> None:
+    """Close a session, and wait for its backend to exit."""
+    pids = list(session.list_pids())
+    await session.close()
+    wait = Wait(Timeouts.catalog_exit_timeout_ms / 1000, lambda: pids, poll_s=_EXIT_POLL_RANGE_S)
+    await wait.until(lambda: not any(map(psutil.pid_exists, pids)))

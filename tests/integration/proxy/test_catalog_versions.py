@@ -16,8 +16,7 @@ from aiohttp.typedefs import Handler
 from holdfast.agent.catalog_routes import build_catalog_routes
 from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
 from holdfast.core.model.cluster_state import NodeState
-from holdfast.postgres.catalog_version import SESSION_SETTINGS, CatalogSampler
-from holdfast.postgres.session import ProbeRole, SuperuserSession
+from holdfast.postgres.catalog_version import CatalogSampler
 from holdfast.proxy.pool import catalog
 from tests.integration.proxy.test_session_state import (
     ENTER,
@@ -36,6 +35,7 @@ from tests.integration.proxy.test_session_state import (
     wait_for_replay,
 )
 from tests.support.ports import free_port
+from tests.support.proxy.catalog_sampler import open_sampler
 from tests.support.proxy.cluster import Cluster, Pair, fetch, until
 from tests.support.proxy.fixtures import ServerMaker, with_oldest_and_newest
 from tests.support.proxy.servers import Server
@@ -81,25 +81,13 @@ async def start_agent(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Asyn
     monkeypatch.setattr(Timeouts, "catalog_exit_timeout_ms", 30_000)
 
     async def start(server: Server) -> Agent:
-        def open_session(database: str) -> SuperuserSession:
-            return SuperuserSession(
-                lambda: str(server.home),
-                server.port,
-                str,
-                30_000,
-                database=database,
-                settings=SESSION_SETTINGS,
-                probe_role=ProbeRole(),
-            )
-
         @web.middleware
         async def wait_until_running(request: web.Request, handler: Handler) -> web.StreamResponse:
             agent.request_count += 1
             await agent.is_running.wait()
             return await handler(request)
 
-        shared = open_session("postgres")
-        agent = Agent(CatalogSampler(lambda: shared, open_session))
+        agent = Agent(await stack.enter_async_context(open_sampler(server)))
         agent.is_running.set()
         app = web.Application(middlewares=[wait_until_running])
         for route in build_catalog_routes(agent.sampler):
@@ -109,8 +97,7 @@ async def start_agent(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Asyn
         port = free_port()
         await web.TCPSite(runner, "127.0.0.1", port).start()
         cluster.agent_urls[server.name] = f"http://127.0.0.1:{port}"
-        for close in (shared.close, agent.sampler.close, runner.cleanup):
-            stack.push_async_callback(close)
+        stack.push_async_callback(runner.cleanup)
         stack.callback(agent.is_running.set)
         return agent
 
@@ -288,7 +275,26 @@ async def test_checksum_changes_with_every_definition(server: Server, agent: Age
         assert version.checksum not in seen, change
         seen.add(version.checksum)
     server.query("update ledger set balance = 1; analyze ledger", "app")
-    assert await agent.sampler.sample("app") == version
+    assert (await agent.sampler.sample("app")).checksum == version.checksum
+
+
+@with_oldest_and_newest
+async def test_history_reveals_dropped_objects_before_the_statistics_do(server: Server, agent: Agent) -> None:
+    install(server, ENTER + TRIGGER + "create table t (a text primary key references t); create domain d as text")
+    for changes in (
+        (f"alter table t alter a set default {SET}", "alter table t alter a drop default"),
+        ("create view ledger as select 1", "drop view ledger"),
+        ("create function lower(int) returns int return 1", "drop function lower(int)"),
+        ("create operator + (rightarg = float8, function = setseed)", "drop operator state.+ (none, float8)"),
+        ("create trigger g after delete on t execute function fire()", "drop trigger g on t"),
+        ("create policy p on t using (true)", "drop policy p on t"),
+        ("create index i on t (a)", "drop index i"),
+        (f"alter domain d add constraint c check (value <> {SET})", "alter domain d drop constraint c"),
+    ):
+        before = await agent.sampler.sample("app")
+        for change in changes:
+            server.query(f"set track_counts = off; set search_path = state; {change}", "app")
+        assert (await agent.sampler.sample("app")).history not in ("", before.history), changes
 
 
 @pytest.mark.parametrize("agent", ["session", "transaction"], indirect=True)
@@ -333,6 +339,30 @@ async def test_listener_with_a_lock_causes_no_routine_statements(
     count = count_own_statements(server)
     await client.execute("table ledger")
     assert count_own_statements(server) == count
+
+
+async def test_temporary_table_causes_no_routine_statements(
+    cluster: Cluster, server: Server, agent: Agent, connect: Connect
+) -> None:
+    install(server, define("drop table scratch", "clean()"))
+    client = await connect()
+    await client.execute("create temp table scratch ()")
+    await wait_until_quiet(cluster, server, client)
+    get_catalog(cluster).due_s = 0
+    await client.execute("select clean()")
+    await lose_connections(cluster, server)
+    assert await fetch(client, "select 1") == 1
+
+
+async def test_setting_that_only_its_reader_names_survives(
+    cluster: Cluster, server: Server, agent: Agent, connect: Connect
+) -> None:
+    install(server, "create function region() returns text language sql as $$ select current_setting('my.region') $$")
+    server.query("create table steps as select 'set my.region = north' step; grant all on steps to app", "app")
+    client = await connect()
+    await client.execute("do $$ begin execute 'select 1; ' || (table public.steps); end $$")
+    await lose_connections(cluster, server)
+    assert await fetch(client, "select region()") == "north"
 
 
 async def test_proxy_reads_the_catalog_while_the_agent_is_frozen(
@@ -420,6 +450,40 @@ async def test_agent_leaves_before_a_command_needs_the_database(
         assert server.query(AGENT_SESSIONS)
         await owner.execute(command.encode(), prepare=prepare)
         assert not server.query(AGENT_SESSIONS)
+
+
+@with_oldest_and_newest
+async def test_owner_can_force_the_drop_of_a_sampled_database_directly(
+    cluster: Cluster, server: Server, agent: Agent
+) -> None:
+    async def keep_sampling(database: str) -> None:
+        while (await agent.sampler.sample(database)).checksum:
+            pass
+
+    async def drop(database: str) -> None:
+        async with await cluster.connect(port=str(server.port)) as owner:
+            assert (await agent.sampler.sample(database)).checksum
+            await owner.execute(f"drop database {database} with (force)".encode())
+
+    for database in ("idle", "busy"):
+        server.query(f"create database {database} owner app")
+    await asyncio.gather(drop("idle"), drop("busy"), keep_sampling("busy"))
+
+
+async def test_lock_on_a_database_is_renewed_and_does_not_hinder_vacuum(
+    server: Server, agent: Agent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Timeouts, "catalog_session_ms", 100)
+    server.query("create database shop owner app")
+    starts: set[object] = set()
+    while len(starts) < 3:
+        assert (await agent.sampler.sample("shop")).checksum
+        ((start, xmin, lock_type),) = server.query(
+            "select xact_start, backend_xmin, locktype from pg_stat_activity join pg_locks using (pid)"
+            " where state = 'idle in transaction' and locktype <> 'virtualxid'"
+        )
+        assert (xmin, lock_type) == (None, "object")
+        starts.add(start)
 
 
 async def test_agent_leaves_an_unused_database(server: Server, agent: Agent) -> None:

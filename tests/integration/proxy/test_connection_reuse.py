@@ -10,13 +10,18 @@ from typing import Any
 import psycopg
 import pytest
 
+from holdfast.agent.catalog_routes import build_catalog_routes
+from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
 from holdfast.proxy import client as client_module
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from holdfast.proxy.endpoint.login_throttle import LoginSteps
 from holdfast.proxy.pool import reuse
 from holdfast.proxy.run import Proxy
 from holdfast.proxy.session.session import Session
+from holdfast.system.http_server import HttpRoute, HttpServer
+from holdfast.system.sockets import listen
 from tests.integration.proxy.test_role_lookup import NEWCOMER, AgentRoute, agent
+from tests.support.proxy.catalog_sampler import open_sampler
 from tests.support.proxy.cluster import fetch, until
 from tests.support.proxy.fixtures import ServerMaker, with_oldest_and_newest
 from tests.support.proxy.servers import Server
@@ -125,7 +130,7 @@ class Application:
     async def warm_up(self) -> int | None:
         """Return the PID of an idle backend that has been reused, or None if there is no reuse."""
         previous = None
-        for _ in range(reuse.RECONNECTS_MIN + 5):
+        for _ in range(reuse.SHORT_SESSIONS_MIN + 5):
             if (pid := await self.request()) == previous:
                 return pid
             previous = pid
@@ -157,11 +162,19 @@ class Application:
 @pytest.fixture
 async def app(agent: AgentRoute, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Application]:
     """Provide an application whose connections are reused sooner than usual, and however slow the machine is."""
-    for name, value in {"RECONNECTS_MIN": 1, "REUSE_PAUSE_S": 0, "REUSE_IDLE_S": 60, "REUSE_SESSION_S": 60}.items():
+    for name, value in {"SHORT_SESSIONS_MIN": 1, "REUSE_PAUSE_S": 0, "REUSE_IDLE_S": 60, "REUSE_SESSION_S": 60}.items():
         monkeypatch.setattr(reuse, name, value)
     monkeypatch.setattr(client_module, "REUSE_IDLE_S", 60)
     agent.server.query("create database shop owner newcomer")
-    yield Application(agent, await agent.start_proxy())
+    monkeypatch.setattr(ProxyTimeouts, "catalog_version_timeout_ms", 30_000)
+    async with open_sampler(agent.server) as sampler:
+        await agent.http.stop()
+        routes = [
+            HttpRoute(each.method, each.path, each.handler, ("reader",)) for each in build_catalog_routes(sampler)
+        ]
+        agent.http = HttpServer({}, [agent.route, *routes])
+        await agent.http.start(await listen("127.0.0.1", agent.port, 16))
+        yield Application(agent, await agent.start_proxy())
     agent.server.query("drop database if exists shop with (force)")
 
 
@@ -237,14 +250,12 @@ async def test_view_created_and_dropped_during_a_session_prevents_reuse(app: App
 
 
 async def test_default_set_and_dropped_during_a_session_prevents_reuse(app: Application) -> None:
-    if app.server.query("select current_setting('server_version_num')::int < 150000") == [(True,)]:
-        pytest.skip("not applicable: statistics in shared memory need PostgreSQL 15")
-    flush = "select pg_stat_force_next_flush()"
-    app.server.query(f"create table notes (t text); grant all on notes to public; {flush}", "shop")
+    untracked = "set track_counts = off;"  # as if the statistics were late
+    app.server.query(f"{untracked} create table notes (t text); grant all on notes to public", "shop")
     pid = await app.warm_up()
     assert pid
     async with await app.connect() as client:
-        app.server.query(f"alter table notes alter t set default {LEAK}; {flush}", "shop")
+        app.server.query(f"{untracked} alter table notes alter t set default {LEAK}", "shop")
         assert await fetch(client, "insert into notes default values returning t") == "7"
         app.server.query("alter table notes alter t drop default", "shop")
     await app.settle()
@@ -303,14 +314,15 @@ class TestFullServer:
     @pytest.fixture
     def shared_primary(self, make_server: ServerMaker) -> Server:
         server = make_server("small")
-        server.query("alter system set max_connections = 10")
+        server.query("alter system set max_connections = 48")
         server.query("alter system set superuser_reserved_connections = 1")
         server.stop()
         server.start()
         return server
 
     @pytest.fixture
-    def direct(self, app: Application) -> Iterator[ExitStack]:
+    def direct(self, app: Application, monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
+        monkeypatch.setattr(Timeouts, "catalog_idle_timeout_ms", 600_000)  # the agent must not free a slot
         with ExitStack() as connections:
             yield connections
 
@@ -321,13 +333,13 @@ class TestFullServer:
 
     async def test_nearly_full_server_keeps_no_connection(self, app: Application, direct: ExitStack) -> None:
         await app.request()
-        self.fill(app, direct, 8)
+        self.fill(app, direct, 37)
         assert await app.warm_up() is None
 
     async def test_kept_connection_is_released_for_another_login(self, app: Application, direct: ExitStack) -> None:
         pid = await app.warm_up()
         assert pid
-        self.fill(app, direct, 9)
+        self.fill(app, direct, 47)
         with pytest.raises(psycopg.OperationalError, match="remaining connection slots"):
             await app.connect(port=str(app.server.port))
         async with await app.connect(dbname="postgres") as client:
@@ -339,7 +351,8 @@ async def test_login_trigger_fires_for_every_client(app: Application) -> None:
         pytest.skip("not applicable: login triggers need PostgreSQL 17")
     pid = await app.warm_up()
     assert pid
-    app.server.query(
+    await asyncio.to_thread(  # it waits for the agent, which runs in this thread
+        app.server.query,
         f"create function greet() returns event_trigger language plpgsql as $$ begin perform {LEAK}; end $$;"
         "create event trigger greet on login execute function greet()",
         "shop",
@@ -383,7 +396,7 @@ async def test_kept_connection_does_not_prevent_drop_database(
     pid = await app.warm_up()
     assert pid
     monkeypatch.undo()
-    monkeypatch.setattr(reuse, "RECONNECTS_MIN", 0)
+    monkeypatch.setattr(reuse, "SHORT_SESSIONS_MIN", 0)
     assert await app.request() == pid
     dropping = asyncio.create_task(asyncio.to_thread(app.server.query, "drop database shop"))
     with suppress(psycopg.OperationalError):

@@ -38,7 +38,8 @@ class AgentRoute:
         self.cluster, self.server, self.port = cluster, server, free_port()
         self.session = SuperuserSession(lambda: str(server.home), server.port, lambda: "", 30_000)
         self.reader = RoleReader(lambda: self.session)
-        self.http = HttpServer({}, [HttpRoute("GET", ROLE_PATH, self._handle, ("auth",))])
+        self.route = HttpRoute("GET", ROLE_PATH, self._handle, ("auth",))
+        self.http = HttpServer({}, [self.route])
 
     async def _handle(self, request: web.Request) -> web.Response:
         return web.json_response(text=(await self.reader.read(request.query["name"])).model_dump_json())

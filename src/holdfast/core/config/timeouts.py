@@ -49,7 +49,7 @@ REUSE_IDLE_S = 1.0
 REUSE_SESSION_S = 5.0
 """Duration of a session beyond which its login was too small a part of its cost to reuse its connection."""
 REUSE_PAUSE_S = 10.0
-"""Shortest time between two reads of a catalog for reuse, and the pause if a server is nearly full or locked."""
+"""Shortest time between two reads of a catalog for reuse."""
 REUSE_UNSUITABLE_S = 300.0
 """Longest time after which a database whose connections could not be reused is examined again."""
 BACKEND_REPORT_DELAY_S = 0.5
@@ -339,6 +339,8 @@ class Timeouts(Section):
     """Interval at which an agent checks the settings that affect durability."""
     catalog_idle_timeout_ms: ClassVar[int] = 1000
     """Time without a request for a catalog's version after which the agent leaves that database."""
+    catalog_session_ms: ClassVar[int] = 30_000
+    """Age at which the agent replaces that session, so that the transaction that locks its database stays short."""
     catalog_release_ms: ClassVar[int] = 2000
     """Time for which the agent stays out of a database whose sessions a client is about to end or wait for."""
     catalog_exit_timeout_ms: ClassVar[int] = 300

@@ -16,7 +16,9 @@ class CatalogVersion(BaseModel, frozen=True):
     checksum: str = ""
     """Changes with any definition that a catalog check reads. It is the same on a standby that has caught up."""
     has_stateful_code: bool = True
-    """False if no object changes session state, suppresses warnings, notifies or writes to another server."""
+    """False if no object changes or reads session state, suppresses warnings, notifies or writes to another server."""
+    history: str = ""
+    """Changes also if an object was created and dropped again. Empty if connections must not be kept for reuse."""
 
 
 UNKNOWN_CATALOG_VERSION: Final = CatalogVersion()

@@ -169,7 +169,12 @@ class Endpoint:
             self.routing, self.lease_deadline if self.kind is EndpointKind.WRITE else LeaseDeadline()
         )
         self.pools = PoolManager(
-            PoolLimits.from_settings(self.settings), self, self.route_cache, self.admission.queue_timeout_ms, group
+            PoolLimits.from_settings(self.settings),
+            self,
+            self.route_cache,
+            self.admission.queue_timeout_ms,
+            self.catalog_versions.request,
+            group,
         )
         self.throttle = Throttle(
             self.admission,

@@ -18,7 +18,7 @@ from holdfast.core.model.proxy_status import PoolStatus
 from holdfast.proxy.admission.sustained_conditions import PoolUtilization
 from holdfast.proxy.group import WorkerGroup
 from holdfast.proxy.pool.pool import Pool, PoolKey, PoolLimits, PoolRules
-from holdfast.proxy.pool.reuse import ConnectionReuse
+from holdfast.proxy.pool.reuse import ConnectionReuse, RequestVersion
 from holdfast.proxy.routing.route_cache import RouteCache
 from holdfast.system import pacing, schedule
 
@@ -50,11 +50,12 @@ class PoolManager:
         endpoint: PoolEndpoint,
         route_cache: RouteCache,
         queue_timeout_ms: Callable[[str], int],
+        request_version: RequestVersion,
         group: WorkerGroup | None = None,
     ) -> None:
         self.limits = limits
         """The configured limits. With several workers, the size in `Pool.limits` is this worker's current share."""
-        self.reuse = ConnectionReuse(endpoint, lambda: self.limits)
+        self.reuse = ConnectionReuse(endpoint, lambda: self.limits, request_version)
         """The idle connections of session pooling."""
         self._group = group or WorkerGroup()
         self._endpoint = endpoint

@@ -16,20 +16,23 @@ from typing import Final
 import structlog
 
 from holdfast.core.config.timeouts import REUSE_IDLE_S, REUSE_PAUSE_S, REUSE_SESSION_S, REUSE_UNSUITABLE_S
+from holdfast.core.model.catalog_version import UNKNOWN_CATALOG_VERSION, CatalogVersion
 from holdfast.core.model.errors import ProtocolViolationError
 from holdfast.proxy.pool.pool import PoolLimits, PoolRules
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerUnavailableError
 from holdfast.proxy.protocol import reuse_rules as rules
 from holdfast.proxy.protocol.state_base import BackendState
+from holdfast.proxy.routing.router import ServerTarget
 
 log = structlog.get_logger(__name__)
 
-RECONNECTS_MIN: Final = 10
-"""Number of logins, each soon after the end of an equal session, with which reuse begins."""
+SHORT_SESSIONS_MIN: Final = 10
+"""Number of equal short sessions, without a pause between them, with which reuse begins."""
 _KEPT_MAX: Final = 32
 _TRACKED_MAX: Final = 1000
-_SERVER_USE_MAX: Final = 0.75
-"""Fraction of ``max_connections`` above which no connection is kept."""
+
+RequestVersion = Callable[[ServerTarget, str], asyncio.Future[CatalogVersion] | None]
+"""Function that asks a server's agent for a version of a database's catalog that is newer than the call."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,11 +40,10 @@ class _LoginGroup:
     """The sessions with equal startup parameters and an equal `RoleLookup.login_version`."""
 
     version: str
-    reconnects: int = 0
-    has_reconnected: bool = False
-    """True once `reconnects` has reached `RECONNECTS_MIN`. After a pause, even the first sessions are recorded."""
+    short_sessions: int = 0
+    is_recorded: bool = False
+    """True once `short_sessions` has reached its minimum. After a pause, even the first sessions are recorded."""
     ended_s: float = -math.inf
-    is_end_counted: bool = True
     idle: dict[ServerConnection, None] = field(default_factory=dict)
 
 
@@ -50,12 +52,13 @@ class _Database:
     """Knowledge of a database, with monotonic times."""
 
     names: rules.CatalogNames | None = None
-    read_s: float = math.inf
     confirmed_s: float = -math.inf
+    version: CatalogVersion = UNKNOWN_CATALOG_VERSION
+    version_since_s: float = math.inf
+    """Time since which every answer of the agent has been `version`."""
     next_read_s: float = -math.inf
     read_pause_s: float = REUSE_PAUSE_S
     """Doubled by each read of the names that does not allow reuse."""
-    server_checked_s: float = -math.inf
 
 
 @dataclass(slots=True)
@@ -102,7 +105,10 @@ class _IdleHandler:
 class ConnectionReuse:
     """The connections to the primary that one endpoint keeps between two sessions."""
 
-    def __init__(self, endpoint: PoolRules, get_limits: Callable[[], PoolLimits]) -> None:
+    def __init__(
+        self, endpoint: PoolRules, get_limits: Callable[[], PoolLimits], request_version: RequestVersion
+    ) -> None:
+        self._request_version = request_version
         self._endpoint = endpoint
         self._get_limits = get_limits
         self._groups: dict[tuple[tuple[str, str], ...], _LoginGroup] = {}
@@ -124,14 +130,7 @@ class ConnectionReuse:
                 self._groups.clear()
                 self._databases.clear()
             group = self._groups[key] = _LoginGroup(login_version)
-        now_s = time.monotonic()
-        if now_s - group.ended_s > min(REUSE_IDLE_S, self._get_limits().idle_timeout_s):
-            group.reconnects = 0
-        elif not group.is_end_counted:  # an application's pool that reconnects as a whole counts once
-            group.reconnects += 1
-        group.is_end_counted = True
-        group.has_reconnected |= group.reconnects >= RECONNECTS_MIN
-        return ReuseCandidate(group, now_s, bytearray() if group.has_reconnected else None)
+        return ReuseCandidate(group, time.monotonic(), bytearray() if group.is_recorded else None)
 
     def take(self, candidate: ReuseCandidate) -> ServerConnection | None:
         """Return an idle connection for a new session, which must attach to it before awaiting."""
@@ -147,17 +146,21 @@ class ConnectionReuse:
     def offer(self, candidate: ReuseCandidate, server: ServerConnection) -> None:
         """Take over the connection of a session that has ended outside a transaction, and reset or close it."""
         group = candidate.group
+        idle_timeout_s = min(REUSE_IDLE_S, self._get_limits().idle_timeout_s)
+        if candidate.began_s - group.ended_s > idle_timeout_s:
+            group.short_sessions = 0
+        group.short_sessions += 1
+        group.is_recorded |= group.short_sessions >= SHORT_SESSIONS_MIN
         group.ended_s = time.monotonic()
-        group.is_end_counted = False
         # A backend acts on a cancel request some time after the postmaster has confirmed it.
         is_plain = server is candidate.server and server.cancelled_s < 0 and not server.login_notices
-        is_needed = group.reconnects >= RECONNECTS_MIN and len(self._kept) < _KEPT_MAX
+        is_needed = group.short_sessions >= SHORT_SESSIONS_MIN and len(self._kept) < _KEPT_MAX
         if not (is_plain and is_needed and self._is_current(server)):
             server.close()
             return
         server.detach()
         loop = asyncio.get_running_loop()
-        timer = loop.call_later(min(REUSE_IDLE_S, self._get_limits().idle_timeout_s), self._close, server)
+        timer = loop.call_later(idle_timeout_s, self._close, server)
         self._kept[server] = (group, timer, loop.create_task(self._prepare(candidate, server)))
 
     def close_idle(self, should_close: Callable[[ServerConnection], object]) -> bool:
@@ -207,52 +210,51 @@ class ConnectionReuse:
         if names is None and now_s < database.next_read_s:
             return False
         used = rules.scan_input(bytes(candidate.input or b""))
-        if used is None:
+        if used is None or (names is not None and not names.allows(used)):
+            return False
+        if not await self._update_version(server, database):
             return False
         if names is None:
             await self._read_names(server, database)
             return False
         # The names describe what the session has run only if the catalog had their version before it and after it.
-        if candidate.input is None or candidate.began_s < database.read_s or not names.allows(used):
-            return False
-        ((version, is_clean, supports_tokens),) = await server.reset_and_query(rules.BACKEND_SQL)
-        if version != names.version or not await self._check_server(server, database):
-            database.names = None
-            # The statistics are late, so earlier resets may have missed the change.
-            self.close_idle(lambda other: other is not server and other.database == server.database)
+        if candidate.input is None or candidate.began_s < database.version_since_s:
             return False
         database.confirmed_s = now_s
+        ((is_clean, supports_tokens),) = await server.reset_and_query(rules.BACKEND_SQL)
         if server.backend_state.token_argument_count and supports_tokens != b"t":
             return False
         return is_clean == b"t" and database.names is names and dict(server.parameters) == candidate.parameters
 
+    async def _update_version(self, server: ServerConnection, database: _Database) -> bool:
+        """Ask the agent for the catalog's version, and return whether it allows connections to be kept.
+
+        It does not if they could hinder other clients. DROP DATABASE, for example, blocks logins while it waits for the
+        sessions to end, but reuse would let new ones begin forever.
+        """
+        answer = self._request_version(server.target, server.database)
+        version = UNKNOWN_CATALOG_VERSION if answer is None else await asyncio.shield(answer)
+        if version.history and version == database.version:
+            return True
+        # A part of the history is late, so earlier resets may have missed the change. This also ends `_read_names`.
+        self.close_idle(lambda other: other is not server and other.database == server.database)
+        if not version.history:
+            return False
+        if version.checksum != database.version.checksum:
+            database.names = None
+        database.version = version
+        database.version_since_s = time.monotonic()
+        return True
+
     async def _read_names(self, server: ServerConnection, database: _Database) -> None:
+        """Read the names. If they are newer than ``database.version``, the agent's next answer discards them."""
+        if time.monotonic() < database.next_read_s:  # another connection has received the same answer
+            return
         database.names = None
         database.next_read_s = time.monotonic() + database.read_pause_s
         database.read_pause_s = min(2 * database.read_pause_s, REUSE_UNSUITABLE_S)
-        ((version, *_),) = await server.reset_and_query(rules.BACKEND_SQL)
-        if version is None or rules.is_too_large(version):
-            return
-        database.names = rules.CatalogNames.from_rows(await server.query(rules.NAMES_SQL))
+        database.names = rules.CatalogNames.from_rows(await server.reset_and_query(rules.NAMES_SQL))
         if database.names is not None:
-            database.read_s = time.monotonic()
-            database.confirmed_s = database.read_s
+            database.confirmed_s = time.monotonic()
             database.read_pause_s = REUSE_PAUSE_S
-            database.next_read_s = database.read_s + REUSE_PAUSE_S
-
-    async def _check_server(self, server: ServerConnection, database: _Database) -> bool:
-        """Return whether idle connections hinder no other client. The server is asked once in `REUSE_IDLE_S`.
-
-        DROP DATABASE blocks logins while it waits for the sessions to end. Reuse would let new ones begin forever.
-        """
-        now_s = time.monotonic()
-        if now_s - database.server_checked_s < REUSE_IDLE_S:
-            return True
-        database.server_checked_s = now_s
-        ((used, limit, is_locked),) = await server.query(rules.SERVER_SQL)
-        if is_locked == b"f" and int(used or 0) <= _SERVER_USE_MAX * int(limit or 0):
-            return True
-        database.server_checked_s = -math.inf
-        database.next_read_s = now_s + REUSE_PAUSE_S
-        self.close_idle(lambda other: other is not server)
-        return False
+            database.next_read_s = database.confirmed_s + REUSE_PAUSE_S

@@ -24,8 +24,6 @@ from holdfast.proxy.protocol.fast_batch import iter_messages
 _CACHED_CODE_BYTES_MAX: Final = 2048
 INPUT_BYTES_MAX: Final = 64 * 1024
 """Input of a session beyond which it is not examined."""
-_CATALOG_ROWS_MAX: Final = 20_000
-"""Size at which computing a catalog's version takes about as long as starting a backend."""
 
 _SETTING: Final = rb"""(?:
     application_name|bytea_output|client_encoding|client_min_messages|datestyle|extra_float_digits|intervalstyle|jit
@@ -61,39 +59,22 @@ _RELATION_LIST_STARTS: Final = frozenset((b"from", b"join", b"using", b"into", b
 _RELATION_LIST_ENDS: Final = frozenset((b"select", b"where", b"group", b"order", b"returning", b";"))
 _MESSAGES_WITHOUT_CODE: Final = frozenset((m.BIND, m.DESCRIBE, m.EXECUTE, m.CLOSE, m.FLUSH, m.SYNC))
 
-# Creating or replacing any part of an object rewrites its rows in pg_depend. The other catalogs reveal renamings.
-# Only the statistics reveal an object that has been dropped again. Before version 15, reading them is too slow.
-_VERSION_SQL: Final = f"""(
-  SELECT pg_catalog.concat(pg_catalog.count(*), ':', pg_catalog.sum(pg_catalog.hashtext(xmin::pg_catalog.text)), ':',
-    CASE WHEN pg_catalog.current_setting('stats_fetch_consistency', true) IS NOT NULL
-      THEN pg_catalog.pg_stat_get_tuples_inserted('pg_catalog.pg_depend'::pg_catalog.regclass) END) FROM (
-    SELECT xmin FROM pg_catalog.pg_depend WHERE objid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
-    UNION ALL SELECT xmin FROM pg_catalog.pg_class WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
-    UNION ALL SELECT xmin FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
-    UNION ALL SELECT xmin FROM pg_catalog.pg_type WHERE oid OPERATOR(pg_catalog.>) '{LAST_BUILTIN_OID}'
-    LIMIT {_CATALOG_ROWS_MAX}) AS objects)"""
-
-BACKEND_SQL: Final = f"""SELECT /* holdfast: reuse, backend */ {_VERSION_SQL},
+BACKEND_SQL: Final = f"""SELECT /* holdfast: reuse, backend */
   pg_catalog.current_setting('plpgsql.print_strict_params', true) IS NULL
   AND pg_catalog.pg_my_temp_schema() OPERATOR(pg_catalog.=) '0'
   AND pg_catalog.current_setting('idle_session_timeout') OPERATOR(pg_catalog.=) '0',
   {TOKEN_SUPPORT_SQL}"""
-"""The catalog's version, whether the backend is like a new one, and whether it can write commit tokens."""
-
-SERVER_SQL: Final = """SELECT /* holdfast: reuse, server */
-  (SELECT pg_catalog.sum(pg_catalog.pg_stat_get_db_numbackends(oid)) FROM pg_catalog.pg_database),
-  pg_catalog.current_setting('max_connections'),
-  EXISTS (SELECT FROM pg_catalog.pg_lock_status() WHERE classid OPERATOR(pg_catalog.=) '1262'
-    AND mode OPERATOR(pg_catalog.=) ANY ('{ShareLock,AccessExclusiveLock}'))"""
-"""The used and the available connections, and whether a command needs a database without sessions (pg_database)."""
+"""A row that tells whether the backend is like a new one, and whether it can write commit tokens."""
 
 # An object is unsafe if it has code that is not known to be harmless, if it uses an unsafe object, or if one of its
 # parts is unsafe. PL/pgSQL is left to `BACKEND_SQL`, which sees whether any has run. pg_depend has no rows for built-in
 # functions, so stored expressions are searched for their OIDs. Comparisons and casts need not be spelled out in a
 # statement, so they make the whole database unsafe, unless only a value of an extension's type can reach them.
-NAMES_SQL: Final = f"""SET /* holdfast: reuse */ search_path = pg_catalog, pg_temp;
+# A plain index scan would hide the dead entries that `CatalogVersion.history` counts.
+NAMES_SQL: Final = """SET /* holdfast: reuse */ search_path = pg_catalog, pg_temp;
 SET /* holdfast: reuse */ statement_timeout = '1s';
 SET /* holdfast: reuse */ jit = off;
+SET /* holdfast: reuse */ enable_indexscan = off;
 WITH /* holdfast: reuse, names */ RECURSIVE builtin AS (
   SELECT oid, proname, (provolatile <> 'v' OR proname ~ '^pg_(try_)?advisory_' OR proname IN (
       'nextval', 'currval', 'lastval', 'setval', 'random', 'gen_random_uuid', 'uuidv4', 'uuidv7', 'clock_timestamp',
@@ -111,7 +92,7 @@ WITH /* holdfast: reuse, names */ RECURSIVE builtin AS (
 ), uses (class, object, used_class, used) AS MATERIALIZED (
   SELECT classid, objid, refclassid, refobjid FROM pg_depend WHERE objid >= 16384
   UNION ALL SELECT refclassid, refobjid, classid, objid FROM pg_depend WHERE objid >= 16384 AND deptype IN ('a', 'i')
-    AND refclassid = ANY ('{{pg_class,pg_type,pg_opclass,pg_opfamily}}'::regclass[])
+    AND refclassid = ANY ('{pg_class,pg_type,pg_opclass,pg_opfamily}'::regclass[])
   UNION ALL SELECT 'pg_class'::regclass, inhparent, 'pg_class'::regclass, inhrelid FROM pg_inherits
   UNION ALL SELECT 'pg_class'::regclass, confrelid, tableoid, oid FROM pg_constraint WHERE contype = 'f'
 ), unsafe (class, object) AS (
@@ -128,8 +109,7 @@ WITH /* holdfast: reuse, names */ RECURSIVE builtin AS (
 ), operators AS (
   SELECT *, oprname ~ '^([<>]?=?|<>|!?~~?[*]?)$' AS is_implicit FROM pg_operator WHERE oid >= 16384
 )
-SELECT 'version', {_VERSION_SQL}
-UNION ALL SELECT 'callable', string_agg(name, ' ') FROM (
+SELECT 'callable', string_agg(name, ' ') FROM (
   SELECT proname::text FROM builtin UNION SELECT word FROM pg_get_keywords()
   UNION SELECT relname FROM pg_class UNION SELECT typname FROM pg_type) AS known (name) WHERE name !~ '[^!-~]'
 UNION ALL SELECT 'columns', string_agg(DISTINCT attname, ' ') FROM pg_attribute
@@ -145,10 +125,10 @@ UNION ALL SELECT 'database', 'unsafe' WHERE EXISTS (
     WHERE is_implicit AND oprleft NOT IN (TABLE base_types) AND oprright NOT IN (TABLE base_types)
   UNION ALL SELECT FROM pg_cast WHERE oid >= 16384 AND castfunc <> 0 AND castsource NOT IN (TABLE base_types)
     AND (castcontext = 'i' OR casttarget NOT IN (TABLE base_types))
-  UNION ALL SELECT FROM unsafe WHERE class::regclass::text <> ALL ('{{pg_proc,pg_class,pg_type,pg_rewrite,pg_policy,
+  UNION ALL SELECT FROM unsafe WHERE class::regclass::text <> ALL ('{pg_proc,pg_class,pg_type,pg_rewrite,pg_policy,
     pg_attrdef,pg_constraint,pg_trigger,pg_operator,pg_cast,pg_am,pg_amop,pg_amproc,pg_opclass,pg_opfamily,pg_language,
     pg_statistic_ext,pg_publication_rel,pg_foreign_data_wrapper,pg_foreign_server,pg_user_mapping,pg_ts_template,
-    pg_ts_dict}}'))"""
+    pg_ts_dict}'))"""
 """The rows for `CatalogNames.from_rows`. This changes settings, so the connection must be closed afterwards."""
 
 
@@ -167,7 +147,6 @@ class SessionNames:
 class CatalogNames:
     """The lower-case names in one version of a database's catalog, regardless of their schemas."""
 
-    version: bytes
     callable: frozenset[bytes]
     """Names that can precede a parenthesis. Any other may belong to an object that no longer exists."""
     columns: frozenset[bytes]
@@ -178,10 +157,9 @@ class CatalogNames:
     def from_rows(cls, rows: Iterable[Sequence[bytes | None]]) -> CatalogNames | None:
         """Convert the result of `NAMES_SQL`. Return None if any session of the database may run unknown code."""
         values = {kind: (value or b"").lower() for kind, value in rows}
-        if b"database" in values or is_too_large(values[b"version"]):
+        if b"database" in values:
             return None
         return cls(
-            values[b"version"],
             frozenset(values[b"callable"].split()),
             frozenset(values[b"columns"].split()),
             frozenset(values[b"unsafe"].split()),
@@ -195,11 +173,6 @@ class CatalogNames:
             return False
         are_known = used.calls <= self.callable and used.objects - self.callable <= self.columns
         return are_known and self.unsafe.isdisjoint(used.words)
-
-
-def is_too_large(version: bytes) -> bool:
-    """Return whether a version covers only a part of the catalog."""
-    return version.startswith(b"%d:" % _CATALOG_ROWS_MAX)
 
 
 def has_plain_startup(parameters: Mapping[str, str]) -> bool:
