@@ -20,6 +20,7 @@ from holdfast.core.model.archive import WalGap
 from holdfast.core.model.errors import BackupError, HoldfastError, HostEnvironmentError, RepositoryDamageError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.node_report import DEFAULT_DISK_LOW_BYTES
+from holdfast.core.model.session_options import LOGIN_TRIGGER_MAJOR
 from holdfast.postgres.installation import Installation
 from holdfast.postgres.layout import get_free_bytes
 from holdfast.postgres.wal.timelines import format_history_name
@@ -28,7 +29,6 @@ from holdfast.system.threads import run_in_thread
 
 _PREFETCH_SEGMENTS: Final = 8
 _MAX_REPORTED_FAULTS: Final = 3
-_LOGIN_TRIGGER_MAJOR: Final = 17
 
 
 async def verify_backup(
@@ -188,7 +188,7 @@ class _Test:
             raise RepositoryDamageError(f"backup {backup.label} cannot be restored")
         _, window = choose_backup(archive, RestoreTarget(lsn=backup.stop_lsn), backup.label)
         later_lsns = [other.stop_lsn for other in window.backups if other.stop_lsn > backup.stop_lsn]
-        has_login_triggers = recovery.server.installation.major >= _LOGIN_TRIGGER_MAJOR
+        has_login_triggers = recovery.server.installation.major >= LOGIN_TRIGGER_MAJOR
 
         started_s = time.monotonic()
         plan = await recovery.plan(RestoreTarget(lsn=min([window.end_lsn, *later_lsns])), backup.label)

@@ -7,7 +7,7 @@ It runs fixed catalog and control statements only. Whatever plans, reads or writ
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from psycopg.conninfo import conninfo_to_dict
 
@@ -16,22 +16,15 @@ from holdfast.postgres.session import SUPERUSER_SETTINGS, Connection, SuperuserS
 if TYPE_CHECKING:
     from holdfast.postgres.instance import Instance
 
-_LOGIN_TRIGGER_MAJOR: Final = 17
-
 
 async def connect_admin(dsn: str, settings: Mapping[str, str] | None = None, **keywords: Any) -> Connection:
     """Call `connect` with `SUPERUSER_SETTINGS`, which ``settings`` override. Raises psycopg.Error."""
     return await connect(dsn, {**SUPERUSER_SETTINGS, **(settings or {})}, **keywords)
 
 
-def new_admin_session(
-    instance: Instance, database: str, settings: Mapping[str, str] | None = None, **options: Any
-) -> SuperuserSession:
+def new_admin_session(instance: Instance, database: str, **options: Any) -> SuperuserSession:
     """Return a session of the agent, which the caller must close. ``options`` go to `Instance.new_session`."""
-    if instance.installation.major >= _LOGIN_TRIGGER_MAJOR:
-        # A trigger with ENABLE ALWAYS fires in spite of session_replication_role, and can reach the owner's code.
-        settings = {"event_triggers": "off", **(settings or {})}
-    return instance.new_session(database=database, settings=settings, **options)
+    return instance.new_session(database=database, **options)
 
 
 def build_admin_session(dsn: str, settings: Mapping[str, str], deadline_ms: int) -> SuperuserSession:

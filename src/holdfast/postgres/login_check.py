@@ -10,7 +10,7 @@ from typing import Final
 
 from holdfast.core.model.errors import PostgresError, ProtocolViolationError
 from holdfast.core.model.repair import LoginError
-from holdfast.core.model.session_options import build_parameters
+from holdfast.core.model.session_options import LOGIN_TRIGGER_MAJOR, build_parameters
 from holdfast.core.pgwire import messages
 from holdfast.core.pgwire.scram import MECHANISM, ScramClient, derive_keys
 from holdfast.postgres.instance import Instance
@@ -23,7 +23,6 @@ _AUTHENTICATION_OK: Final = 0
 _SASL: Final = 10
 _SASL_CONTINUE: Final = 11
 _SASL_FINAL: Final = 12
-_LOGIN_TRIGGER_MAJOR: Final = 17
 _UNKNOWN_DATABASE: Final = "3D000"
 _DATABASE_DIRECTORY: Final = re.compile(r"(base|pg_tblspc)/\d+")
 _PARAMETERS: Final = {
@@ -62,7 +61,7 @@ async def try_login(instance: Instance, database: str) -> LoginError | None:
     """
     # These override the settings with which the owner of a database could end the login, or run code in it.
     parameters = build_parameters({**_PARAMETERS, "database": database}, major=instance.installation.major)
-    if instance.installation.major >= _LOGIN_TRIGGER_MAJOR:
+    if instance.installation.major >= LOGIN_TRIGGER_MAJOR:
         parameters["event_triggers"] = "off"
     try:
         # A backend that waits for a lock outlives its client, so frequent retries would use up the connection slots.

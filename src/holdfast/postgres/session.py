@@ -8,7 +8,8 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 import psycopg
@@ -16,10 +17,16 @@ import structlog
 from psycopg import waiting
 from psycopg.abc import Buffer, PQGen
 from psycopg.adapt import Loader
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from holdfast.core.model.errors import PostgresError
-from holdfast.core.model.session_options import ALLOW_DDL, TRANSACTION_TIMEOUT_MAJOR, build_options
+from holdfast.core.model.session_options import (
+    ALLOW_DDL,
+    LOGIN_TRIGGER_MAJOR,
+    TRANSACTION_TIMEOUT_MAJOR,
+    build_options,
+    suppresses_triggers,
+)
 from holdfast.system.cpu_wait import PidSource
 from holdfast.system.waiting import Wait
 
@@ -144,21 +151,62 @@ async def connect(
     ``settings`` override those of `holdfast.core.model.session_options`. Passing the server's ``major`` version saves a
     round trip. With ``close_on_cancel``, cancelling a statement closes the connection at once, without contacting the
     server. ``keywords`` go to psycopg. Raises psycopg.Error.
+
+    With `SUPERUSER_SETTINGS`, no login trigger fires.
     """
     # PGCLIENTENCODING would take precedence over the options.
     keywords.setdefault("client_encoding", (settings or {}).get("client_encoding", "UTF8"))
-    options = build_options(settings, major=major)
     connection_class = _AbortingConnection if close_on_cancel else ClosableConnection
-    connection = await connection_class.connect(conninfo, autocommit=True, options=options, **keywords)
+
+    async def log_in(assumed_major: int | None) -> Connection:
+        options = build_options(settings, major=assumed_major)
+        return await connection_class.connect(conninfo, autocommit=True, options=options, **keywords)
+
+    if major is None and suppresses_triggers(settings):
+        connection = await _log_in_to_unknown_version(log_in, conninfo_to_dict(conninfo) | keywords)
+    else:
+        connection = await log_in(major)
     for text_type in ("text", "name", "varchar"):
         connection.adapters.register_loader(text_type, _LenientTextLoader)
-    if major is None and connection.info.server_version // 10000 >= TRANSACTION_TIMEOUT_MAJOR:
-        try:
+    server_major = connection.info.server_version // 10000
+    try:
+        if server_major >= LOGIN_TRIGGER_MAJOR and suppresses_triggers(settings):
+            # Holdfast's own event triggers must fire, such as the one that forbids DDL during an upgrade.
+            await connection.execute("SET ROLE NONE; SET event_triggers = on; RESET ROLE")
+        elif server_major >= TRANSACTION_TIMEOUT_MAJOR and major is None:
             await connection.execute("SET transaction_timeout = 0")
-        except BaseException:
-            await connection.close()
-            raise
+    except BaseException:
+        await connection.close()
+        raise
     return connection
+
+
+async def _log_in_to_unknown_version(
+    log_in: Callable[[int | None], Awaitable[Connection]], address: Mapping[str, object]
+) -> Connection:
+    """Assume that the server has login triggers, unless its files or its rejection show that it is older."""
+    major = await asyncio.to_thread(_read_local_major, address)  # a rejection would appear in the server's log
+    try:
+        return await log_in(major or LOGIN_TRIGGER_MAJOR)
+    except psycopg.OperationalError as error:
+        # The message can be in any language, and can quote the database's name, which its owner chooses.
+        first_unknown = "transaction_timeout"
+        is_older = first_unknown in str(error) and first_unknown not in str(address.get("dbname"))
+        if major is not None or not is_older:
+            raise
+    return await log_in(None)
+
+
+def _read_local_major(address: Mapping[str, object]) -> int | None:
+    """Return the version of the server behind a Unix socket, whose lock file names the data directory; else None."""
+    lock_file = Path(f"{address.get('host')}/.s.PGSQL.{address.get('port')}.lock")
+    if not lock_file.is_absolute():
+        return None
+    try:
+        data_dir = lock_file.read_text().splitlines()[1]
+        return int(Path(data_dir, "PG_VERSION").read_text())
+    except (OSError, ValueError, IndexError):
+        return None
 
 
 class SuperuserSession:

@@ -1,4 +1,4 @@
-"""The agent reads the version of a catalog without running the code of the database's owner."""
+"""Holdfast logs in and reads a catalog without running the code of the database's owner."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ALTER EVENT TRIGGER audit ENABLE ALWAYS
 """
 
 
-async def test_sample_gives_the_owner_no_privileges(lab: Lab) -> None:
+async def test_logins_and_samples_give_the_owner_no_privileges(lab: Lab) -> None:
     instance = (await lab.primary()).instance
     await lab.execute("a", "CREATE ROLE tenant")
     await lab.execute("a", f'CREATE DATABASE "{NAME}" OWNER tenant')
@@ -42,5 +42,10 @@ async def test_sample_gives_the_owner_no_privileges(lab: Lab) -> None:
         version = await sampler.sample(NAME)
         await sampler.close()
         assert version.checksum
+        for host in (admin.info.host, instance.settings.host):  # only the socket reveals the server's version
+            assert "unrecognized" not in lab.server_log("a")
+            async with await connect_admin(instance.build_superuser_conninfo(), dbname=NAME, host=host) as other:
+                cursor = await other.execute("SELECT coalesce(current_setting('event_triggers', true), 'on')")
+                assert await cursor.fetchall() == [("on",)]
         cursor = await admin.execute("SELECT rolsuper FROM pg_roles WHERE rolname = 'tenant'")
         assert await cursor.fetchall() == [(False,)]

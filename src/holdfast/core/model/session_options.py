@@ -14,6 +14,8 @@ SAFE_SEARCH_PATH: Final = "pg_catalog,pg_temp"
 """The temporary schema is searched first unless it is listed."""
 TRANSACTION_TIMEOUT_MAJOR: Final = 17
 """The first version that has ``transaction_timeout``. Older ones reject a connection that names it."""
+LOGIN_TRIGGER_MAJOR: Final = 17
+"""The same for ``event_triggers``, which arrived together with login triggers."""
 SERVER_DEFAULT: Final = "\0"
 """An override that omits the parameter from the startup packet."""
 
@@ -64,6 +66,16 @@ _PARAMETERS: Final[Mapping[str, str]] = {
 }
 
 
+def suppresses_triggers(overrides: Mapping[str, str] | None) -> bool:
+    """Return whether a session is meant to fire no triggers, and does not set ``event_triggers`` itself.
+
+    A login trigger with ENABLE ALWAYS would fire in it nevertheless, and could reach the code of any role.
+    """
+    if overrides is None or "event_triggers" in overrides:
+        return False
+    return overrides.get("session_replication_role") == "replica"
+
+
 def build_parameters(overrides: Mapping[str, str] | None = None, *, major: int | None = None) -> dict[str, str]:
     """Return the parameters by lower-case name, with ``overrides`` applied. Any role may set them.
 
@@ -72,6 +84,8 @@ def build_parameters(overrides: Mapping[str, str] | None = None, *, major: int |
     parameters = dict(_PARAMETERS)
     if major is not None and major >= TRANSACTION_TIMEOUT_MAJOR:
         parameters["transaction_timeout"] = "0"
+    if major is not None and major >= LOGIN_TRIGGER_MAJOR and suppresses_triggers(overrides):
+        parameters["event_triggers"] = "off"
     parameters |= {name.lower(): value for name, value in (overrides or {}).items()}
     return {name: value for name, value in parameters.items() if value != SERVER_DEFAULT}
 

@@ -44,7 +44,7 @@ class PostgresFacts:
     backup_advice: str | None = None
     """The reason to install a newer release of pgBackRest."""
     has_control_group: bool | None = None
-    """Whether the server has a CPU weight of its own; None unless it runs in the agent's systemd unit."""
+    """True if the server has a CPU weight of its own; None unless it runs in the agent's systemd unit."""
 
 
 @dataclass(frozen=True, slots=True)
