@@ -442,7 +442,7 @@ async def test_query_is_throttled_although_most_of_it_runs_through_other_proxies
     loads = dict.fromkeys([*range(-38, 0), *await overload.list_blocked()], 1.0)
 
     def is_throttled() -> bool:
-        overload.throttle.update(ServerActivity(16, loads))
+        overload.throttle.update(ServerActivity(16, loads, (ThrottleReport("other proxy", load=38),)))
         return overload.throttle.has_limits
 
     await until(is_throttled)

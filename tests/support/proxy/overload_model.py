@@ -49,6 +49,7 @@ class Clients:
     start_s: float = STORM_S
     reconnects: bool = False
     traffic_class: str = "normal"
+    is_direct: bool = False
 
 
 @dataclass
@@ -182,6 +183,10 @@ class _Session:
         model.admission.limiter.complete(self.permit, 1000 * time.monotonic())
         self._release_server()
 
+    async def run_directly(self, statements: Sequence[Statement]) -> None:
+        for statement in statements:
+            await self.endpoint.cpus.run(self._pid, statement.cpu_ms)
+
     async def _execute(self, statement: Statement, *, is_block: bool) -> bool:
         model = self.endpoint
         counter = model.throttle.counter
@@ -258,7 +263,8 @@ class Model:
             if group.rate_per_s:
                 due_s = group.start_s + (number + self.random.random()) * group.count / group.rate_per_s
                 await asyncio.sleep(due_s - time.monotonic())
-            await session.run(group.transaction(self.random))
+            run = session.run_directly if group.is_direct else session.run
+            await run(group.transaction(self.random))
             results.completed.append((time.monotonic(), time.monotonic() - due_s))
             if group.reconnects:
                 self.throttle.forget_session(cast(Any, session))

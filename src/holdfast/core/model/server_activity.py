@@ -37,6 +37,8 @@ class ThrottleReport(JsonRecord):
     """The service that this class receives, relative to its baseline (`admission.service_level`)."""
     queries: dict[str, str] = field(default_factory=dict)
     """The normalized text of each throttled query, by fingerprint."""
+    load: float = 0.0
+    """The load of all of the proxy's backends in its latest sample of this server."""
 
 
 @dataclass(frozen=True, slots=True)

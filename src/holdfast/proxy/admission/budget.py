@@ -48,6 +48,8 @@ class ControlInterval:
     now_ms: float
     duration_ms: float
     cpus: float
+    negligible_load: float
+    """The load that does not matter beside that of direct clients."""
     samples: Sequence[LoadSample]
     other_reports: Sequence[ThrottleReport]
     queues: Mapping[str, ClassQueue]
@@ -146,7 +148,8 @@ class Budget:
             queue = interval.queues.get(name)
             has_priority = queue is not None and queue.settings.weight > weight
             limit.cpus = cpus
-            limit.set_share((full if has_priority else self.cpus) / parts, is_alone=self._is_alone(reports))
+            share = max(full if has_priority else self.cpus, interval.negligible_load)
+            limit.set_share(share / parts, is_alone=self._is_alone(reports))
 
 
 class ClassPriority:
@@ -180,11 +183,12 @@ class ClassPriority:
             self.limit = min(2 * self.limit, 64 * cpus)  # whatever delays the others, it is not this load
         else:
             self.limit = adjust_budget(self.limit, ratio, max(1, cpus / 2 / proxies), 64 * cpus)
+        self.limit = max(self.limit, interval.negligible_load / proxies)
 
     def _select_classes(self, interval: ControlInterval, weight: int, ratio: float) -> None:
         samples = interval.samples
         is_saturated = 2 * sum(activity.is_saturated for activity, _ in samples) > len(samples)
-        heavy_load = len(samples) * interval.cpus / (1 + len(interval.other_reports))
+        heavy_load = len(samples) * max(interval.cpus, interval.negligible_load) / (1 + len(interval.other_reports))
         for name, queue in interval.queues.items():
             is_heavy = is_saturated and sum(loads[name] for _, loads in samples) >= heavy_load
             is_still_needed = name in self.needed_ms and (is_heavy or bool(queue.waiting))

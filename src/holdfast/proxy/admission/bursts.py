@@ -9,6 +9,7 @@ only while the query keeps the CPUs busy and its queue moves.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from holdfast.proxy.admission.query_cost import EXPENSIVE_MS, MODERATE_MS
 
 _OBSERVATIONS_MIN: Final = 3
 _EXTENSIONS_MAX: Final = 4
+_COST_SPREAD_MAX: Final = 3
 _UNSATURATED_SAMPLES_MIN: Final = 3
 _COMPLETIONS_PER_SLOT: Final = 8
 """Quick executions that widen a window by one. With fewer, cheap executions would let all the expensive ones in."""
@@ -39,6 +41,7 @@ class _Evidence:
     """Measurements of the executions within a window since it was last doubled or confirmed."""
 
     completed: int = 0
+    shortest_ms: float = math.inf
     samples: int = 0
     has_saturated: bool = False
     observations: int = 0
@@ -64,7 +67,8 @@ class BurstLimiter:
         self.started = asyncio.Event()
         self.wait_count = 0
         self._cpus = 1.0
-        self._widened: set[int] = set()
+        self._widened: dict[int, int] = {}
+        """For each widened window, the highest sampled concurrency since the windows last shrank."""
 
     @property
     def needs_sample(self) -> bool:
@@ -113,6 +117,7 @@ class BurstLimiter:
 
     def apply_sample(self, loads: Iterable[tuple[int, float]], *, is_saturated: bool) -> None:
         """Widen the windows that leave capacity unused. ``loads`` has the bucket and the load of each statement."""
+        self._widened = {bucket: max(peak, self.counter.running[bucket]) for bucket, peak in self._widened.items()}
         sampled = {}
         loaded = set()
         for bucket, load in loads:
@@ -155,10 +160,11 @@ class BurstLimiter:
             self._wake(bucket, self._count_free(bucket))
 
     def shrink_windows(self) -> None:
-        """Halve what the windows have gained, so that they follow the concurrency that is still needed."""
-        for bucket in self._widened:
-            self.counter.windows[bucket] //= 2
-        self._widened = {bucket for bucket in self._widened if self.counter.windows[bucket]}
+        """Halve what the windows have gained, but keep the concurrency that is in use."""
+        for bucket, peak in self._widened.items():
+            window = self.counter.windows[bucket]
+            self.counter.windows[bucket] = min(window, max(window // 2, peak))
+        self._widened = {bucket: 0 for bucket in self._widened if self.counter.windows[bucket]}
 
     def shrink_shared_window(self) -> None:
         """Forget soon what other statements have needed, because it says nothing about the next unknown query."""
@@ -192,8 +198,10 @@ class BurstLimiter:
         burst = self.waiting[bucket]
         evidence = burst.evidence
         is_unmeasured = evidence.completed < self.counter.min_window and self.counter.running[bucket] > 0
-        completed_max = self._cpus * ProxyTimeouts.burst_wait_timeout_ms / MODERATE_MS
-        if evidence.has_saturated and self.counter.min_window <= evidence.completed <= completed_max:
+        mean_cost_ms = self._cpus * ProxyTimeouts.burst_wait_timeout_ms / max(1, evidence.completed)
+        # An execution that is much cheaper than the others loses more in their queue than by sharing the CPUs.
+        is_fair = MODERATE_MS <= mean_cost_ms <= _COST_SPREAD_MAX * evidence.shortest_ms
+        if evidence.has_saturated and evidence.completed >= self.counter.min_window and is_fair:
             burst.is_confirmed = True
             burst.evidence = _Evidence()
             burst.timer = self._start_timer(bucket)
@@ -207,6 +215,7 @@ class BurstLimiter:
     def _on_progress(self, bucket: int, duration_ms: float) -> None:
         burst = self.waiting[bucket]
         burst.evidence.completed += 1
+        burst.evidence.shortest_ms = min(burst.evidence.shortest_ms, duration_ms)
         burst.completed_since_sample += 1
         is_growing = duration_ms < EXPENSIVE_MS and not (burst.is_confirmed or burst.evidence.has_saturated)
         is_growing &= burst.evidence.completed % _COMPLETIONS_PER_SLOT == 0
@@ -228,7 +237,7 @@ class BurstLimiter:
 
     def _widen(self, bucket: int, count: int) -> None:
         self.counter.windows[bucket] = min(self.counter.windows[bucket] + count, UNLIMITED)
-        self._widened.add(bucket)
+        self._widened.setdefault(bucket, 0)
 
     def _wake(self, bucket: int, count: int) -> None:
         burst = self.waiting[bucket]

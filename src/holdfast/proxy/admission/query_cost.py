@@ -89,7 +89,7 @@ class CostMeter:
                     used_ms = max(0.0, cpu_ms - previous.cpu_ms)  # a parallel worker may have exited
                 if began_ms == previous.began_ms:
                     cost_ms = previous.cost_ms + used_ms
-                else:  # earlier statements have used the rest
+                elif interval_ms < _READING_TTL_MS:  # earlier statements have used the rest
                     cost_ms = used_ms * min(1.0, (requested_ms - began_ms) / interval_ms)
             self._readings[pid] = _Reading(requested_ms, cpu_ms, began_ms, cost_ms)
             costs_ms[pid] = cost_ms
@@ -108,7 +108,7 @@ def compute_threshold_ms(usual_latency_ms: float) -> float:
 def find_expensive(executions: Sequence[Execution], cpus: float) -> dict[QueryKey, list[Execution]]:
     """Return the queries of a saturated server that need a limit, with their expensive executions.
 
-    There are none unless expensive executions alone need more than the ``cpus`` that all ``executions`` receive.
+    There are none unless expensive executions alone need more than ``cpus``.
     Queries that only one session runs are included only if there are many of them.
     """
     expensive = [execution for execution in executions if execution.is_expensive]

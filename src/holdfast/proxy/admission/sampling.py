@@ -15,6 +15,7 @@ from holdfast.core.pgwire import messages as m
 from holdfast.proxy.admission.admission_base import SessionUsage, StatementCounter
 from holdfast.proxy.admission.budget import Budget, LoadSample
 from holdfast.proxy.admission.limiter import ConcurrencyLimiter, Permit
+from holdfast.proxy.admission.load_sources import LoadSources
 from holdfast.proxy.admission.query_cost import (
     EXPENSIVE_MS,
     PREFERRED_MS,
@@ -86,6 +87,7 @@ class SampledServer:
     activity: ServerActivity
     sampled_ms: float = 0.0
     meter: CostMeter = field(default_factory=CostMeter)
+    sources: LoadSources = field(default_factory=LoadSources)
     costs_ms: dict[SessionUsage, float] = field(default_factory=dict)
     """The cost so far of the statements in the last sample."""
     is_throttled: bool = False
@@ -122,6 +124,10 @@ class Sampler:
         throttled = sum(server.activity.cpus for server in servers if server.is_throttled)
         return throttled or max((server.activity.cpus for server in servers), default=1.0)
 
+    @property
+    def direct_load(self) -> float:
+        return max((server.sources.direct_load for server in self.servers.values()), default=0.0)
+
     def add_sample(
         self, name: str, activity: ServerActivity, requested_ms: float, now_ms: float, *, needs_costs: bool
     ) -> list[RunningStatement]:
@@ -130,12 +136,15 @@ class Sampler:
         server.activity = activity
         server.sampled_ms = now_ms
         statements = []
+        sessions: dict[int, ThrottledSession] = {}
         class_loads: Counter[str] = Counter()
         if activity.is_saturated or needs_costs:
-            statements = self._measure_costs(name, requested_ms, now_ms)
-            for pid, session in self.list_sessions(name):
+            sessions = dict(self.list_sessions(name))
+            statements = self._measure_costs(server, sessions, requested_ms, now_ms)
+            for pid, session in sessions.items():
                 if not session.permit.is_throttled:
                     class_loads[session.permit.traffic_class] += math.ceil(activity.loads.get(pid, 0))
+        server.sources.add_sample(activity, self._budget.report.proxy, sessions, now_ms)
         server.samples.append((activity, class_loads))
         server.costs_ms = {statement.session.usage: statement.execution.cost_ms for statement in statements}
         return statements
@@ -157,12 +166,13 @@ class Sampler:
             if server is not None and get_server_name(server) == name:
                 yield server.process_id, session
 
-    def _measure_costs(self, name: str, requested_ms: float, now_ms: float) -> list[RunningStatement]:
+    def _measure_costs(
+        self, server: SampledServer, by_pid: dict[int, ThrottledSession], requested_ms: float, now_ms: float
+    ) -> list[RunningStatement]:
         """Return the statements that have been running since before the sample."""
-        server = self.servers[name]
         sessions = {
             pid: session
-            for pid, session in self.list_sessions(name)
+            for pid, session in by_pid.items()
             if session.usage.running_hash >= 0 and session.usage.began_ms < requested_ms
         }
         start_times = [(pid, session.usage.began_ms) for pid, session in sessions.items()]

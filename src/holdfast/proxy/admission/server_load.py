@@ -15,7 +15,7 @@ from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.model.deadline import Backoff
 from holdfast.core.model.errors import HoldfastError, IncompatibleVersionError
-from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity
+from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity, ThrottleReport
 from holdfast.proxy.admission.admission import Admission
 from holdfast.proxy.admission.sampling import PRIMARY
 from holdfast.proxy.admission.throttle import Throttle
@@ -68,7 +68,7 @@ async def poll_activity(throttle: Throttle, admission: Admission, routing: Routi
     async def sample(server: str, url: str) -> None:
         epoch = admission.epoch
         requested_ms = time.monotonic() * 1000
-        activity = await _fetch_activity(session, throttle, routing, url)
+        activity = await _fetch_activity(session, throttle.build_report(server), routing, url)
         pending.discard(server)
         if activity is None:
             throttle.forget_server(server)
@@ -120,7 +120,7 @@ async def _pause(throttle: Throttle) -> None:
 
 
 async def _fetch_activity(
-    session: aiohttp.ClientSession, throttle: Throttle, routing: Routing, url: str
+    session: aiohttp.ClientSession, report: ThrottleReport, routing: Routing, url: str
 ) -> ServerActivity | None:
     if not url or not routing.agent_token.headers:
         return None
@@ -128,7 +128,7 @@ async def _fetch_activity(
     timeout_ms = ProxyTimeouts.activity_timeout_ms // 2
     try:
         return await client.call(
-            "POST", ACTIVITY_PATH, ServerActivity.from_json, HoldfastError, timeout_ms, body=asdict(throttle.report)
+            "POST", ACTIVITY_PATH, ServerActivity.from_json, HoldfastError, timeout_ms, body=asdict(report)
         )
     except HoldfastError as error:
         log.debug("activity.poll_failed", url=url, reason=str(error))

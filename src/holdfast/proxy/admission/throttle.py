@@ -19,7 +19,7 @@ from holdfast.core.config.policy import Policy, ThrottlingMode
 from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
 from holdfast.core.model.first_response import IncidentKind, WriteRestriction
 from holdfast.core.model.proxy_status import PortThrottleStatus, ThrottlingStatus
-from holdfast.core.model.server_activity import ServerActivity, ThrottleRule
+from holdfast.core.model.server_activity import ServerActivity, ThrottleReport, ThrottleRule
 from holdfast.core.pgwire import messages as m
 from holdfast.core.sql.fingerprint import Fingerprint, fingerprint, has_data_statement
 from holdfast.proxy.admission.admission import SQLSTATE_QUEUE_FULL, SQLSTATE_QUEUE_TIMEOUT, Admission
@@ -27,6 +27,7 @@ from holdfast.proxy.admission.admission_base import HASH_BUCKETS, SHARED_BUCKET,
 from holdfast.proxy.admission.budget import Budget, ClassPriority, ControlInterval
 from holdfast.proxy.admission.bursts import BurstLimiter, Waiter
 from holdfast.proxy.admission.limiter import ClassQueue, Permit
+from holdfast.proxy.admission.load_sources import NEGLIGIBLE_SHARE
 from holdfast.proxy.admission.prediction import ESTABLISHED_MS, Familiarity
 from holdfast.proxy.admission.query_cost import (
     EXPENSIVE_MS,
@@ -331,6 +332,11 @@ class Throttle:
         self.bursts.discount(permit.holder.usage for permit in running if permit.query.name is not UNNAMED)
         self._publish()
 
+    def build_report(self, name: str) -> ThrottleReport:
+        """Return the report for the agent of the server ``name``."""
+        server = self._sampler.servers.get(name)
+        return self.report if server is None else replace(self.report, load=server.sources.own_load)
+
     def forget_server(self, name: str) -> None:
         """Handle the failure to get a sample."""
         if self._sampler.servers.pop(name, None) is not None:
@@ -358,8 +364,7 @@ class Throttle:
     def _limit_expensive(self, statements: Sequence[RunningStatement], server: SampledServer) -> None:
         texts = {statement.execution.key: statement.sql for statement in statements}
         executions = [s.execution for s in statements if not s.session.permit.is_throttled]
-        # Other proxy processes are taken to run a similar mix of statements.
-        cpus = server.activity.cpu_share * sum(statement.execution.load for statement in statements)
+        cpus = server.sources.allowed_load
         for key, group in find_expensive(executions, cpus).items():
             if (query := self._queries.by_key.get(key)) is not None:
                 # Executions that seemed cheap beside the others saturate the server as well.
@@ -487,6 +492,7 @@ class Throttle:
             duration_ms=duration_ms,
             samples=self._sampler.take_samples(has_queries=has_queries),
             cpus=self._sampler.cpus,
+            negligible_load=NEGLIGIBLE_SHARE * self._sampler.direct_load,
             other_reports=self._sampler.list_other_reports(now_ms),
             queues=queues,
             blocked_classes=[name for name, queue in queues.items() if has_queries and self._is_blocked(name, queue)],
@@ -537,7 +543,8 @@ class Throttle:
             queue.throttle_limit = int(self._classes.limit) if is_on and name in self._classes.needed_ms else 0
         counter.restricts_writes = self.write_restriction is not None
         counter.is_enforcing = counter.restricts_writes or (bool(self._queries.by_key) and is_on)
-        worker_cpus = self._sampler.cpus / self._admission.group.count
+        # Beside direct clients, each further execution gains CPU time. A window would only leave it to them.
+        worker_cpus = (self._sampler.cpus + self._sampler.direct_load) / self._admission.group.count
         self.bursts.set_server_cpus(worker_cpus if is_on and self._sampler.servers else None)
 
     def _get_count(self, statement_hash: int) -> int:

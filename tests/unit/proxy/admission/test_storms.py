@@ -111,6 +111,38 @@ def test_load_is_not_throttled(load: str) -> None:
     assert results.measure(3, 7)[0] >= 0.95 * control.measure(3, 7)[0]
 
 
+DIRECT = Clients(lambda _: [Statement("scan", 5000)], count=100, is_direct=True)
+UNHELPED = {
+    "cheap-beside-direct": (Clients(lambda _: [Statement("orders", 2)], count=30), DIRECT),
+    "expensive-beside-direct": (Clients(lambda _: [Statement("report", 30)], count=6), DIRECT, VICTIMS),
+    "lower-class-beside-direct": (
+        Clients(lambda _: [LOOKUP], count=8, start_s=STORM_S + 2),
+        DIRECT,
+        replace(VICTIMS, traffic_class="critical"),
+    ),
+    "same-query-below-threshold": (VICTIMS, Clients(lambda _: [Statement("orders", 7)])),
+    "similar-cost": (BUSY_VICTIMS, STORMS["diverse-short"]),
+}
+"""Overloads that throttling cannot contain. The first clients are measured."""
+
+
+@pytest.mark.parametrize("load", UNHELPED)
+def test_clients_do_no_worse_than_without_throttling(load: str) -> None:
+    per_s, p99_s = Model().run(*UNHELPED[load])[0].measure()
+    control_per_s, control_p99_s = Model(is_protected=False).run(*UNHELPED[load])[0].measure()
+    assert per_s >= 0.9 * control_per_s
+    assert p99_s <= 1.5 * control_p99_s
+
+
+def test_steady_cheap_load_waits_only_when_it_begins() -> None:
+    def count_waits(end_s: float) -> int:
+        model = Model(cpus=1)
+        model.run(Clients(lambda _: [Statement("orders", 1.5)], count=32, start_s=1), end_s=end_s)
+        return model.throttle.bursts.wait_count
+
+    assert count_waits(12) == count_waits(3)
+
+
 @pytest.mark.parametrize("storm", ["mixed", "diverse", "mixed-reconnecting"])
 def test_nothing_waits_without_other_work(storm: str) -> None:
     model = Model()
