@@ -108,6 +108,10 @@ class _Cpus:
         return ServerActivity(self._count, dict.fromkeys(cpu_ms, 1.0), cpu_ms=cpu_ms)
 
     @property
+    def queue_length(self) -> int:
+        return max(0, len(self._jobs) - self._count)
+
+    @property
     def _ms_per_s(self) -> float:
         return 1000 * self._count / max(self._count, len(self._jobs))
 
@@ -206,7 +210,7 @@ class _Session:
         if statement.lock is not None:
             await model.locks[statement.lock].acquire()
         is_complete = await model.cpus.run(self._pid, statement.cpu_ms * model.random.uniform(0.8, 1.2))
-        await asyncio.sleep(statement.sleep_ms / 1000 + model.random.expovariate(1 / _ROUND_TRIP_S))
+        await asyncio.sleep(statement.sleep_ms / 1000 + model.lag_s + model.random.expovariate(1 / _ROUND_TRIP_S))
         return is_complete
 
     def _release_server(self) -> None:
@@ -217,13 +221,23 @@ class _Session:
 
 
 class Model:
-    """One run. A ``pool_size`` of 0 means session pooling."""
+    """One run. A ``pool_size`` of 0 means session pooling.
+
+    ``lag_ms`` delays each response for each process that waits for a CPU, as if the proxy had to compete with them.
+    """
 
     admission: Admission
     throttle: Throttle
 
     def __init__(
-        self, *, cpus: int = 2, pool_size: int = 0, seed: int = 1, is_protected: bool = True, requeues: bool = True
+        self,
+        *,
+        cpus: int = 2,
+        pool_size: int = 0,
+        seed: int = 1,
+        is_protected: bool = True,
+        requeues: bool = True,
+        lag_ms: float = 0.0,
     ) -> None:
         self.cpus = _Cpus(cpus)
         self.random = random.Random(seed)
@@ -234,6 +248,11 @@ class Model:
         self.events: list[str] = []
         self._is_protected = is_protected
         self._requeues = requeues
+        self._lag_ms = lag_ms
+
+    @property
+    def lag_s(self) -> float:
+        return self._lag_ms * self.cpus.queue_length / 1000
 
     def run(self, *groups: Clients, end_s: float = END_S) -> list[Results]:
         clock = _Clock()
@@ -276,7 +295,7 @@ class Model:
             requested_ms = 1000 * time.monotonic()
             await self.cpus.run(-1, 1.0)  # the agent's query competes with the others
             activity = self.cpus.sample()
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(0.002 + 3 * self.lag_s)
             throttle.update(activity, requested_ms=requested_ms)
             throttle.bursts.wake_stalled()
             pause_ms = ProxyTimeouts.activity_interval_ms

@@ -54,6 +54,7 @@ class _Burst:
     queue: deque[_WaitingStatement] = field(default_factory=deque)
     evidence: _Evidence = field(default_factory=_Evidence)
     is_confirmed: bool = False
+    mean_cost_ms: float = 0.0
     extensions: int = 0
     completed_since_sample: int = 0
 
@@ -104,6 +105,11 @@ class BurstLimiter:
         """Return the sessions that wait for the shared window."""
         burst = self.waiting.get(SHARED_BUCKET)
         return [] if burst is None else [statement.usage for statement in burst.queue if not statement.waiter.done()]
+
+    def get_shared_cost_ms(self) -> float:
+        """Return the CPU time per execution of the shared window; 0 unless it has kept the server saturated."""
+        burst = self.waiting.get(SHARED_BUCKET)
+        return 0.0 if burst is None else burst.mean_cost_ms
 
     def transfer(self, statement_hash: int | None) -> None:
         """Wake the statements of a query that now has a limit, or with None, those of the shared window."""
@@ -203,6 +209,7 @@ class BurstLimiter:
         is_fair = MODERATE_MS <= mean_cost_ms <= _COST_SPREAD_MAX * evidence.shortest_ms
         if evidence.has_saturated and evidence.completed >= self.counter.min_window and is_fair:
             burst.is_confirmed = True
+            burst.mean_cost_ms = mean_cost_ms
             burst.evidence = _Evidence()
             burst.timer = self._start_timer(bucket)
         elif is_unmeasured and burst.extensions < _EXTENSIONS_MAX:  # the agent of a saturated server answers slowly

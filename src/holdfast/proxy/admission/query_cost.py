@@ -22,7 +22,7 @@ INFREQUENT: Final = -1
 """The statement hash of the limit that infrequent queries share."""
 _READING_TTL_MS: Final = 2000.0
 _THRESHOLD_MIN_MS: Final = 3.0
-_CERTAIN_MS: Final = 50.0
+CERTAIN_MS: Final = 50.0
 """Cost that no error of measurement explains."""
 
 
@@ -51,7 +51,7 @@ class Execution(NamedTuple):
     @property
     def is_conclusive(self) -> bool:
         """True if this execution alone shows that its query is expensive."""
-        return self.is_expensive and (not self.can_be_cheap or self.cost_ms >= _CERTAIN_MS)
+        return self.is_expensive and (not self.can_be_cheap or self.cost_ms >= CERTAIN_MS)
 
 
 class _Reading(NamedTuple):

@@ -17,6 +17,7 @@ from holdfast.proxy.admission.budget import Budget, LoadSample
 from holdfast.proxy.admission.limiter import ConcurrencyLimiter, Permit
 from holdfast.proxy.admission.load_sources import LoadSources
 from holdfast.proxy.admission.query_cost import (
+    CERTAIN_MS,
     EXPENSIVE_MS,
     PREFERRED_MS,
     CostMeter,
@@ -86,6 +87,8 @@ class SampledServer:
 
     activity: ServerActivity
     sampled_ms: float = 0.0
+    round_trip_ms: float = 0.0
+    """The time that the sample took, which shows how much a cheap request is delayed."""
     meter: CostMeter = field(default_factory=CostMeter)
     sources: LoadSources = field(default_factory=LoadSources)
     costs_ms: dict[SessionUsage, float] = field(default_factory=dict)
@@ -93,6 +96,17 @@ class SampledServer:
     is_throttled: bool = False
     samples: list[LoadSample] = field(default_factory=list)
     """The samples since the last adjustment."""
+
+    def take_cost_ms(self, usage: SessionUsage, duration_ms: float, permit: ThrottlePermit, now_ms: float) -> float:
+        """Estimate the cost of a completed execution. The part that no sample has measured follows from its time."""
+        sampled_ms = self.costs_ms.pop(usage, 0.0)
+        cpu_share = self.activity.cpu_share
+        if sampled_ms >= CERTAIN_MS:
+            return sampled_ms + min(duration_ms, now_ms - self.sampled_ms) * permit.load * cpu_share
+        if permit.is_preferred:  # such a session must not be blamed for the delay that the overload causes
+            duration_ms -= self.round_trip_ms
+        # The expected load includes the parallel workers of expensive executions, which this may not have had.
+        return max(sampled_ms, duration_ms * min(permit.load, 1) * cpu_share)
 
 
 class RunningStatement(NamedTuple):
@@ -135,6 +149,7 @@ class Sampler:
         server = self.servers.setdefault(name, SampledServer(activity))
         server.activity = activity
         server.sampled_ms = now_ms
+        server.round_trip_ms = now_ms - requested_ms
         statements = []
         sessions: dict[int, ThrottledSession] = {}
         class_loads: Counter[str] = Counter()

@@ -30,6 +30,7 @@ from holdfast.proxy.admission.limiter import ClassQueue, Permit
 from holdfast.proxy.admission.load_sources import NEGLIGIBLE_SHARE
 from holdfast.proxy.admission.prediction import ESTABLISHED_MS, Familiarity
 from holdfast.proxy.admission.query_cost import (
+    CERTAIN_MS,
     EXPENSIVE_MS,
     INFREQUENT,
     MODERATE_MS,
@@ -166,7 +167,8 @@ class Throttle:
         if key not in by_key and usage.is_suspect:
             key = key._replace(statement_hash=INFREQUENT)
             usage.is_suspect = key in by_key
-            if self.counter.has_completed_within(statement_hash, EXPENSIVE_MS) or not has_data_statement(sql):
+            threshold_ms = min(by_key[key].threshold_ms, EXPENSIVE_MS) if usage.is_suspect else EXPENSIVE_MS
+            if self.counter.has_completed_within(statement_hash, threshold_ms) or not has_data_statement(sql):
                 return None
         if key not in by_key:
             return None
@@ -232,7 +234,7 @@ class Throttle:
         usage = client.usage
         cost_ms = duration_ms * client.throttle_permit.load
         if (server := self._sampler.servers.get(server_name)) is not None and duration_ms:
-            cost_ms = max(cost_ms * server.activity.cpu_share, server.costs_ms.pop(usage, 0.0))
+            cost_ms = server.take_cost_ms(usage, duration_ms, client.throttle_permit, _now_ms())
         is_trial = client.throttle_permit.is_trial
         if self._queries.record_completed(client.prediction, usage, cost_ms, _now_ms(), is_trial=is_trial):
             self._on_expensive(client, permit)
@@ -379,11 +381,15 @@ class Throttle:
         shared = [statement.execution for statement in statements if statement.session.usage.bucket == SHARED_BUCKET]
         expensive = [execution for execution in shared if execution.cost_ms >= EXPENSIVE_MS]
         waiting = self.bursts.list_sharing()
-        if len(waiting) < self.counter.min_window or sum(e.load for e in expensive) <= cpus:
+        if sum(execution.load for execution in expensive) <= cpus:
+            # Executions that end between two samples have no measured cost, but the window's throughput shows it.
+            mean_cost_ms = self.bursts.get_shared_cost_ms()
+            expensive = [execution for execution in shared if mean_cost_ms >= execution.threshold_ms]
+        if len(waiting) < self.counter.min_window or not expensive:
             return
         for execution in expensive:
             key = execution.key._replace(statement_hash=INFREQUENT)
-            self._add_query(key, UNNAMED, ThrottleRule.EXPENSIVE)
+            self._add_query(key, UNNAMED, ThrottleRule.EXPENSIVE, min(execution.threshold_ms, EXPENSIVE_MS))
         for usage in waiting:
             usage.is_suspect = True
         self.bursts.transfer(None)
@@ -426,7 +432,7 @@ class Throttle:
         if server.activity.is_saturated:
             query.limit.needed_ms = now_ms
         history = query.histories[query.key]
-        if self.mode is ThrottlingMode.OBSERVE or history.try_excuse(session.usage, now_ms):
+        if self.mode is ThrottlingMode.OBSERVE or (cost_ms < CERTAIN_MS and history.try_excuse(session.usage, now_ms)):
             return
         if not session.is_closed:
             self._queries.record_running(query, session.usage)

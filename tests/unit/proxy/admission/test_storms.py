@@ -84,6 +84,11 @@ def test_other_kinds_of_clients_are_protected(storm: str, victims: Clients) -> N
     assert_contained(Model(), victims, STORMS[storm])
 
 
+@pytest.mark.parametrize("storm", ["mixed", "mixed-established", "diverse", "diverse-hundreds"])
+def test_storm_is_contained_although_it_delays_the_samples(storm: str) -> None:
+    assert_contained(Model(lag_ms=8), VICTIMS, STORMS[storm])
+
+
 def test_model_is_overloaded_without_throttling() -> None:
     assert compare(Model(is_protected=False), VICTIMS, STORMS["diverse"])[1] > 10
 
