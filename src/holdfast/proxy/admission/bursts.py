@@ -55,6 +55,8 @@ class _Burst:
     evidence: _Evidence = field(default_factory=_Evidence)
     is_confirmed: bool = False
     mean_cost_ms: float = 0.0
+    sessions: set[SessionUsage] = field(default_factory=set)
+    """The sessions that have joined before the window was confirmed."""
     extensions: int = 0
     completed_since_sample: int = 0
 
@@ -105,6 +107,12 @@ class BurstLimiter:
         """Return the sessions that wait for the shared window."""
         burst = self.waiting.get(SHARED_BUCKET)
         return [] if burst is None else [statement.usage for statement in burst.queue if not statement.waiter.done()]
+
+    def suspect_sharing(self) -> None:
+        """Mark the sessions of the shared window's burst, also those that have had their turn, and wake them."""
+        for usage in (*self.waiting[SHARED_BUCKET].sessions, *self.list_sharing()):
+            usage.is_suspect = True
+        self.transfer(None)
 
     def get_shared_cost_ms(self) -> float:
         """Return the CPU time per execution of the shared window; 0 unless it has kept the server saturated."""
@@ -181,7 +189,10 @@ class BurstLimiter:
         if bucket not in self.waiting:
             self.waiting[bucket] = _Burst(self._start_timer(bucket))
             self.started.set()
-        self.waiting[bucket].queue.append(statement)
+        burst = self.waiting[bucket]
+        burst.queue.append(statement)
+        if not burst.is_confirmed:
+            burst.sessions.add(statement.usage)
 
     def _move_known_queries(self) -> None:
         """Move the next statements of the shared queue to their own windows, if their queries now have one."""

@@ -20,6 +20,7 @@ _PROOF_COUNT: Final = 128
 _REPAID_MS: Final = 1.0
 _DEBT_MAX_MS: Final = 1000.0
 _TRIALS_MAX: Final = 4
+_TRUST_COUNT: Final = 2
 _SIGHTING_TTL_MS: Final = 2000.0
 
 
@@ -77,7 +78,17 @@ class CostHistory:
         self._passed_trials = dict.fromkeys(Familiarity, 0)
         self._trials = {Familiarity.NEW: 1.0, Familiarity.FAMILIAR: 2.0, Familiarity.ESTABLISHED: 2.0}
 
+    @property
+    def trusts_established(self) -> bool:
+        """True if all established sessions get their trial at once, because the last ones were cheap.
+
+        In turns, the cheap sessions would wait until each expensive one before them has been measured.
+        """
+        return self._passed_trials[Familiarity.ESTABLISHED] >= _TRUST_COUNT
+
     def try_take_trial(self, familiarity: Familiarity) -> bool:
+        if familiarity is Familiarity.ESTABLISHED and self.trusts_established:
+            return True
         if self._trials[familiarity] < 1:
             return False
         self._trials[familiarity] -= 1
@@ -89,6 +100,9 @@ class CostHistory:
         gain = 1 if familiarity is Familiarity.ESTABLISHED else 1 / _PROOF_COUNT
         self._trials[familiarity] = min(self._trials[familiarity] + 1 + gain, _TRIALS_MAX)
 
+    def allow_trial(self, familiarity: Familiarity) -> None:
+        self._trials[familiarity] = max(self._trials[familiarity], 1)
+
     def fail_trial(self, familiarity: Familiarity) -> None:
         self._passed_trials[familiarity] = 0
 
@@ -99,7 +113,7 @@ class CostHistory:
     def record_cheap(self, session: Hashable, familiarity: Familiarity, *, is_trial: bool) -> None:
         """Record a cheap execution in a session that has no debt."""
         if not is_trial:
-            self._trials[familiarity] = max(self._trials[familiarity], 1)
+            self.allow_trial(familiarity)
         count = self._proofs.pop(session, 0) + 1
         if familiarity is Familiarity.ESTABLISHED or count >= _PROOF_COUNT:
             self.exempt(session)

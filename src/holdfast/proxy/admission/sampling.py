@@ -97,7 +97,9 @@ class SampledServer:
     samples: list[LoadSample] = field(default_factory=list)
     """The samples since the last adjustment."""
 
-    def take_cost_ms(self, usage: SessionUsage, duration_ms: float, permit: ThrottlePermit, now_ms: float) -> float:
+    def take_cost_ms(
+        self, usage: SessionUsage, duration_ms: float, permit: ThrottlePermit, running_count: int, now_ms: float
+    ) -> float:
         """Estimate the cost of a completed execution. The part that no sample has measured follows from its time."""
         sampled_ms = self.costs_ms.pop(usage, 0.0)
         cpu_share = self.activity.cpu_share
@@ -105,6 +107,7 @@ class SampledServer:
             return sampled_ms + min(duration_ms, now_ms - self.sampled_ms) * permit.load * cpu_share
         if permit.is_preferred:  # such a session must not be blamed for the delay that the overload causes
             duration_ms -= self.round_trip_ms
+            cpu_share = min(cpu_share, self.activity.cpus / max(1, running_count))
         # The expected load includes the parallel workers of expensive executions, which this may not have had.
         return max(sampled_ms, duration_ms * min(permit.load, 1) * cpu_share)
 
@@ -200,15 +203,19 @@ class Sampler:
                 statements.append(RunningStatement(session, running[0], execution))
         return statements
 
-    def _describe(self, key: QueryKey, load: float, cost_ms: float) -> Execution:
+    def get_threshold_ms(self, traffic_class: str) -> float:
+        """Return the cost from which a query of a class is expensive if it has never been cheaper."""
         queues = self._limiter.queues
         default = queues[DEFAULT_CLASS]
-        threshold_ms = compute_threshold_ms(self._budget.monitors[key.traffic_class].best_latency_ms)
+        if queues.get(traffic_class, default).settings.weight > default.settings.weight:
+            return PREFERRED_MS
+        return compute_threshold_ms(self._budget.monitors[traffic_class].best_latency_ms)
+
+    def _describe(self, key: QueryKey, load: float, cost_ms: float) -> Execution:
+        threshold_ms = self.get_threshold_ms(key.traffic_class)
         can_be_cheap = self._counter.has_completed_within(key.statement_hash, threshold_ms)
-        if queues.get(key.traffic_class, default).settings.weight > default.settings.weight:
-            threshold_ms = PREFERRED_MS
-        elif can_be_cheap:
-            threshold_ms = EXPENSIVE_MS
+        if can_be_cheap:
+            threshold_ms = max(threshold_ms, EXPENSIVE_MS)
         return Execution(key, load, cost_ms, threshold_ms, can_be_cheap)
 
     def take_samples(self, *, has_queries: bool) -> list[LoadSample]:

@@ -199,9 +199,7 @@ class Throttle:
         limit = query.limit
         permit = client.throttle_permit
         query.prepare(permit)
-        is_indebted = self._queries.is_indebted(client.usage, query)
-        permit.may_be_cheap = limit.rule is ThrottleRule.EXPENSIVE and not is_indebted
-        permit.is_preferred = permit.may_be_cheap and prediction.familiarity is Familiarity.ESTABLISHED
+        self._queries.rank(permit, client.usage, prediction)
         permit.is_trial = self._try_take_trial(client, 0.0)
         if permit.has_locks and limit.rule is ThrottleRule.EXPENSIVE and client.usage.opening_hash:
             # Later transactions wait at their first statement, before they hold locks or a pooled connection.
@@ -234,7 +232,9 @@ class Throttle:
         usage = client.usage
         cost_ms = duration_ms * client.throttle_permit.load
         if (server := self._sampler.servers.get(server_name)) is not None and duration_ms:
-            cost_ms = server.take_cost_ms(usage, duration_ms, client.throttle_permit, _now_ms())
+            cost_ms = server.take_cost_ms(
+                usage, duration_ms, client.throttle_permit, self.counter.running_count, _now_ms()
+            )
         is_trial = client.throttle_permit.is_trial
         if self._queries.record_completed(client.prediction, usage, cost_ms, _now_ms(), is_trial=is_trial):
             self._on_expensive(client, permit)
@@ -287,8 +287,9 @@ class Throttle:
         trials = sum(permit.is_trial for permit in limit.running)
         # Those that arrived last are the least likely to have caused the overload.
         for permit in (*reversed(limit.waiting_with_locks), *reversed(limit.waiting)):
-            if trials >= _WAITING_TRIALS_MAX:
-                break
+            is_trusted = permit.is_preferred and permit.holder.prediction.history.trusts_established
+            if trials >= _WAITING_TRIALS_MAX and not is_trusted:
+                continue
             if self._try_take_trial(permit.holder, now_ms - permit.since_ms):
                 trials += 1
                 permit.is_trial = True
@@ -356,10 +357,12 @@ class Throttle:
         runnable = [statement for statement in statements if statement.execution.load]
         if activity.is_saturated:
             self._limit_expensive(runnable, server)
+            self._limit_shared_window(name, runnable, server.sources.allowed_load)
         for statement in runnable if self._queries.by_key else ():
             self._record_cost(statement, server, now_ms)
         self._observe(statements, now_ms)
         self._queries.assign_levels(now_ms)
+        self._review_waiting()
         loads = ((statement.session.usage.bucket, statement.execution.load) for statement in statements)
         self.bursts.apply_sample(loads, is_saturated=activity.is_saturated)
 
@@ -374,25 +377,26 @@ class Throttle:
             elif has_data_statement(texts[key]):
                 name = fingerprint(texts[key]) if len(group) > 1 else UNNAMED
                 self._add_query(key, name, ThrottleRule.EXPENSIVE, group[0].threshold_ms)
-        self._limit_shared_window(statements, cpus)
 
-    def _limit_shared_window(self, statements: Sequence[RunningStatement], cpus: float) -> None:
+    def _limit_shared_window(self, name: str, statements: Sequence[RunningStatement], cpus: float) -> None:
         """Presume that the unknown statements of a burst are as expensive as the first of them."""
         shared = [statement.execution for statement in statements if statement.session.usage.bucket == SHARED_BUCKET]
         expensive = [execution for execution in shared if execution.cost_ms >= EXPENSIVE_MS]
-        waiting = self.bursts.list_sharing()
-        if sum(execution.load for execution in expensive) <= cpus:
-            # Executions that end between two samples have no measured cost, but the window's throughput shows it.
-            mean_cost_ms = self.bursts.get_shared_cost_ms()
-            expensive = [execution for execution in shared if mean_cost_ms >= execution.threshold_ms]
-        if len(waiting) < self.counter.min_window or not expensive:
+        if len(self.bursts.list_sharing()) < self.counter.min_window:
             return
-        for execution in expensive:
-            key = execution.key._replace(statement_hash=INFREQUENT)
-            self._add_query(key, UNNAMED, ThrottleRule.EXPENSIVE, min(execution.threshold_ms, EXPENSIVE_MS))
-        for usage in waiting:
-            usage.is_suspect = True
-        self.bursts.transfer(None)
+        if sum(execution.load for execution in expensive) > cpus:
+            classes = {execution.key.traffic_class for execution in expensive}
+        else:
+            # Executions that end during a sample have no measured cost, but the window's throughput shows it.
+            mean_cost_ms = self.bursts.get_shared_cost_ms()
+            sessions = [session for _, session in self._sampler.list_sessions(name)]
+            classes = {session.permit.traffic_class for session in sessions if session.usage.bucket == SHARED_BUCKET}
+            classes = {each for each in classes if mean_cost_ms >= self._sampler.get_threshold_ms(each)}
+        for traffic_class in sorted(classes):
+            threshold_ms = min(self._sampler.get_threshold_ms(traffic_class), EXPENSIVE_MS)
+            self._add_query(QueryKey(traffic_class, INFREQUENT), UNNAMED, ThrottleRule.EXPENSIVE, threshold_ms)
+        if classes:
+            self.bursts.suspect_sharing()
 
     def _add_query(
         self, key: QueryKey, name: Fingerprint, rule: ThrottleRule, threshold_ms: float = EXPENSIVE_MS
@@ -446,6 +450,17 @@ class Throttle:
             prediction.query.prepare(client.throttle_permit)
             prediction.query.limit.start(client.throttle_permit, _now_ms())
             client.on_adopted(prediction)
+
+    def _review_waiting(self) -> None:
+        """Give another trial to established sessions whose debt has turned out small beside the query's cost."""
+        for limit in self._queries.list_limits():
+            for permit in (*limit.waiting_with_locks, *limit.waiting):
+                if permit.may_be_cheap:
+                    continue
+                prediction: Prediction = permit.holder.prediction
+                self._queries.rank(permit, permit.holder.usage, prediction)
+                if permit.is_preferred:
+                    prediction.history.allow_trial(prediction.familiarity)
 
     def _observe(self, statements: Sequence[RunningStatement], now_ms: float) -> None:
         loads = {statement.session.usage: statement.execution.load for statement in statements}

@@ -174,6 +174,12 @@ class ThrottledQueries:
         """Return whether a session has a debt that matters beside the cost of ``query``."""
         return self.debts.get_ms(session) >= query.cheap_ms
 
+    def rank(self, permit: ThrottlePermit, session: Hashable, prediction: Prediction) -> None:
+        """Tell a permit how likely its execution is to be cheap."""
+        query = prediction.query
+        permit.may_be_cheap = query.limit.rule is ThrottleRule.EXPENSIVE and not self.is_indebted(session, query)
+        permit.is_preferred = permit.may_be_cheap and prediction.familiarity is Familiarity.ESTABLISHED
+
     def predict(self, key: QueryKey, session: Hashable, familiarity: Familiarity) -> Prediction | None:
         """Return None if a throttled statement is expected to be cheap in this session."""
         query = self.by_key[key]

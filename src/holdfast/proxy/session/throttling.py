@@ -252,6 +252,7 @@ class SessionThrottling:
     def on_adopted(self, prediction: Prediction) -> None:
         self.prediction = prediction
         self.throttle_permit.is_trial = False
+        self.throttle_permit.is_preferred = False
         self._session.set_throttled(True)
         self._is_query_running = True
         self._session.fall_back()  # only the general path releases the permit

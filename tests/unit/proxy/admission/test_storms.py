@@ -85,8 +85,12 @@ def test_other_kinds_of_clients_are_protected(storm: str, victims: Clients) -> N
 
 
 @pytest.mark.parametrize("storm", ["mixed", "mixed-established", "diverse", "diverse-hundreds"])
-def test_storm_is_contained_although_it_delays_the_samples(storm: str) -> None:
-    assert_contained(Model(lag_ms=8), VICTIMS, STORMS[storm])
+def test_clients_recover_although_the_storm_delays_the_samples(storm: str) -> None:
+    lag_ms = 8
+    victims, _ = Model(lag_ms=lag_ms).run(VICTIMS, STORMS[storm])
+    per_s, p99_s = victims.measure(from_s=STORM_S + 13)
+    assert per_s >= 0.9 * VICTIMS.rate_per_s
+    assert 1000 * p99_s <= 5 * lag_ms
 
 
 def test_model_is_overloaded_without_throttling() -> None:

@@ -8,9 +8,10 @@ import zlib
 import pytest
 
 from holdfast.core.config.policy import DEFAULT_POLICY, Policy
-from holdfast.core.model.server_activity import ServerActivity, ThrottleRule
+from holdfast.core.model.server_activity import ServerActivity, ThrottleReport, ThrottleRule
 from holdfast.core.pgwire.headers import hash_statement
 from holdfast.core.sql.fingerprint import Fingerprint
+from holdfast.proxy.admission.load_sources import LoadSources
 from holdfast.proxy.admission.prediction import CostHistory, Familiarity, SessionDebts
 from holdfast.proxy.admission.query_cost import (
     EXPENSIVE_MS,
@@ -42,6 +43,23 @@ def test_cost_is_the_cpu_time_of_the_statement_and_not_its_duration() -> None:
     assert meter.add_sample(second, [(1, 0), (2, 0), (3, 1095)], 1100, 1100) == {1: 50, 2: 1, 3: 2}
     third = ServerActivity(1, {1: 1.0}, cpu_ms={1: 5150})
     assert meter.add_sample(third, [(1, 0), (2, 0)], 1200, 1200) == {1: 150, 2: 1}
+
+
+def test_statement_is_not_charged_from_an_old_reading() -> None:
+    meter = CostMeter()
+    meter.add_sample(ServerActivity(1, {1: 1.0}, cpu_ms={1: 0}), [(1, 0)], 10, 10)
+    assert meter.add_sample(ServerActivity(1, {1: 1.0}, cpu_ms={1: 9000}), [(1, 59_000)], 60_000, 60_000) == {1: 0}
+
+
+@pytest.mark.parametrize(("reported_load", "direct_load", "allowed_load"), [(0, 90, 9), (90, 0, 0.2)])
+def test_load_is_direct_unless_a_proxy_reports_it(reported_load: int, direct_load: int, allowed_load: float) -> None:
+    reports = ThrottleReport("own", load=10), ThrottleReport("other", load=reported_load)
+    activity = ServerActivity(2, dict.fromkeys(range(100), 1.0), reports)
+    sources = LoadSources()
+    sources.add_sample(activity, "own", range(10), 0)
+    assert sources.direct_load == 0
+    sources.add_sample(activity, "own", (), 1000)
+    assert (sources.direct_load, sources.allowed_load) == pytest.approx((direct_load, allowed_load))
 
 
 def test_wait_for_storage_has_a_cost() -> None:
