@@ -381,6 +381,20 @@ async def test_proxy_reads_the_catalog_while_the_agent_is_frozen(
     await wait_until_quiet(cluster, server, client)
 
 
+async def test_slow_login_of_the_agent_does_not_leave_the_check_to_the_proxy(
+    server: Server, agent: Agent, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeout_s = 2
+    monkeypatch.setattr(ProxyTimeouts, "catalog_version_timeout_ms", 1000 * timeout_s)
+    client = await connect()
+    logged = len(read_log(server))
+    agent.is_running.clear()
+    asyncio.get_running_loop().call_later(1.5 * timeout_s, agent.is_running.set)
+    await client.execute("select 1")
+    assert agent.request_count > 0
+    assert "/* holdfast" not in read_log(server)[logged:]
+
+
 async def test_late_answer_does_not_reach_the_next_connection(
     cluster: Cluster, server: Server, agent: Agent, connect: Connect
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from dataclasses import dataclass, field
 from typing import Final
@@ -12,7 +13,7 @@ import aiohttp
 import structlog
 from pydantic import ValidationError
 
-from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.config.timeouts import ProxyTimeouts, Timeouts
 from holdfast.core.model.api_version import build_api_url
 from holdfast.core.model.catalog_version import (
     CATALOG_RELEASE_PATH,
@@ -30,6 +31,8 @@ log = structlog.get_logger(__name__)
 
 _REQUEST_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError, ValidationError, ConfigurationError)
 _SOURCES_MAX: Final = 1000
+_LONGEST_WAIT_FACTOR: Final = 4
+"""Multiple of ``catalog_version_timeout_ms`` for which a client waits at most."""
 
 
 @dataclass(slots=True)
@@ -40,7 +43,17 @@ class _Source:
     answers: list[asyncio.Future[CatalogVersion]] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
     retry_at_s: float = 0.0
+    answered_s: float = -math.inf
     is_failing: bool = False
+
+    def begin_wait(self) -> Wait:
+        """Return the wait for an answer. On a busy host, a login alone could exceed the normal timeout every time."""
+        timeout_s = ProxyTimeouts.catalog_version_timeout_ms / 1000
+        if self.is_failing:  # no client waits
+            return Wait(_LONGEST_WAIT_FACTOR**2 * timeout_s)
+        if time.monotonic() - self.answered_s >= Timeouts.catalog_idle_timeout_ms / 1000:  # the agent must log in
+            return Wait.fixed(_LONGEST_WAIT_FACTOR * timeout_s)
+        return Wait(timeout_s, max_factor=_LONGEST_WAIT_FACTOR)
 
 
 class CatalogVersionClient:
@@ -113,7 +126,7 @@ class CatalogVersionClient:
     async def _fetch(self, source: _Source) -> CatalogVersion:
         try:
             async with (
-                Wait(ProxyTimeouts.catalog_version_timeout_ms / 1000, max_factor=4),
+                source.begin_wait(),
                 self._get_http_session().get(source.url, headers=self._routing.agent_token.headers) as response,
             ):
                 response.raise_for_status()
@@ -124,6 +137,7 @@ class CatalogVersionClient:
             source.is_failing = True
             return UNKNOWN_CATALOG_VERSION
         source.is_failing = False
+        source.answered_s = time.monotonic()
         return version
 
 
