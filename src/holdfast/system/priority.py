@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import StrEnum
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -120,6 +121,12 @@ def apply_priority(pid: int, subgroup: Subgroup | None = None) -> None:
     if subgroup is not None and (groups := [unit / subgroup for unit in _find_delegated_groups()]):
         # A move waits for a lock of the whole kernel, which must not delay the HA loop.
         threading.Thread(target=_place, args=(pid, groups), name="cgroup", daemon=True).start()
+
+
+@lru_cache(maxsize=4)
+def prioritize_sampler(pid: int) -> None:
+    """Let a backend run ahead of those that it observes. The cache avoids a move for each sample."""
+    apply_priority(pid, Subgroup.AGENT)
 
 
 def _place(pid: int, groups: Sequence[Path]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 from typing import Final
 
 from holdfast.core.config.timeouts import ACTIVITY_QUERY_TIMEOUT_MS
@@ -16,7 +15,7 @@ from holdfast.postgres.instance import Instance
 from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.schema import NO_LOCK_WAIT
 from holdfast.postgres.session import SuperuserSession
-from holdfast.system.priority import Subgroup, apply_priority
+from holdfast.system.priority import prioritize_sampler
 
 EXAMINED_WAITERS_MAX: Final = 50
 """Calls of pg_blocking_pids in one sample. Each one locks the whole lock table."""
@@ -82,18 +81,12 @@ def _get_session(instance: Instance) -> SuperuserSession:
     return instance.get_session("activity", settings=NO_LOCK_WAIT)
 
 
-@lru_cache(maxsize=1)
-def _prioritize(pid: int) -> None:
-    """Let the sampler's backend run ahead of those that it observes. The cache avoids a move for each sample."""
-    apply_priority(pid, Subgroup.AGENT)
-
-
 async def list_backends(instance: Instance, pids: Iterable[int] = ()) -> dict[int, BackendRow]:
     """Return, by PID, the backends that are not idle, and those in ``pids``."""
     session = _get_session(instance)
     rows = await session.fetch(_BACKENDS_QUERY, (list(pids),), deadline_ms=ACTIVITY_QUERY_TIMEOUT_MS)
     for pid in session.list_pids():
-        _prioritize(pid)
+        prioritize_sampler(pid)
     return {row[0]: BackendRow(*row) for row in rows}
 
 

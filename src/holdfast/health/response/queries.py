@@ -29,7 +29,7 @@ from holdfast.postgres.relation_names import AWAITED_RELATION, RelationNames
 from holdfast.postgres.session import APPLICATION_NAME, SuperuserSession
 from holdfast.system import schedule
 from holdfast.system.cgroups import count_cpus, read_memory_budget
-from holdfast.system.priority import Subgroup, apply_priority
+from holdfast.system.priority import prioritize_sampler
 
 _SAMPLES: Final = 5
 _SPACE_QUERY: Final = """
@@ -125,7 +125,7 @@ async def sample_server(instance: Instance, temp_bytes: int, usage: UsageHistory
     checkpoint_samples = 0
     await session.fetch("SELECT")
     for pid in session.list_pids():  # among 100 busy backends, the sample would take longer than its viewer waits
-        apply_priority(pid, Subgroup.AGENT)
+        prioritize_sampler(pid)
     for remaining in reversed(range(_SAMPLES)):
         rows = await session.fetch(_SESSIONS_QUERY, (not remaining, not remaining, APPLICATION_NAME))
         relations = [(database, oid) for _, _, _, database, *_, oid in rows if oid is not None]

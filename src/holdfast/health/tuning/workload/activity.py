@@ -18,6 +18,7 @@ from holdfast.core.model.first_response import WriteRestriction
 from holdfast.core.model.server_activity import ACTIVITY_PATH, ServerActivity, ThrottleReport
 from holdfast.postgres.instance import Instance
 from holdfast.system.cgroups import count_cpus
+from holdfast.system.priority import prioritize_sampler
 from holdfast.system.procfs import read_process_state
 
 IO_LOAD: Final = 0.25
@@ -40,7 +41,11 @@ async def sample_activity(instance: Instance) -> ServerActivity:
     loads: dict[int, float] = defaultdict(float)
     cpu_ms: dict[int, float] = defaultdict(float)
     cpus = count_cpus(instance.require_postmaster().pid)
-    for pid, leader_pid, waits_for_io in await instance.get_session("load").fetch(_ACTIVE_QUERY):
+    session = instance.get_session("load")
+    rows = await session.fetch(_ACTIVE_QUERY)
+    for pid in session.list_pids():
+        prioritize_sampler(pid)
+    for pid, leader_pid, waits_for_io in rows:
         with suppress(OSError):  # the process has exited
             cpu_ms[leader_pid] += _read_cpu_time_ms(pid)
         if (read_process_state(pid) or ("",))[0] == "R":
