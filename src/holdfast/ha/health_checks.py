@@ -304,15 +304,19 @@ class HealthChecks:
     def _check_replay(self, now_ms: int, recovery: RecoveryState | None) -> Iterator[Finding]:
         if recovery is None:
             self._replay.reset()
+            self._since.pop("replay", None)
             return
         catch_up_ms = self._replay.estimate_catch_up_ms(now_ms, recovery.replayed_lsn, recovery.received_lsn)
         detail = f"{recovery.received_lsn - recovery.replayed_lsn:,} bytes of WAL are received but not replayed."
+        # PostgreSQL lets a query delay replay for 30 s by default, which is no fault.
+        is_lasting = self._persists("replay", catch_up_ms > 0, now_ms, self._timeouts.max_catch_up_ms)
         if recovery.paused:
             yield _C.REPLAY_PAUSED.describe(detail)
         elif recovery.apply_delay_ms:
             yield _C.REPLAY_DELAYED.describe(detail)
         elif catch_up_ms and recovery.has_conflict:
-            yield _C.REPLAY_CONFLICT.describe(detail)
+            if is_lasting:
+                yield _C.REPLAY_CONFLICT.describe(detail)
         elif recovery.wait_event.endswith(_WAL_WAITS) and not self._replay.target_moved:
             return  # the received WAL ends in the middle of a record
         elif catch_up_ms == math.inf:

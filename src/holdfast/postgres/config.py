@@ -59,9 +59,6 @@ DEFAULTS: Mapping[str, str] = {
     "wal_keep_size": "256MB",
     "max_slot_wal_keep_size": "4GB",
     "wal_sender_timeout": "10s",
-    # Promotion waits for replay to catch up, so queries may delay replay for less than the default 30 s.
-    "max_standby_streaming_delay": "5s",
-    "max_standby_archive_delay": "5s",
     "log_line_prefix": "%m [%p] %q%u@%d ",
 }
 """Defaults that `postgres.parameters` can override."""

@@ -120,6 +120,8 @@ class Instance:
         """The latest event loop time at which the standby can have received WAL before it was detached."""
         self.has_accepted_connection = False
         self.promoting_to: int | None = None
+        self.is_changing_upstream = False
+        """True from the choice of another upstream until the standby streams from it."""
         self.is_adopted = False
         """True if this process did not start the postmaster."""
         self.startup_settings: dict[str, str] | None = None

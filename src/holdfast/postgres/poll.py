@@ -220,6 +220,7 @@ def build_server_view(
         replicas=poll.replicas,
         relay_flush_lsn=poll.relay_flush_lsn,
         last_receive_age_ms=poll.last_receive_age_ms,
+        is_replay_blocked=poll.replay_blocked,
     )
 
 

@@ -197,8 +197,23 @@ async def follow(instance: Instance, upstream: Upstream, member: Member) -> None
     _require_standby(poll)
     name = REGION_APPLICATION_NAME if upstream.is_remote else member.application_name
     desired = RuntimeConfig(BARRIER, add_known_addresses(upstream), name, cancel_conflicts=False)
+    previous = instance.runtime.upstream
+    if previous is None or (previous.host, previous.port) != (upstream.host, upstream.port):
+        instance.is_changing_upstream = True
     if instance.runtime != desired or not instance.is_config_applied or not has_managed_upstream(poll, instance):
         await instance.apply_config(desired)
+
+
+async def unblock_upstream_change(instance: Instance, poll: ServerPoll) -> None:
+    """Cancel the queries that keep a standby from following a new primary, whose commits may wait for it.
+
+    The startup process starts a walreceiver only after it has replayed the WAL that it has.
+    """
+    if poll.walreceiver_status == "streaming" and not poll.replay_blocked:
+        instance.is_changing_upstream = False
+    if instance.is_changing_upstream:
+        with contextlib.suppress(PostgresError):  # the next poll repeats it
+            await _resolve_recovery_conflict(instance, poll)
 
 
 async def promote(instance: Instance, epoch: int) -> None:

@@ -537,6 +537,7 @@ class Server:
                 instance.receive_tracker.record_walreceiver()
             else:
                 instance.receive_tracker.record_no_walreceiver(asyncio.get_running_loop().time(), poll.end_lsn)
+            await replication.unblock_upstream_change(instance, poll)
             instance.is_wal_end_known = instance.is_wal_end_known or poll.is_wal_end_known
             if not instance.is_wal_end_known:
                 return ServerView(ServerStatus.STARTING, replay_lsn=poll.replay_lsn, restart_reason=reason)

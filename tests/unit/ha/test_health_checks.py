@@ -37,13 +37,13 @@ def run_checks(sample_at: Callable[[int], ServerSample], num_sync: int = 1) -> d
 
 RECOVERIES: dict[str, tuple[Callable[[int], RecoveryState], dict[str, int]]] = {
     "heavy load": (lambda s: RecoveryState((s - 2) * RATE, (s - 12) * RATE), {}),
-    "conflicts of five seconds": (lambda s: RecoveryState(s * RATE, s // 6 * 6 * RATE, wait_event=CONFLICT), {}),
+    "conflicts of 30 seconds": (lambda s: RecoveryState(s * RATE, s // 31 * 31 * RATE, wait_event=CONFLICT), {}),
     "frozen receiver": (lambda s: RecoveryState(0, 0), {"wal_receive_stalled": 7}),
     "frozen within a record": (lambda s: RecoveryState(9, 0, wait_event=WAITING), {"wal_receive_stalled": 7}),
     "slow network": (lambda s: RecoveryState(s, s), {"wal_receive_lag": 7}),
     "frozen startup process": (lambda s: RecoveryState(s * RATE, 0, wait_event=WAITING), {"replay_stalled": 7}),
     "slow replay": (lambda s: RecoveryState(s * RATE, s * RATE // 10), {"replay_backlog": 7}),
-    "lasting conflict": (lambda s: RecoveryState(s * RATE, 0, wait_event=CONFLICT), {"replay_conflict": 7}),
+    "lasting conflict": (lambda s: RecoveryState(s * RATE, 0, wait_event=CONFLICT), {"replay_conflict": 37}),
     "paused": (lambda s: RecoveryState(s * RATE, 0, paused=True), {"replay_paused": 0}),
     "delayed": (lambda s: RecoveryState(s * RATE, 0, apply_delay_ms=60_000), {"replay_delayed": 0}),
 }

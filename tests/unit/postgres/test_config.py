@@ -72,7 +72,7 @@ def test_render_combines_user_parameters_with_managed_settings(tmp_path: Path) -
     assert "wal_level = 'logical'" in text
     assert f"synchronous_standby_names = '{BARRIER}'" in text
     assert "primary_conninfo = ''" in text
-    assert "max_standby_streaming_delay = '5s'" in text
+    assert "max_standby_streaming_delay" not in text
 
 
 def test_runtime_config_round_trips(tmp_path: Path) -> None:

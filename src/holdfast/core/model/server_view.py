@@ -125,6 +125,8 @@ class ServerView:
     """Time since the walreceiver's last message."""
     activity_marker: ActivityMarker | None = field(default=None, compare=False)
     """None if the server has many or long transactions, or may be blocked."""
+    is_replay_blocked: bool = False
+    """True if WAL replay waits for a query."""
 
 
 ABSENT_SERVER = ServerView(ServerStatus.ABSENT)
