@@ -109,7 +109,7 @@ MAIN_SETTINGS = {
     ),
     "Policy: failover": (
         "durability", "synchronous_node_count", "max_failover_lag_bytes", "promotion", "paused", "NODE.promotable",
-        "NODE.priority",
+        "NODE.priority", "drain_timeout_s",
     ),
     "Policy: traffic": (
         "route", "max_read_lag_ms", "NODE.readable", "commit_tracking", "transaction_replay", "admission",

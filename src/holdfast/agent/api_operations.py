@@ -20,6 +20,9 @@ from holdfast.core.model.backend_waits import BackendWaits
 from holdfast.core.model.capture import CaptureManifest
 from holdfast.core.model.catalog_version import CatalogVersion
 from holdfast.core.model.cluster_config import NodeConfigStatus
+from holdfast.core.model.drain import (
+    AffectedSessions,
+)
 from holdfast.core.model.inventory import Inventory
 from holdfast.core.model.lost_transactions import LostTransactionReport
 from holdfast.core.model.node_report import NodeReport
@@ -189,8 +192,14 @@ OPERATIONS: Final = {
     "POST /rescue/load": Operation("Create the copy of a rescued table. Internal to the agents."),
     "POST /activity": Operation("Report a proxy's throttling, and sample the backends. Internal to the proxies."),
     "POST /outcomes": Operation("Resolve commit tokens. Internal to the proxies."),
+    "GET /sessions": Operation(
+        "Describe the sessions that a stop of the server would end.",
+        {"switchover": "If present, include the standbys whose queries a switchover would cancel."},
+        response=AffectedSessions,
+    ),
     "POST /switchover": _describe_request(
-        "Switch over. Optional: `target`, `dry_run`, `force`, `lose_slots`, `at_ms`, `cancel`."
+        "Switch over. Optional: `target`, `dry_run`, `force`, `lose_slots`, `at_ms`, `cancel`, and `drain` with "
+        "`wait_timeout_s`, `timeout_s` and `terminate_sessions`."
     ),
     "POST /policy": _describe_request("Change the policy settings that the body names."),
     "POST /authorize": _describe_request("Confirm that the token has the operator right, and change nothing."),
@@ -217,7 +226,9 @@ OPERATIONS: Final = {
     "POST /canary": Operation(
         "Begin, renew, keep or roll back a change on this standby.", request=TrialRequest, response=TrialStatus
     ),
-    "POST /restart": _describe_request("Restart the server if it has `role`, or only check that with `dry_run`."),
+    "POST /restart": _describe_request(
+        "Restart the server if it has `role`, or only check that with `dry_run`. Optional: `drain`."
+    ),
     "POST /restart-agent": _describe_request("Re-execute the process, or only check that if `dry_run` is true."),
     "POST /approve": _describe_request("Approve the pending promotion."),
     "POST /game-day": _describe_request("Inject the `fault` `switchover` or `crash`, or only check it with `dry_run`."),

@@ -9,6 +9,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from holdfast.core.model.drain import (
+    ClientBackend,
+)
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.requester import Requester
 
@@ -27,6 +30,8 @@ class FeatureHooks:
     """Names the relations that a promotion would empty. Raises `PostgresError`."""
     list_unlogged_files: Callable[[], Awaitable[list[str]]]
     """Names the files of the stopped server that a promotion would empty. Raises `HoldfastError` and `OSError`."""
+    list_backends: Callable[[], Awaitable[list[ClientBackend]]] | None
+    """Lists the applications' sessions, and raises `PostgresError`. None if there is no real server to drain."""
     start_game_day: Callable[[dict[str, Any], Requester | None], Awaitable[tuple[bool, str]]]
     """Takes the body of a request, and returns whether it was accepted and a message."""
     list_pending_restart: Callable[[], tuple[str, ...]]
@@ -56,6 +61,7 @@ NO_FEATURES: Final = FeatureHooks(
     count_ready_slots=_count_nothing,
     list_unlogged_tables=_list_nothing,
     list_unlogged_files=_list_nothing,
+    list_backends=None,
     start_game_day=_refuse_game_day,
     list_pending_restart=tuple,
     is_draining=lambda: False,

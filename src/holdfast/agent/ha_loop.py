@@ -45,6 +45,9 @@ from holdfast.core.config.settings import NodeSettings, WitnessSettings
 from holdfast.core.model import errors
 from holdfast.core.model.cluster_state import EpochPhase, Member, NodeRecord
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import (
+    UNCONDITIONAL_DRAIN,
+)
 from holdfast.core.model.event import Event
 from holdfast.core.model.node_health import NodeHealth
 from holdfast.core.model.node_report import NodeReport
@@ -63,7 +66,7 @@ from holdfast.ha.restart_order import is_standby_ready
 from holdfast.ha.state_table import GoalState, NodeDecision, ObservedState, decide
 from holdfast.ha.switchover import is_switchover_worth_retrying
 from holdfast.ha.sync_standbys import LeaseAction, decide_lease_action, plan_membership_change
-from holdfast.system import pacing, schedule, systemd
+from holdfast.system import pacing, schedule, systemd, virtual_address
 from holdfast.system.clock import monotonic_ms
 from holdfast.system.services import OptionalServices
 from holdfast.system.waiting import Wait
@@ -279,6 +282,8 @@ class Agent:
     async def _start_shutdown_switchover(self) -> None:
         """Request a switchover, and repeat that while the agents may be changing to another member of etcd."""
         wait = Wait(self._timeouts.shutdown_dcs_timeout_ms / 1000, poll_s=self._timeouts.min_retry_delay_ms / 1000)
+        limit_s = max(1, self._timeouts.shutdown_switchover_timeout_ms // 4000)  # the checkpoints need the rest
+        drain = replace(UNCONDITIONAL_DRAIN, timeout_s=min(self.policy.drain_timeout_s, limit_s))
         while self.serves_writes() and not self._is_switching_over():
             previous = self._last_observation
             self._wake.set()  # the standbys may just have stopped, as when a whole cluster is shut down
@@ -289,7 +294,7 @@ class Agent:
             message = "etcd is unavailable"
             if self._dcs_cache.connected:
                 started, message = await self.control.switchover(
-                    None, self.control.select_shutdown_target, force=True, lose_slots=True
+                    None, self.control.select_shutdown_target, force=True, lose_slots=True, drain=drain
                 )
             if started or wait.has_expired() or not is_switchover_worth_retrying(o):
                 log.info("shutdown.switchover" if started else "shutdown.no_switchover", reason=message)
@@ -333,6 +338,8 @@ class Agent:
         health = self._get_health()
         evidence = await self._repairs.collect_evidence(server, health, self.build_report)
         o = self._observer.observe(self._build_poll_result(server, health, evidence))
+        if virtual_address.is_holder(self._dcs_cache.proxy_addresses.values()):
+            o = replace(o, has_virtual_address=True)
         self._last_observation = o
         self.region.observe(o)
         self._probe.slowdown = o.slowdown

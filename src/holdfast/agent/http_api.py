@@ -16,6 +16,7 @@ from holdfast.agent.api_operations import OPERATIONS
 from holdfast.agent.operator_requests import (
     CONCURRENT_CHANGE_MESSAGE,
     CURRENT_REQUESTER,
+    IS_REQUESTER_CONNECTED,
     NOT_READY_MESSAGE,
     ClusterControl,
 )
@@ -28,6 +29,11 @@ from holdfast.api.service import NotPrimaryError, ServiceRoute, build_error_resp
 from holdfast.core.config.settings import ApiSettings
 from holdfast.core.config.timeouts import MAX_LEASE_MS
 from holdfast.core.model.cluster_state import Member
+from holdfast.core.model.drain import (
+    SESSIONS_PATH,
+    AffectedSessions,
+    DrainOptions,
+)
 from holdfast.core.model.errors import ConfigurationError, HoldfastError, HostEnvironmentError
 from holdfast.core.model.event import Event, HlcTimestamp
 from holdfast.core.model.node_report import NodeReport
@@ -158,6 +164,7 @@ class AgentApi:
         return [
             HttpRoute("GET", "/events", self._handle_events, read_tokens),
             HttpRoute("GET", "/replication", self._handle_replication, read_tokens),
+            HttpRoute("GET", SESSIONS_PATH, self._handle_sessions, operator_tokens),
             HttpRoute("POST", "/switchover", self._wrap_control_handler(self._handle_switchover), operator_tokens),
             HttpRoute("POST", "/policy", self._wrap_control_handler(control.set_policy), operator_tokens),
             HttpRoute("POST", "/authorize", _confirm_operator_right, operator_tokens),
@@ -228,6 +235,10 @@ class AgentApi:
         lines = b"\n".join(event.to_json() for event in self._backend.recent_events())
         return web.Response(body=lines, content_type="application/x-ndjson")
 
+    async def _handle_sessions(self, request: web.Request) -> web.StreamResponse:
+        lines = await self._backend.control.describe_sessions(changes_primary="switchover" in request.query)
+        return web.json_response(body=AffectedSessions(tuple(lines)).to_json())
+
     async def _handle_replication(self, request: web.Request) -> web.StreamResponse:
         try:
             if self._sample_replication is None:
@@ -257,6 +268,7 @@ class AgentApi:
             epoch = str(self._backend.control.epoch)
             if request.headers.get(EPOCH_HEADER, epoch) != epoch:
                 return web.json_response({"ok": False, "message": CONCURRENT_CHANGE_MESSAGE}, status=409)
+            IS_REQUESTER_CONNECTED.set(lambda: request.transport is not None)
             context_token = CURRENT_REQUESTER.set(identify_requester(request))
             try:
                 ok, message = await operation(body)
@@ -273,21 +285,22 @@ class AgentApi:
         at_ms = body.get("at_ms")
         control = self._backend.control
         field_types = {"target": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
-        field_types |= {"force": (bool,), "lose_slots": (bool,)}
+        field_types |= {"force": (bool,), "lose_slots": (bool,), "drain": (dict,)}
         force = bool(body.get("force"))
         lose_slots = bool(body.get("lose_slots"))
         if any(name not in field_types or not isinstance(value, field_types[name]) for name, value in body.items()):
             raise ConfigurationError(
                 'the body must be JSON such as {"target": "n2"}, optionally with "dry_run": true, "force": true, '
-                '"lose_slots": true, "at_ms": 1795260000000 or "cancel": true'
+                '"lose_slots": true, "drain": {"wait_timeout_s": 600}, "at_ms": 1795260000000 or "cancel": true'
             )
+        drain = DrainOptions.from_body(body)
         if body.get("cancel"):
             return await control.cancel_scheduled_switchover()
         if body.get("dry_run"):
-            return await control.dry_run_switchover(to, force=force, lose_slots=lose_slots)
+            return await control.dry_run_switchover(to, force=force, lose_slots=lose_slots, drain=drain)
         if at_ms is not None:
-            return await control.schedule_switchover(PlannedSwitchover(to, at_ms, force, lose_slots))
-        return await control.switchover(to, force=force, lose_slots=lose_slots)
+            return await control.schedule_switchover(PlannedSwitchover(to, at_ms, force, lose_slots, drain))
+        return await control.switchover(to, force=force, lose_slots=lose_slots, drain=drain)
 
     async def _handle_approve(self, body: dict[str, Any]) -> ControlResult:
         return await self._backend.control.approve()

@@ -6,7 +6,7 @@ import json
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
@@ -18,11 +18,16 @@ from holdfast.agent.dcs_cache import DcsCache
 from holdfast.agent.feature_hooks import FeatureHooks
 from holdfast.agent.membership import request_node_change
 from holdfast.agent.observation_builder import find_leader_or_candidate
+from holdfast.api.procedure.drain import Drain, DrainedServer
 from holdfast.core.config.policy import DEFAULT_POLICY, Durability, Policy
-from holdfast.core.config.timeouts import RegionCommandTimeouts, Timeouts
+from holdfast.core.config.timeouts import DrainTimeouts, RegionCommandTimeouts, Timeouts
 from holdfast.core.model.cluster_state import ClusterState, EpochPhase, NodeRecord, Region
 from holdfast.core.model.compatibility import find_release_blocker
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import (
+    DEFAULT_DRAIN,
+    DrainOptions,
+)
 from holdfast.core.model.errors import (
     ConfigurationError,
     DcsUnavailableError,
@@ -52,6 +57,7 @@ from holdfast.ha.region import get_fresh_report
 from holdfast.ha.switchover import (
     SwitchoverConsent,
     describe_switchover_steps,
+    list_blocked_standbys,
     select_rehearsed_target,
     select_switchover_target,
 )
@@ -67,6 +73,8 @@ MAX_POLICY_ATTEMPTS = 10
 
 CURRENT_REQUESTER: ContextVar[Requester | None] = ContextVar("requester", default=None)
 """The sender of the HTTP request that is being executed."""
+IS_REQUESTER_CONNECTED: ContextVar[Callable[[], bool]] = ContextVar("is_requester_connected", default=lambda: True)
+"""Tells whether that sender still waits for the response."""
 
 
 class ControlledServer(Protocol):
@@ -154,8 +162,9 @@ class ClusterControl:
         lose_slots: bool = False,
         region: Region | None = None,
         accepted_slots: frozenset[str] | None = frozenset(),
+        drain: DrainOptions = DEFAULT_DRAIN,
     ) -> tuple[bool, str]:
-        """Start a switchover to ``to``, to the peer of ``region``, or else to the best standby.
+        """Start a switchover to ``to``, to the peer of ``region``, or else to the best standby, after a drain.
 
         ``force`` accepts the loss of the contents of unlogged tables, and ``lose_slots`` that of logical slots.
         With ``region``, only ``accepted_slots`` may be lost.
@@ -166,39 +175,96 @@ class ClusterControl:
         if o is None or target is None or o.cluster_state is None:
             return False, message
         is_restart = target == o.node and region is None
+        state = o.cluster_state
         try:
             if not is_restart and (refusal := await self._check_unlogged(force=force)):
                 raise HoldfastError(refusal)
-            await self._prepare_stop(o.cluster_state.epoch)
+            draining = self.create_drain(o, drain, changes_primary=target != o.node)
+            if draining is not None:
+                await draining.wait_for_long_work()
+            await self._prepare_stop(state.epoch)
+            if draining is not None:  # a checkpoint can take minutes
+                await draining.wait_for_long_work()
+                state = self._require_same_primary(o)  # the quorum may have changed
             if not is_restart and (refusal := await self._check_unlogged(force=force)):  # one may have been created
                 raise HoldfastError(refusal)
             if not is_restart and region is None:  # before the target is checked, so that the check covers them all
                 accepted_slots = None if lose_slots else await self._list_slots()
-            cluster_state = self._dcs_cache.cluster_state
-            revision = self._dcs_cache.cluster_state_revision
-            if cluster_state is None or cluster_state != o.cluster_state:
-                return False, CONCURRENT_CHANGE_MESSAGE
-            latest = self._last_observation() or o  # a checkpoint can take minutes
+            latest = self._last_observation() or o
             confirmed_target, message = await self._select_target(latest, target, select_target, lose_slots=lose_slots)
             if confirmed_target is None:
                 raise HoldfastError(message)
-            new_state = cluster_state.with_switchover_target(target)
-            if region is not None:
-                new_state = cluster_state.start_region_switchover(region)
-                target = region.peer
-            self._consent = SwitchoverConsent(accepted_slots, force)
-            timestamp = self._event_log.take_timestamp()
-            new_revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), revision)
+            async with AsyncExitStack() as stack:
+                if draining is not None:
+                    hold = draining.hold("a switchover", DrainTimeouts().switchover_ms, state.epoch)
+                    await stack.enter_async_context(hold)
+                    confirmed_target, refusal = select_target(self._last_observation() or o, target)
+                    if confirmed_target is None:
+                        raise HoldfastError(refusal)
+                    message = "\n".join((message, *(f"terminating {b.describe()}" for b in draining.lost_work)))
+                await self._start_switchover(state, target, region, SwitchoverConsent(accepted_slots, force), draining)
         except HoldfastError as error:  # a check also fails if a concurrent switchover stops the server
-            return False, str(error) if self._dcs_cache.cluster_state == o.cluster_state else CONCURRENT_CHANGE_MESSAGE
-        if new_revision is None:
-            return False, CONCURRENT_CHANGE_MESSAGE
+            return False, str(error) if self._dcs_cache.cluster_state == state else CONCURRENT_CHANGE_MESSAGE
+        return True, f"switching over to {target if region is None else region.peer}: {message}"
+
+    async def _start_switchover(
+        self, state: ClusterState, target: str, region: Region | None, consent: SwitchoverConsent, drain: Drain | None
+    ) -> None:
+        """Record the switchover, which the HA loop then performs. Raises `HoldfastError` if ``state`` is outdated."""
+        if self._dcs_cache.cluster_state != state:
+            raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+        new_state = state.with_switchover_target(target) if region is None else state.start_region_switchover(region)
+        self._consent = consent
+        timestamp = self._event_log.take_timestamp()
+        expected = self._dcs_cache.cluster_state_revision
+        revision = await self._dcs.compare_and_swap(self._keys.cluster_state, new_state.to_json(), expected)
+        if revision is None:
+            raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+        detail = {} if drain is None else {"drain_ms": drain.held_ms, "terminated": len(drain.lost_work)}
         if region is None:
-            self._record("switchover.started", cluster_state.epoch, timestamp, target=target)
+            self._record("switchover.started", state.epoch, timestamp, target=target, **detail)
         else:
-            self._record("region.switchover_started", cluster_state.epoch, timestamp, peer=target)
-        self._dcs_cache.update_cluster_state(new_state, new_revision)
-        return True, f"switching over to {target}: {message}"
+            self._record("region.switchover_started", state.epoch, timestamp, peer=region.peer, **detail)
+        self._dcs_cache.update_cluster_state(new_state, revision)
+
+    def create_drain(self, o: Observation, options: DrainOptions, *, changes_primary: bool = False) -> Drain | None:
+        """Return a drain of the local server, which a failover, a pause or the requester's disconnection ends."""
+        is_connected = IS_REQUESTER_CONNECTED.get()
+
+        def check(is_waiting: bool) -> None:
+            self._require_same_primary(o)
+            if is_waiting and not is_connected():
+                raise HoldfastError("the request was cancelled: its sender has disconnected")
+
+        server = self._build_drained_server(o, changes_primary=changes_primary)
+        return None if server is None else Drain(server, options, self.policy().drain_timeout_s, check)
+
+    async def describe_sessions(self, *, changes_primary: bool = False) -> list[str]:
+        """Return a line for each session that a stop of the local server would end now."""
+        o = self._last_observation()
+        server = None if o is None else self._build_drained_server(o, changes_primary=changes_primary)
+        try:
+            return [] if server is None else await server.describe_sessions()
+        except PostgresError as error:
+            return [f"could not list the sessions: {error}"]
+
+    def _build_drained_server(self, o: Observation, *, changes_primary: bool) -> DrainedServer | None:
+        def list_blocked() -> list[str]:
+            return list_blocked_standbys(self._last_observation() or o) if changes_primary else []
+
+        if self._features.list_backends is None:
+            return None
+        return DrainedServer(o.node, self._dcs, self._keys, self._features.list_backends, list_blocked)
+
+    def _require_same_primary(self, o: Observation) -> ClusterState:
+        """Return the cluster state. Raise `HoldfastError` if the roles have begun to change since ``o``."""
+        state = self._dcs_cache.cluster_state
+        before = o.cluster_state
+        if state is None or before is None or state.switchover_target is not None or self.policy().paused:
+            raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+        if (state.epoch, state.phase, state.region) != (before.epoch, before.phase, before.region):
+            raise HoldfastError(CONCURRENT_CHANGE_MESSAGE)
+        return state
 
     def _select_rehearsed_target(self, o: Observation, to: str | None) -> tuple[str | None, str]:
         running = self._dcs_cache.list_leased_proxies()  # the record of a crashed proxy remains for minutes
@@ -273,7 +339,7 @@ class ClusterControl:
             previous_ms = duration_ms
 
     async def dry_run_switchover(
-        self, to: str | None, *, force: bool = False, lose_slots: bool = False
+        self, to: str | None, *, force: bool = False, lose_slots: bool = False, drain: DrainOptions = DEFAULT_DRAIN
     ) -> tuple[bool, str]:
         """Describe the steps of a switchover without changing anything."""
         o = self._last_observation()
@@ -282,7 +348,8 @@ class ClusterControl:
             return False, message
         if refusal := await self._check_unlogged(force=force):
             return False, refusal
-        return True, "\n".join((message, *describe_switchover_steps(o, target)))
+        sessions = await self.describe_sessions(changes_primary=True)
+        return True, "\n".join((message, *describe_switchover_steps(o, target, drain), *sessions))
 
     async def schedule_switchover(self, plan: PlannedSwitchover) -> tuple[bool, str]:
         """Store a switchover for the primary at that time to start, replacing any earlier schedule."""
@@ -413,9 +480,12 @@ class ClusterControl:
         if refusal := await self._check_unlogged(force=request.force):
             return False, refusal
         if request.dry_run:
-            return True, "\n".join((message, *region_requests.describe_switchover_steps(o, o.region.peer)))
+            steps = region_requests.describe_switchover_steps(o, o.region.peer, request.drain)
+            return True, "\n".join((message, *steps, *await self.describe_sessions()))
         select = region_requests.select_switchover_node
-        return await self.switchover(None, select, force=request.force, region=o.region, accepted_slots=slots)
+        return await self.switchover(
+            None, select, force=request.force, region=o.region, accepted_slots=slots, drain=request.drain
+        )
 
     async def find_demotion_blocker(self) -> str | None:
         """Return why the stopped primary must not complete its switchover, or None."""

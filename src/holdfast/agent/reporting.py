@@ -80,6 +80,8 @@ def build_node_report(
         findings=findings,
         is_wal_verified=o is not None and o.is_wal_verified,
         membership=o.membership if o is not None else None,
+        is_replay_blocked=server.is_replay_blocked,
+        has_virtual_address=o is not None and o.has_virtual_address,
     )
 
 

@@ -63,6 +63,10 @@ from holdfast.cluster.cdc import service as cdc
 from holdfast.core.config.settings import ApiSettings, NodeSettings, WitnessSettings
 from holdfast.core.config.timeouts import BackgroundTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import (
+    UNCONDITIONAL_DRAIN,
+    DrainOptions,
+)
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.node_report import NodeReport
 from holdfast.core.model.topology import AgentAddress, ClusterTopology
@@ -80,6 +84,7 @@ from holdfast.incident.forensics.lost import service as lost
 from holdfast.incident.forensics.lost.divergent_wal import read_lost_transaction_reports
 from holdfast.incident.outcome import service as outcome
 from holdfast.postgres.catalog_version import CatalogSampler
+from holdfast.postgres.client_backends import list_client_backends
 from holdfast.postgres.config import CONF_FILE
 from holdfast.postgres.installation import find_installation
 from holdfast.postgres.instance import Instance
@@ -120,6 +125,7 @@ async def run_node(
         count_ready_slots=lambda: slots.count_ready(),
         list_unlogged_tables=server.durability.list_unlogged_tables,
         list_unlogged_files=server.durability.list_unlogged_files,
+        list_backends=lambda: list_client_backends(instance.get_session("work").fetch),
         start_game_day=lambda body, requester: game_days.handle_request(body, requester),
         list_pending_restart=lambda: configuration.list_pending_restart(),
         is_draining=lambda: configuration.restarts.is_draining(),
@@ -282,14 +288,14 @@ def _create_slot_service(
 ) -> cdc.SlotService:
     client = HttpPeerClient(agent.settings.timeouts, token, tls=agent.settings.tls)
     report = partial(agent.findings.replace, "logical slots")
-    restart = partial(configuration.restarts.request, "standby")
+    restart = partial(configuration.restarts.request, "standby", UNCONDITIONAL_DRAIN)
     return cdc.SlotService(agent, instance, client, lambda: agent.observation, report, restart)
 
 
 def _create_trial_service(
     agent: Agent, instance: Instance, configuration: config_service.ConfigService
 ) -> canary.TrialService:
-    restart = partial(configuration.restarts.request, "standby")
+    restart = partial(configuration.restarts.request, "standby", UNCONDITIONAL_DRAIN)
     controls = canary.AgentControls(configuration.check, configuration.read_status, restart, agent.control.set_policy)
     return canary.TrialService(agent, instance, controls)
 
@@ -316,7 +322,7 @@ def _create_lost_proxy_service(agent: Agent, instance: Instance) -> lost_proxies
 def _create_game_day_service(agent: Agent, server: Server) -> GameDayService:
     return GameDayService(
         agent,
-        partial(agent.control.switchover, None),
+        partial(agent.control.switchover, None, drain=DrainOptions(wait_timeout_s=0)),
         server.crashes.inject_crash,
         server.durability.list_unlogged_tables,
         lambda: agent.control.cluster_state,

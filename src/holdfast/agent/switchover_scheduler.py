@@ -66,7 +66,9 @@ class SwitchoverScheduler:
         if late_ms > self._timeouts.max_switchover_delay_ms:
             self._record("switchover.missed", plan, f"it was due {late_ms // 1000} s ago, when there was no primary")
             return
-        started, message = await self._control.switchover(plan.target, force=plan.force, lose_slots=plan.lose_slots)
+        started, message = await self._control.switchover(
+            plan.target, force=plan.force, lose_slots=plan.lose_slots, drain=plan.drain
+        )
         if not started:
             self._record("switchover.refused", plan, message)
 

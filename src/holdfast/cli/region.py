@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.drain import drain_options
 from holdfast.cli.exit_status import EXIT_FAILED
 from holdfast.cli.local_clusters import load_local_clusters
 from holdfast.cli.output import (
@@ -99,6 +100,7 @@ def status(ctx: click.Context, as_json: bool) -> None:
 @click.option("--to", "target", help="Region to promote; makes a repetition safe.  [default: the standby region]")
 @click.option("--force", is_flag=True, help="Switch over even if the rows of unlogged tables are lost.")
 @click.option("--lose-slots", is_flag=True, help="Lose the logical slots, which do not move to the other region.")
+@drain_options
 @_change_options
 def switchover(**options: Any) -> None:
     """Move the primary to the standby region without losing a commit. The proxies hold the clients meanwhile."""

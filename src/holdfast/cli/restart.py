@@ -10,9 +10,11 @@ import click
 
 from holdfast.cli.canary import canary_options, get_observation_s, print_report
 from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.drain import drain_options
 from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
 
 if TYPE_CHECKING:
+    from holdfast.core.model.drain import DrainOptions
     from holdfast.ha.restart_order import RestartStep
 
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps, or why the restart would be refused.")
@@ -27,6 +29,7 @@ _force_option = click.option("--force", is_flag=True, help="Restart a standby ev
 @canary_options
 @_dry_run_option
 @_force_option
+@drain_options
 @cluster_options
 @json_option
 def restart(
@@ -38,6 +41,7 @@ def restart(
     observe: int | None,
     dry_run: bool,
     force: bool,
+    drain: DrainOptions,
     as_json: bool,
 ) -> None:
     """Restart PostgreSQL on all nodes, to apply parameters or a minor upgrade.
@@ -73,7 +77,7 @@ def restart(
         else:
             echo(f"{'would abort' if dry_run else 'aborted'} the rolling restart")
         return
-    restart_all = restart_agents if agents else partial(restart_rolling, only_pending=pending, force=force)
+    restart_all = restart_agents if agents else partial(restart_rolling, only_pending=pending, force=force, drain=drain)
     try:
         steps = run_with_cluster(lambda cluster: restart_all(cluster, progress, dry_run=dry_run))
     except KeyboardInterrupt as interrupt:
@@ -88,9 +92,10 @@ def restart(
 @click.option("--agent", is_flag=True, help="Restart the agent or witness instead. PostgreSQL keeps running.")
 @_dry_run_option
 @_force_option
+@drain_options
 @cluster_options
 @json_option
-def restart_one(name: str, agent: bool, dry_run: bool, force: bool, as_json: bool) -> None:
+def restart_one(name: str, agent: bool, dry_run: bool, force: bool, drain: DrainOptions, as_json: bool) -> None:
     """Restart PostgreSQL on one node. A primary keeps its role, and the proxies hold new statements meanwhile."""
     from holdfast.cluster.ops.restart import restart_agents, restart_node
 
@@ -98,7 +103,9 @@ def restart_one(name: str, agent: bool, dry_run: bool, force: bool, as_json: boo
     if agent:
         steps = run_with_cluster(lambda cluster: restart_agents(cluster, progress, node=name, dry_run=dry_run))
     else:
-        steps = run_with_cluster(lambda cluster: restart_node(cluster, name, progress, dry_run=dry_run, force=force))
+        steps = run_with_cluster(
+            lambda cluster: restart_node(cluster, name, progress, dry_run=dry_run, force=force, drain=drain)
+        )
     _print_steps(steps, dry_run, as_json)
 
 

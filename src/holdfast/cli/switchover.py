@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime
+from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli.cluster_lookup import run_with_cluster
+from holdfast.cli.drain import drain_options
 from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option, print_json
+
+if TYPE_CHECKING:
+    from holdfast.core.model.drain import DrainOptions
 
 
 @click.command()
@@ -19,15 +25,23 @@ from holdfast.cli.output import StepPrinter, cluster_options, echo, json_option,
 @click.option("--cancel", is_flag=True, help="Cancel the switchover scheduled with --at.")
 @click.option("--force", is_flag=True, help="Switch over even if the rows of unlogged tables are lost.")
 @click.option("--lose-slots", is_flag=True, help="Lose the logical slots that are not ready on the target.")
+@drain_options
 @json_option
 def switchover(
-    target: str | None, dry_run: bool, when: str | None, cancel: bool, force: bool, lose_slots: bool, as_json: bool
+    target: str | None,
+    dry_run: bool,
+    when: str | None,
+    cancel: bool,
+    force: bool,
+    lose_slots: bool,
+    drain: DrainOptions,
+    as_json: bool,
 ) -> None:
     """Switch the primary role to a standby. The proxy holds new statements until the switchover completes.
 
-    A transaction that is still open after the drain timeout fails, as does a session whose state cannot be moved
-    (temporary tables, for example). If the standby does not receive the last WAL record in time, the old primary is
-    restarted and remains primary.
+    The command waits for running work, and refuses if that does not finish. A session whose state cannot be moved
+    (temporary tables, for example) is named, and loses its connection. If the standby does not receive the last WAL
+    record in time, the old primary is restarted and remains primary.
     """
     from holdfast.cluster.ops import switchover as switching
 
@@ -40,31 +54,47 @@ def switchover(
         _print_result(as_json, run_with_cluster(switching.cancel_switchover))
     elif at is not None:
         planned = run_with_cluster(
-            lambda cluster: switching.schedule_switchover(cluster, target, at, force=force, lose_slots=lose_slots)
+            lambda cluster: switching.schedule_switchover(
+                cluster, target, at, force=force, lose_slots=lose_slots, drain=drain
+            )
         )
         _print_result(as_json, planned, at=at.isoformat())
     elif dry_run:
         lines = run_with_cluster(
-            lambda cluster: switching.dry_run_switchover(cluster, target, force=force, lose_slots=lose_slots)
+            lambda cluster: switching.dry_run_switchover(
+                cluster, target, force=force, lose_slots=lose_slots, drain=drain
+            )
         )
         if as_json:
             print_json({"ok": True, "dry_run": True, "message": lines[0], "steps": lines[1:]})
         else:
             echo("\n".join(lines))
     else:
-        _switch_over(target, force, lose_slots, as_json)
+        _switch_over(target, force, lose_slots, drain, as_json)
 
 
-def _switch_over(target: str | None, force: bool, lose_slots: bool, as_json: bool) -> None:
+def _switch_over(target: str | None, force: bool, lose_slots: bool, drain: DrainOptions, as_json: bool) -> None:
     from holdfast.cluster.ops.switchover import switch_over
 
     steps = StepPrinter(quiet=as_json)
     steps(f"requesting a switchover to {target or 'the most suitable standby'}")
     started_at = time.monotonic()
-    message = run_with_cluster(lambda cluster: switch_over(cluster, target, force=force, lose_slots=lose_slots))
+    sessions: list[str] = []
+    progress: Callable[[str], None] = sessions.append if as_json else steps
+    try:
+        message = run_with_cluster(
+            lambda cluster: switch_over(
+                cluster, target, force=force, lose_slots=lose_slots, drain=drain, progress=progress
+            )
+        )
+    except KeyboardInterrupt as interrupt:
+        interrupt.add_note(
+            "a switchover that waits for work is cancelled, and any other continues: see `holdfast status`"
+        )
+        raise
     if as_json:
         duration_ms = round((time.monotonic() - started_at) * 1000)
-        print_json({"ok": True, "message": message, "duration_ms": duration_ms})
+        print_json({"ok": True, "message": message, "duration_ms": duration_ms, "sessions": sessions})
     else:
         steps(message)
 

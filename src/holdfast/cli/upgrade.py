@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast.cli.cluster_lookup import read_config, run_with_cluster
+from holdfast.cli.drain import drain_options
 from holdfast.cli.local_clusters import load_local_clusters
 from holdfast.cli.output import (
     StepPrinter,
@@ -284,8 +285,9 @@ def _switch_options(command: Callable[..., None]) -> Callable[..., None]:
             default=timeouts.max_stall_ms,
             metavar="MS",
             show_default=True,
-            help="Give up an attempt that has held the clients for this long.",
+            help="Give up an attempt that has held the clients for this long after the drain.",
         ),
+        drain_options,
         click.option(
             "--timeout",
             "timeout_s",

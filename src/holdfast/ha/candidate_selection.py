@@ -49,6 +49,8 @@ class SelectionCriteria:
     """Earlier candidates of this failover, the most recent last."""
     node_change: NodeChange | None = None
     """The pending change. A member that it retires loses every tie."""
+    virtual_address_holders: frozenset[str] = frozenset()
+    """Avoided among equals: the loss of a host with the primary and the address disconnects every client."""
 
 
 def choose_candidate(
@@ -158,9 +160,20 @@ def _has_follower(candidate: ElectionParticipant, participants: Sequence[Electio
 
 def _rank(
     r: ElectionParticipant, committed: LeaderConfiguration, criteria: SelectionCriteria
-) -> tuple[WalPosition, bool, bool, int, int, bool, Lsn, Member]:
+) -> tuple[WalPosition, bool, bool, int, int, bool, Lsn, bool, Member]:
     tags = criteria.policy.get_tags(r.member.node)
     same_zone = bool(tags.zone) and tags.zone == criteria.policy.get_tags(committed.leader.node).zone
     stays = criteria.node_change is None or not criteria.node_change.retires(r.member)
     is_preferred = r.member.node == criteria.preferred
-    return r.position, stays, is_preferred, r.ready_slots, tags.priority, same_zone, r.replayed_lsn, r.member
+    lacks_address = r.member.node not in criteria.virtual_address_holders
+    return (
+        r.position,
+        stays,
+        is_preferred,
+        r.ready_slots,
+        tags.priority,
+        same_zone,
+        r.replayed_lsn,
+        lacks_address,
+        r.member,
+    )

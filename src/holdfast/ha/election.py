@@ -237,6 +237,7 @@ def find_best_candidate(o: Observation, state: ClusterState) -> CandidateChoice 
         loss_limit=get_loss_limit(o, state),
         failed_candidates=state.failed_candidates,
         node_change=state.node_change,
+        virtual_address_holders=o.virtual_address_holders,
     )
     return choose_candidate(state.committed, participants, criteria)
 

@@ -210,7 +210,10 @@ def forecast_primary_loss(snapshot: ClusterSnapshot, lost_nodes: frozenset[str])
         if end and not committed.quorum.num_sync
         else None
     )
-    criteria = SelectionCriteria(policy=snapshot.policy, loss_limit=loss_limit, node_change=state.node_change)
+    holders = frozenset(name for name, report in survivors.items() if report and report.has_virtual_address)
+    criteria = SelectionCriteria(
+        policy=snapshot.policy, loss_limit=loss_limit, node_change=state.node_change, virtual_address_holders=holders
+    )
     choice = choose_candidate(committed, participants, criteria)
     if choice is None or not prevote_passes(_build_external_observation(snapshot, survivors), state, available):
         causes = (f"{name}: {finding.message}" for name, finding in impaired.items())

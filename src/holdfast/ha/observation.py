@@ -177,6 +177,13 @@ class Observation:
     """False if the data directory may have gone back in time; see `holdfast.ha.wal_verification`."""
     standbys_ahead: tuple[str, ...] = ()
     """On a running primary: the standbys that have replayed more WAL of its epoch than it has."""
+    has_virtual_address: bool = False
+
+    @property
+    def virtual_address_holders(self) -> frozenset[str]:
+        """The nodes whose hosts were last known to have the virtual address."""
+        peers = {name for name, peer in self.peers.items() if peer.report and peer.report.has_virtual_address}
+        return frozenset(peers | {self.node} if self.has_virtual_address else peers)
 
     @property
     def position(self) -> WalPosition | None:

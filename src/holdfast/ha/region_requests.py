@@ -7,6 +7,9 @@ from dataclasses import replace
 
 from holdfast.core.model.archive import FallbackState
 from holdfast.core.model.cluster_state import REGION_COUNT, ClusterState, Region
+from holdfast.core.model.drain import (
+    DrainOptions,
+)
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.lsn import WalPosition
 from holdfast.core.model.node_report import NodeReport
@@ -190,11 +193,11 @@ def describe_slot_loss(names: Iterable[str]) -> str:
     return f"logical slots do not move to the other region ({', '.join(sorted(names))})"
 
 
-def describe_switchover_steps(o: Observation, peer: str) -> tuple[str, ...]:
+def describe_switchover_steps(o: Observation, peer: str, drain: DrainOptions) -> tuple[str, ...]:
     """Return the steps of a region switchover, for a dry run."""
     return (
-        f"1. {o.node} runs a checkpoint, and the proxies then hold new statements",
-        f"2. running transactions have {o.timeouts.switchover_drain_timeout_ms} ms to finish; the rest fail",
+        f"1. {drain.describe_wait()}; {o.node} then runs a checkpoint",
+        f"2. {drain.describe_hold(o.policy.drain_timeout_s)}",
         f"3. {o.node} shuts down, and this region records that it is the standby region",
         f"4. region {peer} promotes its relay once that has the shutdown checkpoint",
         f"5. the held clients continue in {peer}, and this region follows it without a rewind",

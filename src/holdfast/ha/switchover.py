@@ -6,6 +6,10 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from holdfast.core.model.cluster_state import EpochPhase
+from holdfast.core.model.drain import (
+    DEFAULT_DRAIN,
+    DrainOptions,
+)
 from holdfast.core.model.rehearsal import RehearsalFailure, RehearsalKind, RehearsalReport
 from holdfast.core.model.topology import ProxyRecord
 from holdfast.ha.health_checks import CANNOT_PARTICIPATE, STALE_DATA, find_finding
@@ -76,7 +80,10 @@ def select_switchover_target(o: Observation, requested: str | None) -> tuple[str
         return None, f"{requested} is not a streaming member of the quorum (see `holdfast status`)"
     if not lag_bytes:
         return None, "no standby is streaming from this primary"
-    target = requested or min(lag_bytes, key=lambda node: (lag_bytes[node], node))
+    holders = o.virtual_address_holders  # the loss of a host with both roles would disconnect every client
+    target = requested or min(
+        lag_bytes, key=lambda node: (lag_bytes[node] > CATCH_UP_BYTES, node in holders, lag_bytes[node], node)
+    )
     if lag_bytes[target] > CATCH_UP_BYTES:
         return None, f"{target} is {lag_bytes[target]} bytes behind: wait until it is within {CATCH_UP_BYTES}"
     if len(lag_bytes) < 2 and not o.policy.allows_async_commit and len(state.data_nodes) > 2:
@@ -167,13 +174,18 @@ def find_ineligibility_reason(o: Observation, node: str) -> str | None:
     return None if finding is None else f"raises an alarm: {finding}"
 
 
-def describe_switchover_steps(o: Observation, target: str) -> tuple[str, ...]:
+def list_blocked_standbys(o: Observation) -> list[str]:
+    """Name the standbys whose WAL replay waits for a query."""
+    reports = (peer.report for peer in o.peers.values() if peer.last_poll_succeeded)
+    return sorted(report.node for report in reports if report is not None and report.is_replay_blocked)
+
+
+def describe_switchover_steps(o: Observation, target: str, drain: DrainOptions = DEFAULT_DRAIN) -> tuple[str, ...]:
     """Return the steps of a switchover, for a dry run."""
-    t = o.timeouts
     return (
-        f"1. {o.node} runs a checkpoint and proxies close idle server connections, to shorten the shutdown",
-        "2. proxies hold new statements",
-        f"3. running transactions have {t.switchover_drain_timeout_ms} ms to finish; the rest fail with an error",
+        f"1. {drain.describe_wait()}",
+        f"2. {o.node} runs a checkpoint and proxies close idle server connections, to shorten the shutdown",
+        f"3. {drain.describe_hold(o.policy.drain_timeout_s)}",
         f"4. {o.node} shuts down while {target} is still streaming",
         f"5. {target} is promoted in a new epoch once it has the shutdown checkpoint",
         f"6. {o.node} starts as a standby, without a rewind",

@@ -8,13 +8,15 @@ from contextlib import suppress
 
 import structlog
 
-from holdfast.core.config.timeouts import ProcedureTimeouts
+from holdfast.core.config.timeouts import DrainTimeouts, ProcedureTimeouts
 from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.errors import DcsUnavailableError, StoredStateError
 from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
 from holdfast.dcs.interface import Dcs, DcsEntry, DcsLease, KeyDeleted, KeyPut, WatchEvent, WatchResync
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.active_holds import matches_session
+from holdfast.proxy.pool.server_connection import open_backends
+from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.session import Session
 from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
@@ -48,6 +50,13 @@ class HoldExecutor:
                     self._withdraw(key)
                 for entry in snapshot.entries:
                     self._begin(entry)
+
+    def follow_routing(self) -> None:
+        """End the holds that a switchover or a failover has superseded. Their requester may have failed."""
+        routing = self._endpoint.routing
+        for key, request in list(self._holds.requests.items()):
+            if request.epoch is not None and (routing.epoch > request.epoch or routing.is_switchover_pending()):
+                self._release(key, "the primary is changing")
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
@@ -95,7 +104,8 @@ class HoldExecutor:
                 self._release(key, "transactions are still open")
             lease = DcsLease(request.lease_id, 0)  # so that the acknowledgement is deleted with the request
             with suppress(DcsUnavailableError):
-                answer = HoldAcknowledgement(tuple(sorted(set(blockers))[:5])).to_json()
+                backends = None if request.surveyed_node is None else self._survey(request.surveyed_node)
+                answer = HoldAcknowledgement(tuple(sorted(set(blockers))[:5]), backends).to_json()
                 await self._dcs.put(self._keys.hold_acknowledgements(request.lease_id) + self._name, answer, lease)
             await is_withdrawn.wait()
             if request.reprepare:
@@ -107,7 +117,7 @@ class HoldExecutor:
 
     async def _drain(self, key: str, request: HoldRequest) -> list[str]:
         """Wait for the open transactions, and describe those that remain."""
-        wait = Wait.fixed(request.drain_timeout_ms / 1000, poll_s=_TIMEOUTS.hold_poll_interval_ms / 1000)
+        wait = Wait.fixed(request.drain_timeout_ms / 1000, poll_s=DrainTimeouts().hold_poll_s)
         sessions = [s for s in self._sessions if s.endpoint is self._endpoint and matches_session(request, s.login)]
         while True:
             sessions = [session for session in sessions if session.has_open_transaction()]
@@ -116,6 +126,17 @@ class HoldExecutor:
                 disconnected = [f"a disconnected client (backend {server.process_id})" for server in orphans]
                 return [*map(_describe_session, sessions), *disconnected]
             await wait.pause()
+
+    def _survey(self, node: str) -> dict[int, tuple[str, ...]] | None:
+        """Return `HoldAcknowledgement.backends`, or None if the node is unknown."""
+        address = self._endpoint.routing.get_server_address(node)
+        if address is None:
+            return None
+        backends: dict[int, tuple[str, ...]] = dict.fromkeys(open_backends.get(address, {}).values(), ())
+        for session in list(self._sessions):
+            if session.server is not None and session.server.target.node == node:
+                backends[session.server.process_id] = tuple(list_fatal_pins(session))
+        return backends
 
     async def _wait_for_standbys(self) -> None:
         """Wait until the standbys that serve reads have replayed the WAL that the primary has now."""

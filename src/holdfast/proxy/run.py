@@ -552,6 +552,7 @@ class Proxy:
                 self._read_lease.deadline.expires_s = -math.inf  # it ruled out only a new primary in this region
             self._apply_policy()
             self._reroute(is_repeated=is_repeated)
+            self._holds.follow_routing()
             if self.routing.epoch != epoch:
                 self._collect_opt_outs()
                 self._interrupted_commits.release_abandoned()

@@ -6,12 +6,15 @@ import json
 import os
 import socket
 import time
+from collections.abc import Iterable
+from contextlib import suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
 from holdfast.core.config.timeouts import VipTimeouts
 from holdfast.core.model.proxy_status import VirtualAddressStatus
+from holdfast.core.model.topology import ProxyRecord
 from holdfast.system.files import write_atomically
 
 CONFIG_FILE: Final = Path("/etc/holdfast-vip/vip.toml")
@@ -25,6 +28,15 @@ def has_address(vip: IPv4Address) -> bool:
     """Return whether this host has the address. Nothing is sent, and ``ip_nonlocal_bind`` has no effect."""
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         return sock.connect_ex((str(vip), 1)) == 0 and sock.getsockname()[0] == str(vip)
+
+
+def is_holder(proxies: Iterable[ProxyRecord]) -> bool:
+    """Return whether this host is known to have the virtual address of one of the proxies."""
+    for address in {proxy.virtual_write_address for proxy in proxies if proxy.virtual_write_address}:
+        with suppress(ValueError, OSError):  # a load balancer has a name instead
+            if has_address(IPv4Address(address.rpartition(":")[0])):
+                return True
+    return False
 
 
 def write_state(vip: IPv4Address, problem: str | None, runtime_dir: Path = RUNTIME_DIR) -> None:

@@ -16,6 +16,7 @@ from holdfast.cluster.ops.switchover import (
     schedule_switchover,
     switch_over,
 )
+from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.event import Event
 from holdfast_lab.sandbox.cluster import LocalCluster
@@ -53,7 +54,7 @@ async def test_dry_run_changes_nothing(cluster: LocalCluster) -> None:
     with pytest.raises(HoldfastError, match=f"{leader} is the primary already"):
         await dry_run_switchover(cluster, leader)
     done = await asyncio.to_thread(holdfast, "switchover", "--dir", cluster.layout.root, "--to", target, "--dry-run")
-    lag = re.compile(r"\d+ bytes behind")  # differs between the two runs
+    lag = re.compile(r"\d+ bytes behind|age [^)]+")  # differs between the two runs
     assert [lag.sub("", line) for line in done.stdout.splitlines()] == [lag.sub("", line) for line in lines]
     assert await read_cluster_state(cluster) == before
 
@@ -106,7 +107,8 @@ async def test_switchover_aborts_if_an_unlogged_table_is_committed_during_the_dr
     leader = await current_leader(cluster)
     async with await connect(await cluster.direct_dsn(leader)) as session:
         await session.execute("BEGIN; CREATE UNLOGGED TABLE late AS SELECT 1")
-        switchover = asyncio.create_task(switch_over(cluster, other_node(cluster, leader)))
+        drain = DrainOptions(wait_timeout_s=0, timeout_s=1, terminate_sessions=True)
+        switchover = asyncio.create_task(switch_over(cluster, other_node(cluster, leader), drain=drain))
         await wait_for_state(cluster, lambda state: state.switchover_target is not None)
         await session.execute("COMMIT")
     with pytest.raises(HoldfastError, match=f"aborted, and {leader} remains primary"):

@@ -15,6 +15,7 @@ from holdfast.agent.operator_requests import ClusterControl, ControlledServer
 from holdfast.agent.switchover_scheduler import SwitchoverScheduler
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.dcs.event_log import EventLog
 from holdfast_lab.memory_dcs import DcsFault, MemoryBackend, MemoryDcs
@@ -70,8 +71,9 @@ async def run_schedule(
 @in_simulated_time
 async def test_due_switchover_starts_once_with_its_options(force: bool, lose_slots: bool) -> None:
     switchover = AsyncMock(return_value=(True, "started"))
-    assert await run_schedule(PlannedSwitchover("n2", 10, force, lose_slots), switchover, 10) == ([], False)
-    switchover.assert_awaited_once_with("n2", force=force, lose_slots=lose_slots)
+    drain = DrainOptions(terminate_sessions=force)
+    assert await run_schedule(PlannedSwitchover("n2", 10, force, lose_slots, drain), switchover, 10) == ([], False)
+    switchover.assert_awaited_once_with("n2", force=force, lose_slots=lose_slots, drain=drain)
 
 
 @in_simulated_time

@@ -152,3 +152,11 @@ def test_degrading_candidate_needs_no_follower() -> None:
 def test_new_incarnation_does_not_count_for_old_quorum() -> None:
     reinitialized = replace(N3, incarnation="ffffffff")
     assert chosen(participant(N2, 2, 1, 100), participant(reinitialized, 2, 1, 100)) is None
+
+
+def test_holder_of_the_virtual_address_loses_only_a_tie() -> None:
+    for holder, other in ((N2, N3), (N3, N2)):
+        criteria = SelectionCriteria(virtual_address_holders=frozenset({holder.node}))
+        for lsn, expected in ((100, other), (101, holder)):
+            participants = [participant(holder, 2, 1, lsn), participant(other, 2, 1, 100)]
+            assert select(COMMITTED, participants, criteria) == (expected, ChoiceReason.MOST_WAL)

@@ -55,3 +55,9 @@ def test_switchover_is_retried_for_a_reconnecting_standby_but_not_for_a_stopped_
     for is_running in (True, False):
         peers = {"n2": replace(peer(N2, dcs_connected=False), last_poll_succeeded=is_running)}
         assert is_switchover_worth_retrying(leading(peers=peers)) is is_running
+
+
+def test_default_target_is_not_on_the_host_of_the_virtual_address() -> None:
+    o = leading(peers={"n2": peer(N2, has_virtual_address=True), "n3": peer(N3)})
+    assert select_switchover_target(o, None)[0] == "n3"
+    assert select_switchover_target(o, "n2")[0] == "n2"

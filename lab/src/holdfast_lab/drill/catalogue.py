@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from holdfast.core.config.policy import Durability
 from holdfast.core.model.cluster_state import NodeOperation
+from holdfast.core.model.drain import DrainOptions
 from holdfast_lab.drill.faults import credentials, network, operator_actions, sessions
 from holdfast_lab.drill.faults.configuration import ChangeParameter
 from holdfast_lab.drill.faults.dcs import BackUpDcs, RestoreDcs, StartDcs, StopDcs
@@ -273,16 +274,19 @@ PLANNED_DRILLS = (
             DrillStep(ChangeParameter("max_connections", "300"), 1.0),
         ),
         expect=Expectation(failover=True, target_stall_ms=1000, allow_errors=False),
-        # As in a switchover, a transaction that outlasts the drain timeout would be terminated.
+        # As in a switchover, long writers would dominate the stall.
         load=WorkloadSpec(long_writers=0),
         has_phases=False,
     ),
     Drill(
         "switchover-under-long-transaction",
         "A switchover while a transaction is left open",
-        "an idle transaction delays a switchover by at most the drain timeout, and its client receives an error",
+        "no client is held during the wait for an idle transaction, which --terminate-sessions ends with an error",
         prepare=(DrillStep(operator_actions.LeaveTransactionOpen()),),
-        steps=(DrillStep(operator_actions.RunSwitchover()), DrillStep(operator_actions.CheckTransactionTerminated())),
+        steps=(
+            DrillStep(operator_actions.RunSwitchover(DrainOptions(wait_timeout_s=10, terminate_sessions=True))),
+            DrillStep(operator_actions.CheckTransactionTerminated()),
+        ),
         expect=Expectation(failover=True, target_stall_ms=1500),
         load=WorkloadSpec(long_writers=0),
         scenarios=("A13",),

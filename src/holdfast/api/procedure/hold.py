@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from holdfast.api.client import ClusterClient
 from holdfast.core.config.timeouts import ProcedureTimeouts
@@ -39,6 +39,59 @@ class ClientHold:
         return (self.expires_at_s - time.monotonic()) * 1000
 
 
+class PublishedHold:
+    """A request in the DCS. The methods raise `DcsUnavailableError`."""
+
+    def __init__(self, dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: DcsLease) -> None:
+        self._dcs = dcs
+        self._keys = keys
+        self._lease = lease
+        self.request = request
+        self.started_at_s = time.monotonic()
+        self._renewed_at_s = self.started_at_s
+        self._expected: set[str] | None = None
+
+    @property
+    def is_valid(self) -> bool:
+        """True while neither the lease nor a proxy's timer has released the clients."""
+        timer_s = self.started_at_s + self.request.max_duration_ms / 1000
+        return time.monotonic() < min(timer_s, self._renewed_at_s + self._lease.ttl_s)
+
+    async def read_answers(self) -> list[HoldAcknowledgement | None]:
+        """Return the answers, and None for each proxy process that has a read lease but has not answered."""
+        if self._expected is None:
+            records = (await self._dcs.list(self._keys.proxy_epochs)).entries
+            self._expected = {entry.key.removeprefix(self._keys.proxy_epochs).partition("/")[0] for entry in records}
+        prefix = self._keys.hold_acknowledgements(self.request.lease_id)
+        entries = (await self._dcs.list(prefix)).entries
+        answers = {entry.key.removeprefix(prefix): HoldAcknowledgement.from_json(entry.value) for entry in entries}
+        return [answers.get(name) for name in sorted(self._expected | answers.keys())]
+
+    async def renew(self, interval_ms: int) -> None:
+        """Renew the lease if that is due, and stop expecting the proxies that have ended."""
+        now_s = time.monotonic()
+        if now_s - self._renewed_at_s >= interval_ms / 1000 and await self._dcs.keep_alive(self._lease):
+            self._renewed_at_s = now_s
+            self._expected = None
+
+
+@contextlib.asynccontextmanager
+async def publish_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease_ms: int) -> AsyncIterator[PublishedHold]:
+    """Keep ``request``, with a new ``lease_id``, in the DCS during the block. Raises `DcsUnavailableError`."""
+    # etcd lets a proxy use a lease only if it may write all of that lease's keys, which excludes the request.
+    request_lease, answer_lease = await asyncio.gather(
+        dcs.grant_lease(lease_ms // 1000 + 1), dcs.grant_lease(max(lease_ms, request.max_duration_ms) // 1000 + 1)
+    )
+    try:
+        hold = PublishedHold(dcs, keys, replace(request, lease_id=answer_lease.id), request_lease)
+        await dcs.put(f"{keys.holds}{request_lease.id:x}", hold.request.to_json(), request_lease)
+        yield hold
+    finally:
+        for lease in (request_lease, answer_lease):
+            with contextlib.suppress(DcsUnavailableError):  # the proxies then release the clients by themselves
+                await dcs.revoke_lease(lease)
+
+
 @contextlib.asynccontextmanager
 async def hold_clients(
     cluster: ClusterClient,
@@ -57,19 +110,12 @@ async def hold_clients(
     ``must_drain``, the block is also entered if transactions remain open; ``reprepare`` is effective even then.
     Direct connections are not held, so the block must not rely on the hold for correctness.
     """
-    dcs = cluster.dcs()
-    keys = DcsKeys(cluster.name)
-    leases: list[DcsLease] = []
-    try:
+    request = HoldRequest(0, reason, database, exempt_application, drain_timeout_ms, max_duration_ms, reprepare)
+    async with contextlib.AsyncExitStack() as stack:
         try:
-            # etcd lets a proxy use a lease only if it may write all of that lease's keys, which excludes the request.
-            leases = await asyncio.gather(*(dcs.grant_lease(max_duration_ms // 1000 + 1) for _ in range(2)))
-            request_lease, answer_lease = leases
-            request = HoldRequest(
-                answer_lease.id, reason, database, exempt_application, drain_timeout_ms, max_duration_ms, reprepare
-            )
-            started_at_s = time.monotonic()
-            blockers = await _request_hold(dcs, keys, request, request_lease)
+            publication = publish_hold(cluster.dcs(), DcsKeys(cluster.name), request, max_duration_ms)
+            hold = await stack.enter_async_context(publication)
+            blockers = await _wait_for_answers(hold)
         except DcsUnavailableError as error:
             raise HoldError(f"could not hold the clients for {reason}: {error}") from error
         if blockers and must_drain:
@@ -77,30 +123,21 @@ async def hold_clients(
                 f"could not hold the clients for {reason}: transactions stayed open for {drain_timeout_ms} ms in "
                 f"{', '.join(blockers)}. Try again when they have ended"
             )
-        yield ClientHold(started_at_s, started_at_s + max_duration_ms / 1000, blockers)
-    finally:
-        for lease in leases:
-            with contextlib.suppress(DcsUnavailableError):  # the proxies then release the clients by themselves
-                await dcs.revoke_lease(lease)
+        yield ClientHold(hold.started_at_s, hold.started_at_s + max_duration_ms / 1000, blockers)
 
 
-async def _request_hold(dcs: Dcs, keys: DcsKeys, request: HoldRequest, lease: DcsLease) -> tuple[str, ...]:
-    """Publish the request, and return the blockers once every proxy process that has a read lease has answered."""
-    started_at_s = time.monotonic()
-    prefix = keys.hold_acknowledgements(request.lease_id)
-    await dcs.put(f"{keys.holds}{lease.id:x}", request.to_json(), lease)
-    write_s = time.monotonic() - started_at_s  # an acknowledgement takes longer if the DCS is slow
-    timeout_s = (request.drain_timeout_ms + _TIMEOUTS.acknowledgement_timeout_ms) / 1000 + 3 * write_s
-    records = (await dcs.list(keys.proxy_epochs)).entries
-    expected = {entry.key.removeprefix(keys.proxy_epochs).partition("/")[0] for entry in records}
-    wait = Wait.fixed(started_at_s + timeout_s - time.monotonic(), poll_s=_TIMEOUTS.hold_poll_interval_ms / 1000)
+async def _wait_for_answers(hold: PublishedHold) -> tuple[str, ...]:
+    """Return the blockers once every proxy has answered."""
+    request = hold.request
+    write_s = time.monotonic() - hold.started_at_s  # an acknowledgement takes longer if the DCS is slow
+    timeout_s = (request.drain_timeout_ms + _TIMEOUTS.acknowledgement_timeout_ms) / 1000 + 2 * write_s
+    wait = Wait.fixed(timeout_s, poll_s=_TIMEOUTS.hold_poll_interval_ms / 1000)
     while True:
         is_last = wait.has_expired()
-        entries = (await dcs.list(prefix)).entries
-        missing = expected - {entry.key.removeprefix(prefix) for entry in entries}
-        if not missing and (time.monotonic() - started_at_s) * 1000 < request.max_duration_ms:
-            return tuple(name for entry in entries for name in HoldAcknowledgement.from_json(entry.value).blockers)
-        if is_last or not missing:
+        answers = await hold.read_answers()
+        if None not in answers and hold.is_valid:
+            return tuple(name for answer in answers if answer is not None for name in answer.blockers)
+        if is_last or None not in answers:
             raise HoldError(
                 f"could not hold the clients for {request.reason}: a proxy did not answer in time. "
                 "Check the proxies with `holdfast status`"

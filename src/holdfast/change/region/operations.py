@@ -20,9 +20,14 @@ from holdfast.change.region.rules import find_unlisted_clones
 from holdfast.change.region.types import RegionResult, RegionView
 from holdfast.cluster.cdc.types import SLOTS_PATH, SlotsReport
 from holdfast.cluster.ops.cluster_config import read_config
+from holdfast.cluster.ops.switchover import report_sessions
 from holdfast.core.config.timeouts import RegionCommandTimeouts, Timeouts
 from holdfast.core.model.cluster_state import Region
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import (
+    DEFAULT_DRAIN,
+    DrainOptions,
+)
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.findings import UNLOGGED_TABLES
 from holdfast.core.model.node_report import NodeReport
@@ -129,6 +134,7 @@ async def switch_regions(
     target: str | None = None,
     force: bool = False,
     lose_slots: bool = False,
+    drain: DrainOptions = DEFAULT_DRAIN,
     dry_run: bool = False,
 ) -> RegionResult:
     """Move the primary to the region ``target``, by default the standby region.
@@ -149,7 +155,10 @@ async def switch_regions(
     stall_ms = None
     if is_new := old.role is RegionRole.PRIMARY and not old.state.is_region_switchover:
         warnings = await _check_switchover(cluster, old, lose_slots=lose_slots)
-        request = RegionRequest(RegionOperation.SWITCHOVER, dry_run, force=force, lose_slots=lose_slots)
+        request = RegionRequest(RegionOperation.SWITCHOVER, dry_run, force=force, lose_slots=lose_slots, drain=drain)
+        if not dry_run and old.primary is not None:
+            agent = cluster.client_for(old.urls[old.primary], cluster.auth_headers)
+            await report_sessions(agent, old.primary, progress)
         steps = await _send(cluster, old, request)
     started_s = time.monotonic()  # the agent answers after its checkpoint, when the proxies begin to hold
     if dry_run:
@@ -425,7 +434,11 @@ async def _send(cluster: ClusterClient, view: RegionView, request: RegionRequest
     leader = view.state.committed.leader.node
     name = max(view.urls, key=lambda name: (needs_checkpoint or view.reports[name].dcs_connected, name == leader))
     agent = cluster.client_for(view.urls[name], cluster.auth_headers | build_requester_headers())
-    timeout_ms = _TIMEOUTS.progress_timeout_ms if needs_checkpoint else _TIMEOUTS.request_timeout_ms
+    timeout_ms = (
+        _TIMEOUTS.progress_timeout_ms + request.drain.max_duration_ms
+        if needs_checkpoint
+        else _TIMEOUTS.request_timeout_ms
+    )
     wait: Wait | None = None
     try:
         while True:

@@ -11,7 +11,8 @@ from typing import Final, Literal
 from holdfast.api.agent_client import AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.cluster_move import find_unready_proxies, list_pinned_sessions, read_move, wait_until_moved
-from holdfast.api.procedure.hold import HoldError, hold_clients
+from holdfast.api.procedure.drain import Drain, DrainedServer
+from holdfast.api.procedure.hold import HoldError
 from holdfast.api.requests import record_audit_event
 from holdfast.change.upgrade import fence, preflight, replication
 from holdfast.change.upgrade.context import Upgrade
@@ -19,7 +20,12 @@ from holdfast.change.upgrade.queries import gather_all
 from holdfast.change.upgrade.replication import Link, format_names
 from holdfast.core.config.timeouts import CutoverTimeouts
 from holdfast.core.model.cluster_move import ClusterMove
+from holdfast.core.model.dcs_keys import DcsKeys
 from holdfast.core.model.deadline import Backoff
+from holdfast.core.model.drain import (
+    DEFAULT_DRAIN,
+    DrainOptions,
+)
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, PostgresError
 from holdfast.core.model.formatting import format_bytes
 from holdfast.core.model.json_record import JsonRecord
@@ -28,10 +34,10 @@ from holdfast.system.waiting import Wait
 
 _TIMEOUTS: Final = CutoverTimeouts()
 _WAIT_SHARE: Final = 6
-"""The part of ``max_stall_ms`` (one in six) that open transactions, direct writers and the lag may each take."""
+"""The part of ``max_stall_ms`` (one in six) that direct writers and the lag may each take."""
 STEPS: Final = {
     "compare": "compare the clusters' rows",
-    "check": "compare roles and definitions, and wait for a low lag",
+    "check": "wait for running work, compare roles and definitions, and wait for a low lag",
     "fence": "hold the clients, and fence the active cluster",
     "transfer": "wait for the last commit, and copy the sequences",
     "switch": "make the other cluster writable, release the clients, and reverse the replication",
@@ -51,7 +57,7 @@ class CutoverOptions:
     """The operator's choices for a cutover or a rollback."""
 
     max_stall_ms: int = _TIMEOUTS.max_stall_ms
-    """Time after which an attempt that holds clients is given up."""
+    """Time after which an attempt that holds clients is given up, counted from the end of the drain."""
     timeout_s: int = _TIMEOUTS.cutover_timeout_s
     """Time after which no further attempt is made."""
     force: bool = False
@@ -61,6 +67,7 @@ class CutoverOptions:
     lose_slots: bool = False
     """True to accept the loss of the logical slots of CDC consumers."""
     compares_rows: bool = False
+    drain: DrainOptions = DEFAULT_DRAIN
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +159,7 @@ class _Switch:
         self._deadline_s = time.monotonic() + options.timeout_s
         self._wait_ms = max(1, options.max_stall_ms // _WAIT_SHARE)
         self._settle_timeout = Backoff(_TIMEOUTS.settle_timeout_ms / 1000)
+        self._has_waited = False
         self._held_ms: int | None = None
         self._large_objects: dict[str, str] | None = None
         """Their versions in the old cluster before the last full comparison; None if changes may be lost."""
@@ -184,18 +192,26 @@ class _Switch:
             move = await fence.settle(self._dcs, await _read_move(self._upgrade), source, target)
         if move.active == self._new.name:
             return
+        drain = await self._create_drain(link)
+        await self._report_work(link)
+        began_s = time.monotonic()
+        await drain.wait_for_long_work()
+        if not self._has_waited:  # the first wait must not use up the time for the lag and for further attempts
+            self._has_waited = True
+            self._deadline_s += time.monotonic() - began_s
         await self._prepare(link)
+        await drain.wait_for_long_work()
         limit_ms = self._options.max_stall_ms
+        held_at_s = time.monotonic()
         # The hold outlasts the switch, so that an agent can reopen the fence first if this process is killed.
-        async with (
-            asyncio.timeout(3 * limit_ms / 1000),
-            hold_clients(
-                self._old, "major upgrade", drain_timeout_ms=self._wait_ms, max_duration_ms=2 * limit_ms
-            ) as hold,
-        ):
+        async with drain.hold("major upgrade", 2 * limit_ms), asyncio.timeout(3 * limit_ms / 1000):
+            drained_at_s = time.monotonic()
+            for backend in drain.lost_work:  # unlike in a switchover, the server keeps running
+                self._upgrade.report(f"terminating {backend.describe()}")
+                await link.publisher.terminate_work(backend)
             move = await fence.begin_switch(self._dcs, move, limit_ms)
             try:
-                await self._transfer(link, move.generation, hold.started_at_s + limit_ms / 1000)
+                await self._transfer(link, move.generation, drained_at_s + limit_ms / 1000)
                 move = await fence.decide_switch(self._dcs, move, self._new.name)
             except HoldfastError:
                 with contextlib.suppress(HoldfastError):  # otherwise the next attempt or the agent does it
@@ -204,13 +220,25 @@ class _Switch:
             move = await fence.open_active(self._dcs, move, source, target)
         if move.active != self._new.name:
             raise _NotReadyError(f"the switch took more than {limit_ms} ms; raise --max-stall")
-        self._held_ms = round((time.monotonic() - hold.started_at_s) * 1000)
+        self._held_ms = round((time.monotonic() - held_at_s) * 1000)
         async with Wait(self._settle_timeout):
             await link.publisher.settle(move.generation, is_active=False)
 
     async def check(self) -> None:
         async with replication.open_link(self._old, self._new, self._upgrade.plan.databases) as link:
+            await self._report_work(link)
             await self._check(link)
+
+    async def _create_drain(self, link: Link) -> Drain:
+        old = self._old
+        node = await old.find_serving_primary() or old.name
+        server = DrainedServer(node, old.dcs(), DcsKeys(old.name), link.publisher.list_backends)
+        return Drain(server, self._options.drain, (await old.read_policy()).drain_timeout_s)
+
+    async def _report_work(self, link: Link) -> None:
+        for backend in await link.publisher.list_backends():
+            if backend.is_slow:
+                self._upgrade.report(f"must finish first: {backend.describe()}")
 
     async def _check(self, link: Link) -> None:
         upgrade = self._upgrade

@@ -19,10 +19,14 @@ from holdfast.change.upgrade.rules import check_objects
 from holdfast.change.upgrade.types import Refusal
 from holdfast.change.upgrade.untrusted_code import UNTRUSTED_CODE
 from holdfast.core.config.timeouts import CutoverTimeouts
+from holdfast.core.model.drain import (
+    ClientBackend,
+)
 from holdfast.core.model.errors import PostgresError
 from holdfast.core.model.lsn import Lsn
 from holdfast.core.model.quoting import quote_literal
 from holdfast.postgres.admin import connect_admin
+from holdfast.postgres.client_backends import list_client_backends, terminate_work
 from holdfast.postgres.inventory import read_database_inventory
 from holdfast.postgres.owner_login import create_login, read_table
 from holdfast.postgres.schema import EMPTY_COMMIT
@@ -429,6 +433,12 @@ class ReplicatedDatabases:
                 raise
 
         return await self._for_each(close)
+
+    async def list_backends(self) -> list[ClientBackend]:
+        return await list_client_backends(self._shared.fetch)
+
+    async def terminate_work(self, backend: ClientBackend) -> None:
+        await terminate_work(self._shared.fetch, backend)
 
     async def wait_for_writers(self, timeout_ms: int) -> None:
         """Wait for the open transactions that the fence does not stop, such as those of roles and large objects."""

@@ -20,10 +20,14 @@ from holdfast.api.procedure.runner import open_procedure
 from holdfast.api.procedure.types import ProcedureKind, ProcedureRecord, ProcedureStep, Progress
 from holdfast.api.requests import record_audit_event, require_operator_right
 from holdfast.cluster.ops.cluster_config import has_applied, read_config, wait_until_applied
-from holdfast.cluster.ops.switchover import dry_run_switchover, switch_over
+from holdfast.cluster.ops.switchover import dry_run_switchover, report_sessions, switch_over
 from holdfast.core.config.timeouts import Timeouts
 from holdfast.core.model.cluster_config import NodeConfigStatus
 from holdfast.core.model.cluster_state import ClusterState
+from holdfast.core.model.drain import (
+    DEFAULT_DRAIN,
+    DrainOptions,
+)
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.findings import Finding
 from holdfast.core.model.inventory import format_names
@@ -68,7 +72,13 @@ class StartFailureWatch:
 
 
 async def restart_node(
-    cluster: ClusterClient, node: str, progress: Progress, *, dry_run: bool = False, force: bool = False
+    cluster: ClusterClient,
+    node: str,
+    progress: Progress,
+    *,
+    dry_run: bool = False,
+    force: bool = False,
+    drain: DrainOptions = DEFAULT_DRAIN,
 ) -> list[RestartStep]:
     """Restart one server in its current role, and wait until it serves again. Raises `HoldfastError`.
 
@@ -79,9 +89,11 @@ async def restart_node(
     is_primary = await _find_primary(cluster) == node
     steps = [RestartStep(node, RestartMethod.IN_PLACE if is_primary else RestartMethod.STANDBY)]
     await _check_steps(cluster, steps, force=force)
-    if not dry_run:
+    if dry_run:
+        await _report_sessions(cluster, steps[0], progress)
+    else:
         progress(str(steps[0]))
-        await _run_step(cluster, steps[0], steps, progress, force=force)
+        await _run_step(cluster, steps[0], steps, progress, force=force, drain=drain)
     return steps
 
 
@@ -92,6 +104,7 @@ async def restart_rolling(
     only_pending: bool = False,
     dry_run: bool = False,
     force: bool = False,
+    drain: DrainOptions = DEFAULT_DRAIN,
 ) -> list[RestartStep]:
     """Restart the servers one at a time, and return the steps. Raises `HoldfastError`.
 
@@ -120,11 +133,13 @@ async def restart_rolling(
         progress("checking that the nodes can be restarted")
         await _check_steps(cluster, steps, force=force)
         if dry_run:
+            for step in steps:
+                await _report_sessions(cluster, step, progress)
             return steps
         if started_at is None and not only_pending:
             data = procedure.data | {"started_at": {name: status.started_at for name, status in nodes.items()}}
             await procedure.update(data=data, resume_command=initial.resume_command)
-        await procedure.run(build_restart_steps(cluster, steps, progress, force=force))
+        await procedure.run(build_restart_steps(cluster, steps, progress, force=force, drain=drain))
         if started_at is None or not only_pending:  # --pending does not complete a restart of all nodes
             await procedure.finish()
     for name, status in (await read_config(cluster)).nodes.items():
@@ -146,14 +161,14 @@ async def _has_unlogged_relations(cluster: ClusterClient, primary: str, progress
 
 
 def build_restart_steps(
-    cluster: ClusterClient, steps: list[RestartStep], progress: Progress, *, force: bool
+    cluster: ClusterClient, steps: list[RestartStep], progress: Progress, *, force: bool, drain: DrainOptions
 ) -> list[ProcedureStep]:
     """Return a plan as steps of a procedure. None counts as done, because every attempt makes a new plan."""
 
     async def is_done() -> bool:
         return False
 
-    restart = partial(_run_step, cluster, steps=steps, progress=progress, force=force)
+    restart = partial(_run_step, cluster, steps=steps, progress=progress, force=force, drain=drain)
     return [ProcedureStep(f"restart {step.node}", str(step), partial(restart, step), is_done=is_done) for step in steps]
 
 
@@ -260,17 +275,31 @@ async def _check_quorum(cluster: ClusterClient, node: str) -> None:
         )
 
 
-async def _request_restart(cluster: ClusterClient, node: str, path: str = "/restart", **body: object) -> None:
+async def _request_restart(
+    cluster: ClusterClient, node: str, path: str = "/restart", drain: DrainOptions = DEFAULT_DRAIN, **body: object
+) -> None:
+    timeout_ms = cluster.timeouts.local_start_timeout_ms + (drain.max_duration_ms if "role" in body else 0)
     try:
-        reply = await cluster.agent_client(node).submit(path, body, cluster.timeouts.local_start_timeout_ms)
+        reply = await cluster.agent_client(node).submit(path, body | drain.to_body(), timeout_ms)
     except AgentUnavailableError as error:
         raise HoldfastError(f"cannot restart {node}: its agent does not respond ({error})") from error
     if not reply.ok:
         raise HoldfastError(f"cannot restart {node}: {reply.message}")
 
 
+async def _report_sessions(cluster: ClusterClient, step: RestartStep, progress: Progress) -> None:
+    is_switchover = step.method is RestartMethod.SWITCHOVER
+    await report_sessions(cluster.agent_client(step.node), step.node, progress, is_switchover=is_switchover)
+
+
 async def _run_step(
-    cluster: ClusterClient, step: RestartStep, steps: list[RestartStep], progress: Progress, *, force: bool
+    cluster: ClusterClient,
+    step: RestartStep,
+    steps: list[RestartStep],
+    progress: Progress,
+    *,
+    force: bool,
+    drain: DrainOptions,
 ) -> None:
     is_standby = step.method is RestartMethod.STANDBY
     if (await _find_primary(cluster) == step.node) is is_standby:
@@ -281,9 +310,10 @@ async def _run_step(
     await record_audit_event(cluster, "restart.requested", node=step.node, method=step.method.value)
     if step.method is RestartMethod.SWITCHOVER:
         await wait_for_switchover_target(cluster)
-        progress(await switch_over(cluster, None))
+        progress(await switch_over(cluster, None, drain=drain, progress=progress))
     else:
-        await _request_restart(cluster, step.node, role="standby" if is_standby else "primary")
+        await _report_sessions(cluster, step, progress)
+        await _request_restart(cluster, step.node, drain=drain, role="standby" if is_standby else "primary")
     streaming = [] if is_standby else [s.node for s in steps if s.node != step.node]
     status = await _wait_until_serving(cluster, step.node, before.started_at, progress)
     for other in dict.fromkeys(streaming):  # a standby learns of lower limits by replaying the primary's WAL

@@ -7,12 +7,20 @@ import re
 from datetime import datetime, timedelta, tzinfo
 from typing import Any
 
-from holdfast.api.agent_client import AgentUnavailableError
+from holdfast.api.agent_client import AgentClient, AgentUnavailableError
 from holdfast.api.client import ClusterClient
 from holdfast.api.node_progress import timeout_when_stalled
+from holdfast.api.procedure.types import Progress
 from holdfast.api.requests import build_requester_headers, send_request
+from holdfast.core.config.timeouts import DrainTimeouts
 from holdfast.core.model.cluster_state import ClusterState
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import (
+    DEFAULT_DRAIN,
+    SESSIONS_PATH,
+    AffectedSessions,
+    DrainOptions,
+)
 from holdfast.core.model.errors import ConfigurationError, DcsUnavailableError, HoldfastError
 from holdfast.core.model.scheduled_switchover import PlannedSwitchover
 from holdfast.system.waiting import Wait
@@ -21,17 +29,29 @@ _TIME_OF_DAY = re.compile(r"\A([01]?\d|2[0-3]):([0-5]\d)\Z")
 
 
 async def switch_over(
-    cluster: ClusterClient, target: str | None, *, force: bool = False, lose_slots: bool = False
+    cluster: ClusterClient,
+    target: str | None,
+    *,
+    force: bool = False,
+    lose_slots: bool = False,
+    drain: DrainOptions = DEFAULT_DRAIN,
+    progress: Progress | None = None,
 ) -> str:
     """Switch over to ``target`` or the most suitable standby, wait for completion, and describe the result.
 
     ``force`` accepts the loss of unlogged rows, and ``lose_slots`` that of slots that are not ready on the target.
+    ``progress`` receives the sessions that are affected.
     """
     _check_target(cluster, target)
     cluster_state = await _require_serving(cluster)
-    await _request_switchover(
-        cluster, cluster_state, {"target": target} | _select_true(force=force, lose_slots=lose_slots)
-    )
+    if progress is not None:
+        leader = cluster_state.committed.leader.node
+        await report_sessions(cluster.agent_client(leader), leader, progress, is_switchover=True)
+    body = {"target": target} | _select_true(force=force, lose_slots=lose_slots)
+    _, *terminated = (await _request_switchover(cluster, cluster_state, body, drain)).splitlines()
+    if progress is not None:
+        for line in terminated:
+            progress(line)
     try:
         async with timeout_when_stalled(cluster, *cluster.nodes):
             return await _wait_for_switchover(cluster, cluster_state, target)
@@ -39,21 +59,43 @@ async def switch_over(
         raise HoldfastError(f"timed out waiting for the switchover to complete; {cluster.format_log_hint()}") from None
 
 
+async def report_sessions(agent: AgentClient, node: str, progress: Progress, *, is_switchover: bool = False) -> None:
+    """Name the sessions that a stop of a node's server would end. The drain does not depend on this."""
+    path = f"{SESSIONS_PATH}?switchover" if is_switchover else SESSIONS_PATH
+    try:
+        lines = (await agent.get(path, AffectedSessions.from_json, 3 * DrainTimeouts().survey_ms)).lines
+    except AgentUnavailableError as error:
+        lines = (f"could not list the sessions: {error}",)
+    for line in lines:
+        progress(f"{node}: {line}")
+
+
 async def dry_run_switchover(
-    cluster: ClusterClient, target: str | None, *, force: bool = False, lose_slots: bool = False
+    cluster: ClusterClient,
+    target: str | None,
+    *,
+    force: bool = False,
+    lose_slots: bool = False,
+    drain: DrainOptions = DEFAULT_DRAIN,
 ) -> list[str]:
     """Return the steps that a switchover would take."""
     _check_target(cluster, target)
     body = {"target": target, "dry_run": True} | _select_true(force=force, lose_slots=lose_slots)
-    return (await _request_switchover(cluster, await _require_serving(cluster), body)).splitlines()
+    return (await _request_switchover(cluster, await _require_serving(cluster), body, drain)).splitlines()
 
 
 async def schedule_switchover(
-    cluster: ClusterClient, target: str | None, at: datetime, *, force: bool = False, lose_slots: bool = False
+    cluster: ClusterClient,
+    target: str | None,
+    at: datetime,
+    *,
+    force: bool = False,
+    lose_slots: bool = False,
+    drain: DrainOptions = DEFAULT_DRAIN,
 ) -> str:
     _check_target(cluster, target)
     body = {"target": target, "at_ms": round(at.timestamp() * 1000)} | _select_true(force=force, lose_slots=lose_slots)
-    return await _request_switchover(cluster, await _require_serving(cluster), body)
+    return await _request_switchover(cluster, await _require_serving(cluster), body, drain)
 
 
 async def cancel_switchover(cluster: ClusterClient) -> str:
@@ -109,7 +151,9 @@ async def _require_serving(cluster: ClusterClient) -> ClusterState:
     return cluster_state
 
 
-async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterState, body: dict[str, Any]) -> str:
+async def _request_switchover(
+    cluster: ClusterClient, cluster_state: ClusterState, body: dict[str, Any], drain: DrainOptions
+) -> str:
     """Send the request to the primary's agent, the only one that knows the standbys' replication state."""
     leader = cluster_state.committed.leader.node
     if (await cluster.fetch_required_reports(leader))[leader] is None:
@@ -119,7 +163,8 @@ async def _request_switchover(cluster: ClusterClient, cluster_state: ClusterStat
         )
     agent = cluster.agent_client(leader, build_requester_headers())
     try:
-        reply = await agent.submit("/switchover", body, cluster.timeouts.local_start_timeout_ms)
+        timeout_ms = cluster.timeouts.local_start_timeout_ms + drain.max_duration_ms
+        reply = await agent.submit("/switchover", body | drain.to_body(), timeout_ms)
     except AgentUnavailableError as error:
         raise HoldfastError(f"the agent of {leader} did not respond: {error}") from error
     if not reply.ok:

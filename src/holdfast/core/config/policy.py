@@ -12,7 +12,10 @@ from pydantic_core import from_json
 from holdfast.core.config import traffic_classes, validation
 from holdfast.core.config.game_days import GameDayFault, WeeklySchedule
 from holdfast.core.model.cluster_state import NodeName
-from holdfast.core.model.compatibility import omit_unused_fields
+from holdfast.core.model.compatibility import AddedIn, omit_unused_fields
+from holdfast.core.model.drain import (
+    MAX_DRAIN_TIMEOUT_S,
+)
 from holdfast.core.model.errors import ConfigurationError, StoredStateError
 from holdfast.core.model.first_response import IncidentKind
 from holdfast.core.model.json_record import check_format, describe_invalid_record
@@ -104,6 +107,8 @@ class Policy(validation.DynamicSettings):
     """Start a failover automatically, or only after `holdfast failover approve`."""
     paused: bool = False
     """Maintenance mode: agents do not start, stop, promote or rejoin servers."""
+    drain_timeout_s: Annotated[int, AddedIn("0.2.0")] = Field(8, ge=1, le=MAX_DRAIN_TIMEOUT_S)
+    """Longest time for which a switchover, a restart or a cutover holds new transactions while the open ones finish."""
     nodes: dict[NodeName, NodeTags] = Field({})
     """Per-node policy, by node name."""
     first_response_disabled: tuple[IncidentKind, ...] = ()

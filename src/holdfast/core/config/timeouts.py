@@ -229,7 +229,7 @@ class Timeouts(Section):
     """Replaces `storage_stall_timeout_ms` if the agent's probe is also blocked and the device completes no write."""
     health_stall_timeout_ms: int = Field(6000, ge=1000, le=600_000)
     """Time without progress (WAL receipt, replay, the HA loop, a peer) before a health check raises an alarm; half of
-    it for etcd. Longer than the default `max_standby_streaming_delay`, so that ordinary conflicts raise none."""
+    it for etcd. A recovery conflict has `max_catch_up_ms` in addition."""
     max_catch_up_ms: int = Field(30_000, ge=1000, le=86_400_000)
     """A standby that would need longer to receive or replay its WAL backlog raises an alarm. With the default of
     `hold_timeout_ms`, held statements would fail before its promotion completes."""
@@ -272,7 +272,8 @@ class Timeouts(Section):
     leader_lease_ms: int = Field(3000, ge=500, le=MAX_LEASE_MS)
     """Duration of the primary's lease under asynchronous replication. A failover waits until it expires."""
     switchover_drain_timeout_ms: int = Field(1000, ge=0, le=60_000)
-    """Time that running transactions have to finish before the primary stops for a switchover."""
+    """Time that the remaining transactions, such as those of direct connections, have before the primary stops for a
+    switchover. The drain, which the policy's `drain_timeout_s` limits, precedes it."""
     switchover_stop_timeout_ms: int = Field(5000, ge=100, le=600_000)
     """Time that the primary's fast shutdown in a switchover may go without progress before PostgreSQL is killed.
     Progress extends the shutdown to at most half of `hold_timeout_ms`."""
@@ -754,6 +755,22 @@ class ProcedureTimeouts:
     hold_poll_interval_ms: int = 2
     standby_replay_timeout_ms: int = 60_000
     """Longest time for which a proxy expects a change of result types to reach a standby."""
+
+
+@dataclass(frozen=True, slots=True)
+class DrainTimeouts:
+    """Intervals of the drain before planned work. They are not settings."""
+
+    survey_ms: int = 10_000
+    """Time for the proxies to list their backends."""
+    wait_poll_s: tuple[float, float] = (0.05, 0.5)
+    hold_poll_s: tuple[float, float] = (0.002, 0.05)
+    sample_interval_ms: int = 100
+    """Interval between samples of the sessions while a proxy has not confirmed the hold."""
+    renewal_interval_ms: int = 1000
+    """Interval between renewals of the hold's lease, whose expiry releases the clients of a killed requester."""
+    switchover_ms: int = 4000
+    """Time for which the hold must outlast the drain, so that the agent can record the switchover."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,10 @@ class HoldRequest(JsonRecord):
     """Time after which a proxy releases its clients in any case."""
     reprepare: bool = False
     """True if result types may change, so that prepared statements must be prepared again."""
+    epoch: int | None = None
+    """If set, the hold ends with this epoch, or when the hold of a switchover takes its place."""
+    surveyed_node: str | None = None
+    """The node whose backends the acknowledgement lists."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,3 +37,5 @@ class HoldAcknowledgement(JsonRecord):
 
     blockers: tuple[str, ...]
     """Some of the clients whose transactions remained open. If there are any, the proxy has released its clients."""
+    backends: dict[int, tuple[str, ...]] | None = None
+    """The PIDs of the proxy's backends on ``surveyed_node``, each with the reasons why its session cannot move."""

@@ -196,3 +196,6 @@ class NodeReport(JsonRecord):
     """True if a client has recently run a statement. Only meaningful with ``is_idle``."""
     rehearsals: RehearsalReport | None = None
     """None if the agent's version does not rehearse."""
+    is_replay_blocked: bool = False
+    """True if WAL replay waits for a query."""
+    has_virtual_address: bool = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 from holdfast.core.model.cluster_state import (
     NO_INCARNATION,
@@ -17,6 +17,11 @@ from holdfast.core.model.cluster_state import (
     Member,
     NodeRecord,
     Region,
+)
+from holdfast.core.model.compatibility import AddedIn
+from holdfast.core.model.drain import (
+    DEFAULT_DRAIN,
+    DrainOptions,
 )
 from holdfast.core.model.json_record import JsonRecord, StrictRecord
 from holdfast.core.model.lsn import TimelineHistory, WalPosition
@@ -123,6 +128,8 @@ class RegionRequest(StrictRecord):
     """For ``switchover``, the existing logical slots may be lost."""
     skip_archive: bool = False
     """For ``promote``, the agent does not wait for the other region's archive. WAL that is only there is lost."""
+    drain: Annotated[DrainOptions, AddedIn("0.3.0")] = DEFAULT_DRAIN
+    """For ``switchover``, the treatment of running work."""
 
 
 def build_standby_state(

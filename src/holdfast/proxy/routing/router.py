@@ -353,6 +353,10 @@ class Routing(Versioned):
         nodes = () if self.cluster_state is None else self.cluster_state.data_nodes
         return [self._records[n] for n in nodes if n in self._live_nodes and self._records[n].is_serving]
 
+    def get_server_address(self, node: str) -> tuple[str, int] | None:
+        """Return the host and port of a server of this region."""
+        return next(((r.postgres_host, r.postgres_port) for r in self._records.values() if r.member.node == node), None)
+
     def get_agent_urls_by_server(self) -> dict[tuple[str, int], str]:
         """Return the URLs of this region's agents, by the host and port of their servers."""
         return {(record.postgres_host, record.postgres_port): record.api_url for record in self._records.values()}

@@ -19,6 +19,7 @@ from holdfast.change.region import operations
 from holdfast.cluster.cdc.operations import read_slots
 from holdfast.cluster.ops.cluster_config import change_config, read_config
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import DrainOptions
 from holdfast.core.model.errors import HoldfastError
 from holdfast.core.model.region import RegionOperation, RegionRequest
 from holdfast.core.model.region_health import RegionRole
@@ -112,7 +113,8 @@ async def test_switchover_loses_only_the_slots_that_the_operator_has_accepted(un
         async with await connect(await home.direct_dsn(leader)) as session:
             await session.execute(create, ("temporary", True))
             await session.execute("BEGIN")  # delays the shutdown
-            switchover = asyncio.create_task(operations.switch_regions(home, print, lose_slots=lose_slots))
+            drain = DrainOptions(wait_timeout_s=0, timeout_s=1, terminate_sessions=True)
+            switchover = asyncio.create_task(operations.switch_regions(home, print, lose_slots=lose_slots, drain=drain))
             await wait_for_state(home, lambda state: state.is_region_switchover)
             await session.execute(create, (name, False))
         with pytest.raises(HoldfastError, match="aborted, and main remains primary"):

@@ -454,3 +454,18 @@ async def test_agent_of_the_target_copies_each_decision_from_its_fence(lab: Lab,
         assert ClusterMove.from_json(entry.value) == ClusterMove("old", "new", active, generation=generation + 1)
         await lab.execute(node, WRITES)
         assert await compare(link) == {}
+
+
+async def test_only_the_work_that_was_listed_is_terminated(lab: Lab, stack: AsyncExitStack) -> None:
+    source = await start(lab, "a", stack)
+    direct = await lab.connect("a")
+    await direct.execute("BEGIN")
+    (first,) = [backend for backend in await source.list_backends() if backend.work_start]
+    await direct.execute("COMMIT")
+    await direct.execute("BEGIN")
+    await source.terminate_work(first)
+    await direct.execute("SELECT 1")
+    (second,) = [backend for backend in await source.list_backends() if backend.work_start]
+    await source.terminate_work(second)
+    with pytest.raises(psycopg.OperationalError):
+        await direct.execute("SELECT pg_sleep(30)")

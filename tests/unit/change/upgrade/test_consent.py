@@ -11,14 +11,17 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from holdfast.api.procedure.drain import Drain, DrainError
 from holdfast.change.upgrade import cutover, fence, operations, preflight, replication, rules
 from holdfast.change.upgrade.context import Upgrade
 from holdfast.change.upgrade.cutover import CutoverOptions
 from holdfast.change.upgrade.objects import get_slot_name
 from holdfast.change.upgrade.types import UpgradePlan
 from holdfast.cluster.cdc.types import SlotRegistry, SlotsReport, SlotStatus
+from holdfast.core.config.policy import Policy
 from holdfast.core.model.cluster_move import ClusterMove
 from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import ClientBackend, DrainOptions
 from holdfast.core.model.errors import HoldfastError, PostgresError
 from holdfast.core.model.lsn import Lsn, WalPosition
 from holdfast_lab.memory_dcs import MemoryDcs
@@ -40,6 +43,7 @@ def create_cluster(name: str) -> Any:
     cluster = Mock(find_serving_primary=AsyncMock(return_value="n1"), dcs=Mock(return_value=MemoryDcs(name)))
     cluster.name = name
     cluster.discover = AsyncMock()
+    cluster.read_policy = AsyncMock(return_value=Policy())
     set_slots(cluster, OWN_SLOT)
     return cluster
 
@@ -58,6 +62,7 @@ class Clusters:
         self.new = self.target
         self.upgrade = Upgrade(UpgradePlan("", 15, 18, ("app",), ""), self.source, self.target, print)
         self.link = SimpleNamespace(publisher=AsyncMock(), subscriber=AsyncMock())
+        self.link.publisher.list_backends.return_value = []
         self.link.publisher.find_untrusted_code.return_value = []
         self.link.publisher.list_unprepared_tables.return_value = []
         self.link.publisher.list_unreplicated_databases.return_value = []
@@ -142,7 +147,7 @@ async def test_slot_created_during_the_wait_for_the_lag_prevents_the_hold(
 
     await clusters.activate("next")
     monkeypatch.setattr(replication, "catch_up", catch_up)
-    monkeypatch.setattr(cutover, "hold_clients", Mock(side_effect=AssertionError("the switch has begun")))
+    monkeypatch.setattr(Drain, "hold", Mock(side_effect=AssertionError("the switch has begun")))
     with pytest.raises(HoldfastError, match="--lose-slots"):
         await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions())
 
@@ -208,7 +213,7 @@ async def test_large_object_written_after_the_comparison_prevents_the_switch(
     await clusters.activate("next")
     clusters.link.subscriber.wait_for_markers.return_value = []
     monkeypatch.setattr(replication, "catch_up", catch_up)
-    monkeypatch.setattr(cutover, "hold_clients", lambda *_, **__: nullcontext(Mock(started_at_s=0)))
+    monkeypatch.setattr(Drain, "hold", lambda *_, **__: nullcontext())
     monkeypatch.setattr(fence, "decide_switch", AsyncMock(side_effect=HoldfastError("the switch was decided")))
     with pytest.raises(HoldfastError, match="was decided" if lose_changes else "large objects of next have changed"):
         await cutover.switch_clusters(
@@ -225,7 +230,7 @@ async def test_large_object_of_a_transaction_that_outlasts_the_fence_prevents_th
     await clusters.activate("next")
     clusters.link.publisher.wait_for_writers.side_effect = commit
     monkeypatch.setattr(replication, "catch_up", AsyncMock(return_value=0))
-    monkeypatch.setattr(cutover, "hold_clients", lambda *_, **__: nullcontext(Mock(started_at_s=0)))
+    monkeypatch.setattr(Drain, "hold", lambda *_, **__: nullcontext())
     monkeypatch.setattr(fence, "decide_switch", AsyncMock(side_effect=HoldfastError("the switch was decided")))
     with pytest.raises(HoldfastError, match="large objects of next have changed"):
         await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions(timeout_s=0))
@@ -261,7 +266,7 @@ async def test_changed_template_prevents_the_switch_during_and_before_the_hold(
     await clusters.activate("next")
     clusters.link.publisher.wait_for_writers.side_effect = commit
     monkeypatch.setattr(replication, "catch_up", AsyncMock(return_value=0))
-    monkeypatch.setattr(cutover, "hold_clients", lambda *_, **__: nullcontext(Mock(started_at_s=0)))
+    monkeypatch.setattr(Drain, "hold", lambda *_, **__: nullcontext())
     with pytest.raises(HoldfastError, match="database template1 has changed"):
         await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions(timeout_s=0))
     with pytest.raises(HoldfastError, match=r"during the upgrade: template1.*--lose-changes"):
@@ -342,3 +347,18 @@ async def test_slow_scan_of_large_objects_is_refused_before_the_hold(clusters: C
     with pytest.raises(HoldfastError, match="--max-stall"):
         await clusters.check(max_stall_ms=100)
     await clusters.check(max_stall_ms=60_000)
+
+
+async def test_long_work_is_named_and_prevents_the_switch(
+    clusters: Clusters, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await clusters.activate("main")
+    clusters.link.publisher.list_backends.return_value = [
+        ClientBackend(7, "app", "app", "pg_dump", "active", "1", 60_000)
+    ]
+    await clusters.check()
+    assert "pg_dump" in capsys.readouterr().out
+    with pytest.raises(DrainError, match="pg_dump"):
+        await cutover.switch_clusters(clusters.upgrade, clusters.new, CutoverOptions(drain=DrainOptions(0)))
+    clusters.link.publisher.close_fence.assert_not_awaited()
+    clusters.link.publisher.terminate_work.assert_not_awaited()

@@ -10,6 +10,7 @@ import psycopg
 from holdfast.api.requests import send_request
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.config.policy import Durability
+from holdfast.core.model.drain import DEFAULT_DRAIN, DrainOptions
 from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, HostEnvironmentError
 from holdfast_lab.drill.errors import FaultInjectionError
 from holdfast_lab.drill.hosts.probes import wait_until
@@ -21,9 +22,10 @@ class RunSwitchover(DrillAction):
     """Equivalent of `holdfast switchover`."""
 
     description = "a switchover to the most suitable standby"
+    drain: DrainOptions = DEFAULT_DRAIN
 
     async def perform(self, context: DrillContext) -> None:
-        context.save("answer", await switch_over(context.host_cluster, None))
+        context.save("answer", await switch_over(context.host_cluster, None, drain=self.drain))
 
     async def verify(self, context: DrillContext) -> str:
         leader = (await context.read_cluster_state()).committed.leader.node

@@ -22,7 +22,7 @@ const ACTIONS = {
     isOffered: (s) => s.primary && !s.primary_lost && !s.paused,
     question: (s) => `Switch over from ${s.primary}?`,
     consequence: (s) =>
-      `${s.primary} becomes a standby. The proxies hold new statements meanwhile, and transactions that stay open fail. No commit is lost.`,
+      `${s.primary} becomes a standby. The proxies hold new statements meanwhile, after waiting for running work. If that does not finish, the switchover is refused. No commit is lost.`,
     path: "/switchover",
     body: () => ({ target: byId("target").value }),
   },

@@ -2,7 +2,7 @@
 
 const POLL_TIMEOUT_MS = 4000;
 const MAX_POLL_TIMEOUT_MS = 64_000;
-const REQUEST_TIMEOUT_MS = 120_000;
+const REQUEST_TIMEOUT_MS = 240_000;
 const STALE_MARGIN_MS = 5000;
 /** Time that an agent gets to deliver a current status before the next one is tried. */
 const SETTLE_MS = 15_000;

@@ -1,0 +1,174 @@
+"""The drain that precedes a switchover, a restart and an upgrade's cutover (docs/internals/procedures.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from holdfast.api.procedure.hold import HoldError, PublishedHold, publish_hold
+from holdfast.core.config.timeouts import DrainTimeouts
+from holdfast.core.model.dcs_keys import DcsKeys
+from holdfast.core.model.drain import ClientBackend, DrainOptions, WorkTracker, describe_affected
+from holdfast.core.model.errors import DcsUnavailableError, HoldfastError, PostgresError
+from holdfast.core.model.hold import HoldAcknowledgement, HoldRequest
+from holdfast.dcs.interface import Dcs
+from holdfast.system.waiting import Wait
+
+log = structlog.get_logger(__name__)
+
+_TIMEOUTS: Final = DrainTimeouts()
+_HINT: Final = "Try again later, raise --wait-timeout or --drain-timeout, or end it with --terminate-sessions"
+_CONFLICT: Final = "the transactions on standby {}, which block its WAL replay"
+
+
+class DrainError(HoldfastError):
+    """Work that did not finish in time. No session was ended, and the clients are not held."""
+
+
+@dataclass(frozen=True, slots=True)
+class DrainedServer:
+    """A server that is about to lose its clients, and the DCS of its proxies."""
+
+    node: str
+    dcs: Dcs
+    keys: DcsKeys
+    list_backends: Callable[[], Awaitable[list[ClientBackend]]]
+    """Raises `PostgresError`."""
+    list_blocked_standbys: Callable[[], Sequence[str]] = tuple
+    """Names the standbys in a recovery conflict, whose transactions a change of the primary would cancel."""
+
+    async def describe_sessions(self) -> list[str]:
+        """Return a line for each session that a stop would end now. Raises `PostgresError`."""
+        # A backend that starts or exits during the survey would be taken for a direct connection.
+        earlier = {backend.pid for backend in await self.list_backends()}
+        answers = await self.survey_proxies() if earlier else []
+        lines = describe_affected([b for b in await self.list_backends() if b.pid in earlier], answers)
+        return [*(f"must finish first: {_CONFLICT.format(node)}" for node in self.list_blocked_standbys()), *lines]
+
+    async def survey_proxies(self) -> list[HoldAcknowledgement | None]:
+        """Ask each proxy for its backends; None stands for a missing answer. No database matches, so none is held."""
+        request = HoldRequest(0, "a survey of sessions", "", None, 0, _TIMEOUTS.survey_ms, surveyed_node=self.node)
+        try:
+            async with publish_hold(self.dcs, self.keys, request, 2 * _TIMEOUTS.survey_ms) as survey:
+                wait = Wait.fixed(_TIMEOUTS.survey_ms / 1000)
+                while True:
+                    answers = await survey.read_answers()
+                    if None not in answers or not await wait.pause():
+                        return answers
+                    await survey.renew(_TIMEOUTS.renewal_interval_ms)
+        except DcsUnavailableError:
+            return [None]
+
+
+class Drain:
+    """One drain: `wait_for_long_work`, and then `hold` or, on a standby, `wait_until_idle`.
+
+    The methods raise `DrainError`, `HoldError` and `PostgresError`, unless the options accept the loss of work.
+    """
+
+    def __init__(
+        self,
+        server: DrainedServer,
+        options: DrainOptions,
+        default_timeout_s: float,
+        check: Callable[[bool], None] = lambda is_waiting: None,
+    ) -> None:
+        """Start the time for long work.
+
+        ``check`` is called at each sample, with True once there has been slow work, and raises to end the drain.
+        """
+        self._server = server
+        self._accepts_loss = options.terminate_sessions
+        self._timeout_ms = round(1000 * (options.timeout_s or default_timeout_s))
+        self._check = check
+        self._has_waited = False
+        self._tracker = WorkTracker(self._timeout_ms)
+        self._wait = Wait.fixed(options.wait_timeout_s, poll_s=_TIMEOUTS.wait_poll_s)
+        self.lost_work: list[ClientBackend] = []
+        """The work that remained at the end, and whose loss the options accept."""
+        self.held_ms = 0
+
+    async def wait_for_long_work(self) -> None:
+        """Wait without holding any client. A second call has only the rest of the time."""
+        while True:
+            work = await self._list_work()
+            if any(backend.is_in_batch and backend.is_slow for backend in work):
+                await self._server.survey_proxies()  # they end the batches that have only prepared statements
+                work = await self._list_work()
+            conflicts = [_CONFLICT.format(node) for node in self._server.list_blocked_standbys()]
+            if not (conflicts or any(map(self._tracker.delays_hold, work))) or not await self._wait.pause():
+                break
+        remaining = [*conflicts, *(backend.describe() for backend in work if self._tracker.is_long(backend))]
+        self._require_consent(remaining, f"within {self._wait.timeout_s:g} s")
+
+    @contextlib.asynccontextmanager
+    async def hold(self, reason: str, block_ms: int, epoch: int | None = None) -> AsyncIterator[None]:
+        """Hold new transactions, enter the block once the open ones have ended, and release the clients after it.
+
+        ``block_ms`` is the time that the block needs. `HoldRequest` describes the other arguments. Also raises
+        `DcsUnavailableError`.
+        """
+        lease_ms = block_ms + _TIMEOUTS.renewal_interval_ms
+        duration_ms = self._timeout_ms + lease_ms
+        request = HoldRequest(0, reason, None, None, duration_ms, duration_ms, epoch=epoch)
+        async with publish_hold(self._server.dcs, self._server.keys, request, lease_ms) as hold:
+            await self.wait_until_idle(hold)
+            if not (hold.is_valid or self._accepts_loss):
+                raise HoldError(f"could not hold the clients for {reason}: the hold has expired. Try again")
+            yield
+
+    async def wait_until_idle(self, hold: PublishedHold | None = None) -> None:
+        """Wait for the open transactions of a server to which the proxies send no new ones."""
+        clock = asyncio.get_running_loop().time
+        started_s = clock()
+        wait = Wait.fixed(self._timeout_ms / 1000, poll_s=_TIMEOUTS.hold_poll_s)
+        sample_at_ms = _TIMEOUTS.sample_interval_ms
+        while True:
+            is_last = wait.has_expired()
+            answers = [] if hold is None else await hold.read_answers()
+            is_confirmed = all(answer is not None and not answer.blockers for answer in answers)
+            self.held_ms = math.floor(1000 * (clock() - started_s))
+            if is_confirmed or is_last or self.held_ms >= sample_at_ms:
+                sample_at_ms = self.held_ms + _TIMEOUTS.sample_interval_ms
+                # A proxy that has not confirmed may have received the request late.
+                held_ms = self.held_ms - (0 if is_confirmed else _TIMEOUTS.sample_interval_ms)
+                work = [b for b in await self._list_work() if self._tracker.delays_stop(b, held_ms)]
+                is_given_up = self._accepts_loss and all(map(self._tracker.is_long, work))
+                if is_last or (is_given_up if work else is_confirmed):
+                    break
+            if hold is not None:
+                await hold.renew(_TIMEOUTS.renewal_interval_ms)
+            await wait.pause()
+        self.lost_work = work
+        lines = [backend.describe() for backend in work]
+        self._require_consent(lines, f"within the drain timeout of {wait.timeout_s:g} s")
+        for line in lines:
+            log.warning("drain.work_given_up", session=line)
+        if not (is_confirmed or self._accepts_loss):
+            raise HoldError(
+                f"a proxy did not confirm within {wait.timeout_s:g} s that its transactions have ended. "
+                "Check the proxies with `holdfast status`, and try again"
+            )
+
+    async def _list_work(self) -> list[ClientBackend]:
+        try:
+            work = self._tracker.observe(await self._server.list_backends())
+        except PostgresError as error:
+            if not self._accepts_loss:
+                raise PostgresError(f"could not list the sessions on {self._server.node}: {error}") from error
+            log.warning("drain.sessions_unknown", reason=str(error))
+            work = []
+        self._has_waited |= any(backend.is_slow for backend in work) or bool(self._server.list_blocked_standbys())
+        self._check(self._has_waited)
+        return work
+
+    def _require_consent(self, remaining: Sequence[str], limit: str) -> None:
+        if remaining and not self._accepts_loss:
+            lines = "".join(f"- {line}\n" for line in remaining)
+            raise DrainError(f"work did not finish {limit}, and was not interrupted:\n{lines}{_HINT}")
