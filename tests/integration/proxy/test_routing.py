@@ -89,7 +89,7 @@ async def test_cluster_state_of_older_epoch_is_ignored(pair: Pair) -> None:
         assert pair.proxy.routing.epoch == 2
 
 
-async def test_read_sessions_leave_standby_when_it_becomes_candidate(pair: Pair) -> None:
+async def test_read_sessions_leave_promoted_standby_between_transactions(pair: Pair) -> None:
     idle = await pair.cluster.connect(read=True)
     busy = await pair.cluster.connect(read=True, options=SURVIVABLE)
     for connection in (idle, busy):
@@ -100,11 +100,8 @@ async def test_read_sessions_leave_standby_when_it_becomes_candidate(pair: Pair)
     assert await fetch(idle, "select pg_is_in_recovery()") is True  # reads continue
     assert pair.cluster.state is not None
     await pair.cluster.write(pair.cluster.state.with_candidate(member("n2")))
-    sessions = "select count(*) = 0 from pg_stat_activity where usename = 'app'"
-    await asyncio.to_thread(pair.n2.wait_for, sessions)
     await pair.promote()
-    with pytest.raises(psycopg.errors.AdminShutdown):
-        await busy.execute("select 1")
+    assert await fetch(busy, "select 1") == 1
     await busy.execute("rollback")
     for connection in (idle, busy):
         assert await fetch(connection, "select pg_is_in_recovery()") is False

@@ -341,6 +341,7 @@ class SessionHarness:
             self.session.server.pause_writing()
 
     def close_unused_server(self) -> None:
+        self.session.sequences.on_backend_closed()  # the fake servers cannot answer the query for the values
         self.session.mark_unused()
         self.session.close_unused_server()
 

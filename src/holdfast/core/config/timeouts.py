@@ -662,6 +662,12 @@ class ProxyTimeouts:
     """Time after which an agent that has not reported a catalog's version is asked again."""
     catalog_release_timeout_ms: ClassVar[int] = 1000
     """Time for an agent to leave a database, after which a statement such as DROP DATABASE runs anyway."""
+    sequence_grace_ms: ClassVar[int] = 200
+    """Time in which a held session may still call lastval() or currval(), in a database that uses them."""
+    sequence_save_timeout_ms: ClassVar[int] = 2000
+    """Time for reading a session's sequence values before it moves, after which they count as unknown."""
+    sequence_lock_timeout_ms: ClassVar[int] = 20
+    """Likewise, for one sequence that another session has locked."""
     switchover_idle_threshold_ms: ClassVar[int] = 150
     """Idle time after which a server connection is closed once a switchover is announced."""
     release_window_ms: ClassVar[int] = 250

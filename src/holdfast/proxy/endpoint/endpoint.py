@@ -220,11 +220,19 @@ class Endpoint:
         target = server.target
         if target.is_primary:
             return self.routing.find_change_of_primary(target)
-        if self.routing.is_primary_or_candidate(target.node):
+        is_read_only = self.kind is EndpointKind.READ and server.parameters.get("default_transaction_read_only") == "on"
+        if not is_read_only and self.is_promoted(server):
             return f"{target.node} is being promoted"
         if not self.routing.policy.is_readable(target.node):
             return f"the policy excludes {target.node} from reads"
         return None
+
+    def is_promoted(self, server: ServerConnection) -> bool:
+        """Return whether the connection was opened to a standby that has been promoted since, or is about to be."""
+        target = server.target
+        if target.is_primary:
+            return False
+        return self.routing.is_primary_or_candidate(target.node) or server.parameters.get("in_hot_standby") == "off"
 
     def must_hold(self, server: ServerConnection) -> bool:
         """Return whether new statements must wait because of a switchover, an expired read lease or PAUSE."""
@@ -254,8 +262,10 @@ class Endpoint:
         return self.kind is EndpointKind.READ
 
     def has_better_target(self, server: ServerConnection) -> bool:
-        """Return whether a read-only session should move from the primary to a standby, or off a lagging standby."""
+        """Return whether a read-only session should leave the primary, or a lagging or promoted standby."""
         target = server.target
+        if self.kind is EndpointKind.READ and self.is_promoted(server):
+            return True
         if self.kind is EndpointKind.WRITE or not (target.is_primary or self.replicas.is_behind(target)):
             return False
         is_paused = self.users.get_credentials({"user": server.user, "database": server.database}).is_paused
@@ -646,7 +656,7 @@ class Endpoint:
         self, target: ServerTarget, requester: ServerRequester, preconnect: Preconnect
     ) -> ServerConnection | None:
         parameters = requester.server_parameters
-        if self.kind is EndpointKind.READ and target.is_primary:
+        if self.kind is EndpointKind.READ:  # also on a standby, which may be promoted
             parameters = {**parameters, "default_transaction_read_only": "on"}
         limit_errors = self.databases.get(parameters.get("database") or parameters["user"]).connection_limit_errors
         try:

@@ -60,7 +60,7 @@ def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
     if kind == m.FUNCTION_CALL:
         oid = int.from_bytes(request.message[HEADER_BYTES : HEADER_BYTES + 4], "big")
         sql = _FUNCTIONS.get(oid, b"holdfast_call_%d()" % oid)
-    is_reading = _has_call(sql) or catalog.hazards.names_sequence_reader(sql)
+    is_reading = has_sequence_call(sql) or catalog.hazards.names_sequence_reader(sql)
     if is_reading:
         catalog.record_sequence_read()
     if session.response_queue.is_idle:
@@ -76,7 +76,7 @@ def choose_discard(session: SessionView, request: Request) -> bytes | Reject:
     return _choose_in_transaction(session, sql)
 
 
-def _has_call(sql: bytes) -> bool:
+def has_sequence_call(sql: bytes) -> bool:
     lowered = sql.lower()
     return (b"currval" in lowered or b"lastval" in lowered) and _CALL.search(sql) is not None
 
@@ -93,7 +93,7 @@ def _choose_in_transaction(session: SessionView, sql: bytes) -> bytes | Reject:
         return _DISCARD_SQL
     if any(map(_LOCKS_WITHOUT_NEXTVAL.search, session.activity.texts)):
         return _DISCARD_SQL
-    if _has_call(_PLAIN_CALL.sub(b"", sql)) or session.catalog.hazards.names_sequence_reader(sql):
+    if has_sequence_call(_PLAIN_CALL.sub(b"", sql)) or session.catalog.hazards.names_sequence_reader(sql):
         return _DISCARD_SQL  # it is unknown which sequences are read
     return _DISCARD_UNLESS_LOCKED_SQL % b",".join(filter(None, _PLAIN_CALL.findall(sql)))
 

@@ -50,6 +50,7 @@ from holdfast.proxy.pool.pool import Pool, PoolWaiter
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
 from holdfast.proxy.protocol.commit_tracking import (
     build_extended_query,
+    build_hidden_sync,
     build_read_only_messages,
 )
 from holdfast.proxy.protocol.connection_loss import classify_connection_loss
@@ -83,13 +84,15 @@ from holdfast.proxy.session.decisions import Decision, Reject, Restart, Stall, W
 from holdfast.proxy.session.fast_path import FastPath
 from holdfast.proxy.session.fatal_errors import is_meant_for_session, qualify_termination
 from holdfast.proxy.session.injected_messages import build_hidden_failure, register_injected
-from holdfast.proxy.session.listen import RESTORED_NOTICE
+from holdfast.proxy.session.listen import RESTORED_NOTICE, list_fatal_pins
 from holdfast.proxy.session.phase import FAST_BATCH_PHASES, FORWARDING_PHASES, READING_PHASES, IllegalMoveError, Phase
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight, StalledMessage
+from holdfast.proxy.session.promoted_standby import WRITE_ATTEMPT_ERROR, may_leave_read_only
 from holdfast.proxy.session.read_routing import ReadRouter
 from holdfast.proxy.session.recovery import LossRecovery, LossReport, RecoveryResult, Replayed
 from holdfast.proxy.session.restart import Interruption, describe_loss, find_preamble, plan_fallback, plan_requeue
+from holdfast.proxy.session.sequence_values import VALUE_LOST_ERROR, SequenceValues
 from holdfast.proxy.session.sequences import choose_discard, discard_sequences
 from holdfast.proxy.session.stale_results import StaleResults
 from holdfast.proxy.session.state_check import StateCheck
@@ -102,6 +105,8 @@ log = structlog.get_logger(__name__)
 _WITHHELD_READ_BYTES_MAX: Final = 64 * 1024
 """A larger response from a standby is streamed, after which the primary can no longer answer instead."""
 _CANCEL_ERROR: Final = m.error("57014", "canceling statement due to user request")
+_FAILED_BATCH_ERROR: Final = m.error("57P01", "the server connection was closed after an error in this batch")
+_PREPARING_STATES: Final = frozenset((ResponseState.PARSE, ResponseState.DESCRIBE, ResponseState.CLOSE))
 _ROLLBACK_RESPONSE: Final = m.message(m.COMMAND_COMPLETE, b"ROLLBACK\0") + m.ready_for_query(m.IDLE)
 
 
@@ -118,6 +123,7 @@ class Session(FastPath):
     __slots__ = (
         *("_admission_control", "_commit_tracking", "_confirmation", "_placement", "_preflight", "_recovery"),
         *("_stale_results", "_state_check", "_unreported_loss", "_wait_started_s", "cancel_key", "process_id"),
+        *("_closes_after_save", "sequences"),
     )
 
     read_router: ReadRouter | None
@@ -130,6 +136,8 @@ class Session(FastPath):
         self.cancel_key = secret
         self._admission_control = SessionAdmission(self)
         self._state_check = StateCheck(self)
+        self.sequences = SequenceValues(self)
+        self._closes_after_save = False
         self._confirmation = Confirmation(self, self._state_check)
         self._preflight = Preflight(self)
         self._placement = Placement(self) if endpoint.kind is EndpointKind.READ else None
@@ -242,8 +250,24 @@ class Session(FastPath):
         if self._recovery is not None:
             return not self.is_closed
         if self.server is None or self.routed is not None:
-            return bool(self.attempt.preamble) and not self.is_closed
-        return not self.response_queue.is_idle or self.inspection is not None
+            return (bool(self.attempt.preamble) or self._may_pass_hold()) and not self.is_closed
+        return not self.response_queue.is_idle or self.inspection is not None or self._may_pass_hold()
+
+    def _may_pass_hold(self) -> bool:
+        return self.is_held and self.sequences.is_in_grace_period()
+
+    @property
+    def has_only_prepared(self) -> bool:
+        """True if a batch is open outside a transaction block, but has only prepared, described or closed statements.
+
+        asyncpg ends these messages with Flush, and sends no Sync before its next statement.
+        """
+        queue = self.response_queue
+        if not queue.in_batch or queue.status != m.IDLE or queue.has_executed or self.requests.portals:
+            return False
+        if self.routed or self.attempt.earlier_loss or queue.has_ignored_syncs or not self.is_unblocked():
+            return False
+        return all(response.state in _PREPARING_STATES for response in queue.pending())
 
     def get_server_wait(self) -> SessionWait | None:
         """Return the running statement or idle transaction; None if the proxy or a slow client causes the delay."""
@@ -343,6 +367,7 @@ class Session(FastPath):
         A session whose next statement is waiting counts as idle, and so does a pinned one.
         """
         self.fall_back()
+        self.end_idle_batch()
         if self.phase not in (Phase.TRACKING, Phase.WAITING):
             return None
         is_recovering = self._recovery or self.attempt.earlier_loss or self._unreported_loss
@@ -350,7 +375,7 @@ class Session(FastPath):
         is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
         if is_recovering or is_unfinished or is_partial or self.is_client_backlogged:
             return None
-        if not (self.response_queue.is_idle and self.release_idle_server()):
+        if not self.response_queue.is_idle or self._may_pass_hold() or not self._close_idle_server():
             return None
         data = self.client_parser.take()
         self.timer.request = b""  # the request has not failed
@@ -396,6 +421,8 @@ class Session(FastPath):
         if server is None:
             return
         reason = self.endpoint.get_drop_reason(server)
+        if self.endpoint.is_promoted(server) and may_leave_read_only(r.sql for r in self.response_queue.pending()):
+            reason = WRITE_ATTEMPT_ERROR.text
         if reason is not None:
             server.abort(reason)
             return
@@ -414,6 +441,8 @@ class Session(FastPath):
         """Follow a change in `ActiveHolds`. Only the general path can hold a statement."""
         if self.is_held:
             self.fall_back()
+        else:
+            self.sequences.on_hold_released()
         self._mark_outdated()
 
     def _mark_outdated(self) -> None:
@@ -632,7 +661,7 @@ class Session(FastPath):
         queue = self.response_queue
         if queue.head is not None and not queue.in_batch:
             return Stall()  # in a pipeline, only the pending responses tell whether a transaction is open
-        if not queue.is_idle:
+        if not queue.is_idle or self.sequences.passes_hold(request):
             return None
         return Wait(self._wait_released, releases_server=True)  # the command's own session may need the connection
 
@@ -774,6 +803,7 @@ class Session(FastPath):
             self.terminate(build_pinned_session_error(loss, reason, sorted(self.state.pins)))
             return
         self._attach(server)
+        self.sequences.on_attached(server)
         self.reroute()
         if self.state.channels and server is self.server:
             self.client.write(RESTORED_NOTICE)
@@ -797,6 +827,9 @@ class Session(FastPath):
 
     def _prepare(self, request: Request, server: ServerConnection, outgoing: list[bytes]) -> Decision:
         """Make sure that the statement meets no other client's sequence values, and has the shape that it had."""
+        is_promoted = self.routed is None and self.endpoint.is_promoted(server)
+        if is_promoted and (self.endpoint.get_drop_reason(server) or may_leave_read_only([request.sql])):
+            return Reject(WRITE_ATTEMPT_ERROR)
         discard = choose_discard(self, request)
         if isinstance(discard, Reject):
             return discard
@@ -836,6 +869,8 @@ class Session(FastPath):
                 self.endpoint.admission.group.notify_siblings("close_idle", database)
             names = self.pool_handle.names
             message = names.translate(kind, response, message, server.backend_state, queue, self.state.settings_key)
+        else:
+            message = self.sequences.translate(request)
         queue.on_sent(kind, response)
         if response is not None and kind in (m.PARSE, m.DESCRIBE):
             after = self._preflight.record_shape(response, request.buffer, request.end)
@@ -1104,13 +1139,15 @@ class Session(FastPath):
     def _begin_state_check(self, response: bytes) -> bool:
         """Verify the state if necessary; return whether ``response`` is deferred until that is done."""
         inspection = self._state_check.begin(response, self.terminate)
-        if inspection is None:
-            return False
+        if inspection is not None:
+            self._enter_check(inspection)
+        return inspection is not None
+
+    def _enter_check(self, inspection: Inspection) -> None:
         if self._wait_task is None:
             self._move_to(Phase.CHECKING, inspection)
         else:
             self._move_to(Phase.CHECKING_AND_WAITING, CheckAndWait(inspection, self._wait_task))
-        return True
 
     def _continue_state_check(self, inspection: Inspection, data: bytes) -> None:
         try:
@@ -1137,6 +1174,8 @@ class Session(FastPath):
             self._track_response(b"")
         if not self.client_parser.is_empty:
             self._resume()
+        if self._closes_after_save:
+            self.close_unused_server()
 
     def _end_state_check(self) -> None:
         """Deliver the deferred response, with an unknown-outcome error if its commit could not be verified."""
@@ -1196,6 +1235,10 @@ class Session(FastPath):
         if is_pending and not self.timer.request and self.timer.is_observed(time.monotonic()):
             self._identify_pipelined_request()
         output = replies.feed(data)
+        if self.routed is None and (offset := self.sequences.find_lost_value(output)) is not None:
+            self._deliver(output[:offset])
+            self.terminate(VALUE_LOST_ERROR)
+            return
         if (read := self._routed_read) is not None:
             confirmed = self._confirm_routed_read(read, output)
             if isinstance(confirmed, Restart):
@@ -1228,6 +1271,8 @@ class Session(FastPath):
         self._continue_after_response(stall, was_alone=was_alone)
         if self.read_router is not None:
             self.read_router.on_response()
+        if self.server is not None and self.server.on_hold and self.endpoint.routing.is_switchover_pending():
+            self.prepare_move()
 
     def _continue_after_response(self, stall: StalledMessage | None, *, was_alone: bool) -> None:
         """Process the input that has waited for the response, or else describe new prepared statements."""
@@ -1338,17 +1383,68 @@ class Session(FastPath):
         else:
             self.read_router.transaction.record_failure()
 
+    def end_idle_batch(self) -> None:
+        """Take the next step to end a batch that `has_only_prepared`, in which the server keeps a transaction open."""
+        server = self.server
+        queue = self.response_queue
+        if server is None or not self.has_only_prepared or self.client_parser.inside_frame:
+            return
+        if queue.head is not None:  # after an error, a Sync would make the server run the rest of the batch
+            server.write(m.message(m.FLUSH))
+        elif not queue.is_skipping:
+            sync, response = build_hidden_sync()
+            if self.pool_handle is not None:
+                settings_key = self.state.settings_key
+                self.pool_handle.names.translate(m.SYNC, response, sync, server.backend_state, queue, settings_key)
+            self._forget_idle_batch()
+            self.sent_s = time.monotonic()
+            self._move_to(Phase.STALLED, StalledMessage(b"", was_in_batch=False))
+            server.write(register_injected(queue, [(sync, response)]))
+        elif not (self.state.pins or server.has_unverified_state or self.activity.texts):
+            self._forget_idle_batch()
+            self._abort_transaction(m.IDLE)
+            self.replace_prepared(self.state.prepared, self.state.shapes)
+            self._move_to(Phase.DISCARDING, RejectedBatch(_FAILED_BATCH_ERROR, m.IDLE, self.requests.texts, {}))
+
+    def _forget_idle_batch(self) -> None:
+        self._release_query_permits()
+        self.endpoint.admission.release_unused(self.permit)
+        self._forget_exchange()
+        self.attempt.end()
+
+    def prepare_move(self) -> bool:
+        """Take the next step before a planned loss of the server, and return whether nothing remains in progress."""
+        if self.phase in FAST_BATCH_PHASES and self.server is not None:
+            return False
+        self.end_idle_batch()
+        if self.has_open_transaction():
+            return False
+        server = self.server
+        if server is None or self.routed or not self.sequences.has_unsaved or list_fatal_pins(self):
+            return True
+        self.fall_back()
+        is_partial = self.client_parser.inside_frame or not self.replies.is_between_messages
+        if is_partial or self.response_queue.has_ignored_syncs or self.phase not in (Phase.TRACKING, Phase.WAITING):
+            return True  # no query can be inserted, so the values will count as unknown
+        if self._is_server_idle(server):
+            self._enter_check(Inspection(self.sequences.save(), server.write))
+        return False
+
     def release_idle_server(self) -> bool:
-        """Close the server connection if it is idle, and return whether it was idle.
+        """Close the server connection once `prepare_move` has finished, and return whether it was idle.
 
         A statement that is still waiting to be sent does not count. A pinned session keeps its connection.
         """
+        return self.server is None or (self.prepare_move() and self._close_idle_server())
+
+    def _close_idle_server(self) -> bool:
         if self.server is None:
             return True
         if not self._is_server_idle(self.server):
             return False
         if not (self.state.pins or self.replies.inside_frame):
             self._detach(DetachReason.REPLACED)
+            self.sequences.on_backend_closed()
         return True
 
     def mark_unused(self) -> None:
@@ -1357,8 +1453,13 @@ class Session(FastPath):
 
     def close_unused_server(self) -> None:
         """Close an idle server connection if the client has sent nothing since `mark_unused`."""
-        if self.server is not None and self._is_unused and self._wait_task is None:
-            self.release_idle_server()
+        self._closes_after_save = False
+        if self.server is None or not self._is_unused:
+            return
+        if not self.prepare_move():
+            self._closes_after_save = self.inspection is not None
+        elif self._wait_task is None and not self.sequences.prefers_backend:
+            self._close_idle_server()
             self.endpoint.counters.idle_servers_closed += self.server is None
 
     def _release_query_permits(self) -> None:
@@ -1439,6 +1540,10 @@ class Session(FastPath):
             self._detach(DetachReason.ABANDONED)
             self.terminate(server_error)
             return
+        if self.has_only_prepared and self.response_queue.head is None and not self.response_queue.is_skipping:
+            self.replies.reset(m.IDLE)  # the statements are prepared again, like those of any idle session
+            self.attempt.end()
+            self._reconcile_names()
         if self._stall is not None:
             self._preflight.abandon_stall(self._stall)
             self._move_to(Phase.TRACKING)

@@ -16,3 +16,5 @@ def copy_session_state(source: Session, target: Session) -> None:
     target.replace_prepared(dict(source.state.prepared), dict(source.state.shapes))
     state.mark_outdated(source.state.outdated)
     state.copy_pins(source.state)
+    if target.pool_handle is None:
+        target.sequences.mark_unknown()  # the other cluster has other OIDs

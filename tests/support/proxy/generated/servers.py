@@ -242,6 +242,8 @@ class Process(Backend):
     def answer(self, text: bytes, values: Row) -> list[Row]:
         if b"_lsn()" in text:
             return [self._report_position(text)]
+        if b"FROM pg_sequence JOIN" in text:
+            return []
         if b"AS versions" in text:
             return [[b"", b"true", b"", b""]]  # no object changes session state
         if b"'initial role'" in text:

@@ -1,0 +1,168 @@
+"""The values of ``currval()`` and ``lastval()`` of a session that changes its dedicated backend.
+
+PostgreSQL cannot set them without changing or locking the sequence. They are therefore read before a planned move, and
+inserted into a SELECT that asks for them. A new backend never returns a wrong value, but only an error, and that
+error ends the session. See docs/internals/decisions/2027-01-02-sequence-values.md.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import time
+from typing import Final
+
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.core.pgwire import messages as m
+from holdfast.core.pgwire.frames import HEADER_BYTES
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.protocol.commit_tracking import build_hidden_command, build_hidden_sync
+from holdfast.proxy.protocol.inspection import InspectionSteps
+from holdfast.proxy.protocol.request import Request
+from holdfast.proxy.protocol.response_queue import PendingResponse, ResponseState
+from holdfast.proxy.protocol.sequence_queries import (
+    NO_SEQUENCES,
+    UNKNOWN_SEQUENCES,
+    build_merge,
+    fetch_sequences,
+    rewrite_select,
+)
+from holdfast.proxy.protocol.state_base import BackendState
+from holdfast.proxy.session.injected_messages import register_injected
+from holdfast.proxy.session.sequences import has_sequence_call
+from holdfast.proxy.session.view import SessionView
+
+VALUE_LOST_ERROR: Final = m.fatal(
+    "55000",
+    "terminating connection because its value of currval() or lastval() is not available",
+    detail="The session has moved to another server connection. Transactions that it has committed are not affected.",
+    hint="Use RETURNING, or call the function in the transaction that calls nextval().",
+)
+_SEQUENCES_MAX: Final = 50
+"""Reading a value takes a lock and a subtransaction, in every session and while clients are held."""
+_SEQUENCES_MAX_IF_READ: Final = 1000
+"""The limit in a database that is known to use the functions."""
+_STATEMENT_NAME: Final = b"holdfast_sequence_values"
+# Unlike the message, the name of the reporting function (sequence.c) is not translated.
+_UNDEFINED_ERROR: Final = re.compile(
+    rb"E\0...S[^\0]++\0VERROR\0C55000\0M([^\0]++)\0(?:[^\0R][^\0]*+\0)*+R(lastval|currval_oid)\0\0", re.DOTALL
+)
+_FORGETTING_TAG: Final = re.compile(rb"C\0\0\0.(?:(DISCARD) (?:ALL|SEQUENCES)|(?:CREATE|DROP) [A-Z ]++)\0", re.DOTALL)
+_tags = itertools.count(1)
+
+
+class SequenceValues:
+    """The saved values of one session. With transaction pooling, and on the read-only port, there are none."""
+
+    __slots__ = ("_backend", "_grace_until_s", "_saved", "_saved_after_ms", "_session")
+
+    def __init__(self, session: SessionView) -> None:
+        self._session = session
+        self._saved = NO_SEQUENCES
+        self._backend: BackendState | None = None
+        self._saved_after_ms: float | None = None  # the start of the last statement that `_saved` covers
+        self._grace_until_s: float | None = None
+
+    @property
+    def has_unsaved(self) -> bool:
+        """True if the backend has run a statement since its values were saved."""
+        return self._backend is not None and self._saved_after_ms != self._session.usage.began_ms
+
+    @property
+    def prefers_backend(self) -> bool:
+        """True if the session may ask for its values in a statement that only its backend can answer."""
+        return bool(self._saved.values) and self._session.catalog.reads_sequences
+
+    def on_attached(self, server: ServerConnection) -> None:
+        session = self._session
+        is_dedicated = session.pool_handle is None and session.endpoint.kind is EndpointKind.WRITE
+        if is_dedicated and server.backend_state is not self._backend:
+            self.on_backend_closed()
+            self._backend = server.backend_state
+            self._saved_after_ms = session.usage.began_ms
+
+    def on_backend_closed(self) -> None:
+        if self.has_unsaved:
+            self.mark_unknown()
+        self._backend = None
+
+    def mark_unknown(self) -> None:
+        self._saved = UNKNOWN_SEQUENCES
+
+    def save(self) -> InspectionSteps:
+        """Read the values from the idle backend."""
+        limit = _SEQUENCES_MAX_IF_READ if self._session.catalog.reads_sequences else _SEQUENCES_MAX
+        self._saved = yield from fetch_sequences(self._saved, limit)
+        self._saved_after_ms = self._session.usage.began_ms
+
+    def is_in_grace_period(self) -> bool:
+        """Return whether a held session may still ask its backend. The first call in a hold begins the period."""
+        session = self._session
+        if self._grace_until_s is None:
+            may_ask = self.has_unsaved and session.catalog.reads_sequences and session.server is not None
+            self._grace_until_s = time.monotonic() + ProxyTimeouts.sequence_grace_ms / 1000 if may_ask else 0.0
+        return time.monotonic() < self._grace_until_s
+
+    def passes_hold(self, request: Request) -> bool:
+        """Return whether a new transaction is exempt from a hold. If it is not, the grace period ends."""
+        sql = request.sql or b""
+        # PDO deallocates the INSERT before it asks.
+        is_cleanup = request.kind == m.CLOSE or sql.startswith(b"DEALLOCATE ")
+        if self.is_in_grace_period() and (is_cleanup or has_sequence_call(sql)):
+            return True
+        self._grace_until_s = 0.0
+        return False
+
+    def on_hold_released(self) -> None:
+        self._grace_until_s = None
+
+    def translate(self, request: Request) -> bytes:
+        """Return the message as the dedicated backend must receive it, after any messages of the proxy."""
+        session = self._session
+        queue = session.response_queue
+        if request.kind == m.FUNCTION_CALL:  # it is not counted as a statement
+            self._saved_after_ms = None
+        if request.kind not in (m.QUERY, m.BIND) or not has_sequence_call(request.sql or b""):
+            return request.message
+        session.catalog.record_sequence_read()
+        values = self._saved.values
+        tag = next(_tags)
+        sql = rewrite_select(request.sql or b"", tag) if values else None
+        if sql is None or (request.kind == m.QUERY and queue.in_batch):
+            return request.message
+        injected = build_hidden_command(build_merge(values, filter(str.isdigit, values), tag).encode())
+        if request.kind == m.QUERY:
+            return register_injected(queue, [*injected, build_hidden_sync()]) + m.query(sql)
+        portal, name, parameters = request.message[HEADER_BYTES:].split(b"\0", 2)
+        parse = self._find_parse(name)
+        if parse is None:
+            return request.message
+        types = parse[HEADER_BYTES:].split(b"\0", 2)[2]
+        injected += [
+            (m.close_statement(_STATEMENT_NAME), PendingResponse(ResponseState.CLOSE, is_hidden=True)),
+            (m.parse(_STATEMENT_NAME, sql + b"\0" + types), PendingResponse(ResponseState.PARSE, is_hidden=True)),
+        ]
+        return register_injected(queue, injected) + m.message(m.BIND, b"\0".join((portal, _STATEMENT_NAME, parameters)))
+
+    def _find_parse(self, name: bytes) -> bytes | None:
+        parse = self._session.state.prepared.get(name)
+        for response in self._session.response_queue.pending():
+            if response.state is ResponseState.PARSE and response.name == name:
+                parse = response.body
+        return parse if parse and parse[0] == m.PARSE else None
+
+    def find_lost_value(self, output: bytes) -> int | None:
+        """Follow the server's ``output``; return the offset of an error that an earlier backend might not have sent."""
+        if self._saved == NO_SEQUENCES:
+            return None
+        for error in _UNDEFINED_ERROR.finditer(output) if self._session.replies.error else ():
+            names = self._saved.names
+            if names is None or error[2] == b"lastval" or any(name in error[1] for name in names):
+                return error.start()
+        for tag in _FORGETTING_TAG.finditer(output):
+            if tag[1]:
+                self._saved = NO_SEQUENCES
+            elif self._saved.values:  # the checksum misses a sequence that is created, used and dropped
+                self.mark_unknown()
+        return None
