@@ -37,6 +37,8 @@ class HoldExecutor:
         self._sessions = sessions
         self._holds = endpoint.databases.holds
         self._is_withdrawn: dict[str, asyncio.Event] = {}
+        self.unanswered: set[str] = set()
+        """The keys of the requests whose commands wait for this process."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     def apply(self, change: WatchEvent) -> None:
@@ -76,6 +78,7 @@ class HoldExecutor:
             self._holds.result_changes[key] = request
         self._update_sessions()
         self._is_withdrawn[key] = asyncio.Event()
+        self.unanswered.add(key)
         task = asyncio.create_task(self._serve(key, request, self._is_withdrawn[key]))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -107,6 +110,7 @@ class HoldExecutor:
                 backends = None if request.surveyed_node is None else self._survey(request.surveyed_node)
                 answer = HoldAcknowledgement(tuple(sorted(set(blockers))[:5]), backends).to_json()
                 await self._dcs.put(self._keys.hold_acknowledgements(request.lease_id) + self._name, answer, lease)
+            self.unanswered.discard(key)
             await is_withdrawn.wait()
             if request.reprepare:
                 await self._wait_for_standbys()
@@ -120,7 +124,7 @@ class HoldExecutor:
         wait = Wait.fixed(request.drain_timeout_ms / 1000, poll_s=DrainTimeouts().hold_poll_s)
         sessions = [s for s in self._sessions if s.endpoint is self._endpoint and matches_session(request, s.login)]
         while True:
-            sessions = [session for session in sessions if session.has_open_transaction()]
+            sessions = [session for session in sessions if _is_unfinished(session, request)]
             orphans = [s for s in self._endpoint.orphans.list_servers() if request.database in (None, s.database)]
             if not (sessions or orphans) or wait.has_expired() or key not in self._holds.requests:
                 disconnected = [f"a disconnected client (backend {server.process_id})" for server in orphans]
@@ -134,6 +138,7 @@ class HoldExecutor:
             return None
         backends: dict[int, tuple[str, ...]] = dict.fromkeys(open_backends.get(address, {}).values(), ())
         for session in list(self._sessions):
+            session.end_idle_batch()  # the server shows it as a running transaction
             if session.server is not None and session.server.target.node == node:
                 backends[session.server.process_id] = tuple(list_fatal_pins(session))
         return backends
@@ -146,6 +151,14 @@ class HoldExecutor:
             async with asyncio.timeout(_TIMEOUTS.standby_replay_timeout_ms / 1000):
                 while not replicas.is_replayed_by_all(mark):
                     await replicas.wait_for_sample()
+
+
+def _is_unfinished(session: Session, request: HoldRequest) -> bool:
+    if request.epoch is not None:  # the primary is about to stop
+        return not session.prepare_move()
+    if request.database is None:  # not a migration, which may change a result between its Describe and its Bind
+        session.end_idle_batch()
+    return session.has_open_transaction()
 
 
 def _describe_session(session: Session) -> str:

@@ -420,7 +420,7 @@ class Proxy:
             proxy.databases.holds.is_draining = True  # otherwise a busy client might never be between transactions
             for session in list(proxy._sessions.values()):
                 session.apply_holds()
-        while self.clients and not wait.has_expired():
+        while (self.clients or self._holds.unanswered) and not wait.has_expired():
             for client in list(self.clients):
                 client.close_for_shutdown(is_overdue=False)
             await wait.pause()
