@@ -168,6 +168,9 @@ def proxy(config: Path) -> None:
     On SIGINT, it exits at once.
     """
     daemon.defer_sighup()
+    from holdfast.system.overlap import continue_in_child
+
+    continue_in_child()  # before the large imports, which the parent does not need
     from holdfast.system.systemd import take_stored_sockets
 
     inherited = take_stored_sockets()

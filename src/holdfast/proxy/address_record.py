@@ -44,6 +44,7 @@ class AddressPublisher:
         self._address = replace(
             address, home_cluster=home_cluster, process_id=process_id, worker=worker, version=__version__
         )
+        self._is_frozen = False
         self.service_name = address.name
         self.name = self._address.process_name
         self.key = DcsKeys(settings.cluster.name).proxy_address(self.name)
@@ -51,15 +52,19 @@ class AddressPublisher:
         self.record = LeasedRecord(dcs, settings.timeouts, lease_s=lease_s)
         self.record.publish(self.key, self._address.to_json())
 
+    def freeze(self) -> None:
+        """Publish no further changes, which would overwrite the record of the next process."""
+        self._is_frozen = True
+
     def publish_client_count(self, clients: int) -> None:
         """Write the count if it has changed noticeably, so that an idle or steady proxy writes nothing."""
-        if abs(clients - self._address.clients) > _CLIENT_COUNT_TOLERANCE_RATIO * clients:
+        if not self._is_frozen and abs(clients - self._address.clients) > _CLIENT_COUNT_TOLERANCE_RATIO * clients:
             self._address = replace(self._address, clients=clients)
             self.record.publish(self.key, self._address.to_json())
 
     def publish_failures(self, failures: Iterable[RehearsalFailure]) -> None:
         relevant = tuple(f for f in failures if f.kind in (RehearsalKind.SERVER, RehearsalKind.AGENT))
-        if relevant != self._address.failures:
+        if not self._is_frozen and relevant != self._address.failures:
             self._address = replace(self._address, failures=relevant)
             self.record.publish(self.key, self._address.to_json())
 

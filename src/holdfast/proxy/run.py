@@ -417,6 +417,7 @@ class Proxy:
         log.info("proxy.draining", clients=len(self.clients), timeout_s=self.settings.proxy.shutdown_timeout_s)
         wait = Wait.fixed(self.settings.proxy.shutdown_timeout_s, poll_s=ProxyTimeouts.drain_poll_interval_ms / 1000)
         for proxy in filter(None, (self, cast("Proxy | None", self.mover.guest))):
+            proxy._address.freeze()
             proxy.databases.holds.is_draining = True  # otherwise a busy client might never be between transactions
             for session in list(proxy._sessions.values()):
                 session.apply_holds()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import os
 import signal
@@ -14,9 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from holdfast.system.logging_setup import drain_logs, restart_log_threads
+from holdfast.system.overlap import set_parent_death_signal
 
-_PR_SET_PDEATHSIG: Final = 1
-"""See prctl(2)."""
 _PARENT_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -40,8 +38,7 @@ def fork_child(run: Callable[[], None], sockets: Collection[int], *, keeps_files
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     try:
         restart_log_threads()
-        if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)):
-            raise OSError(ctypes.get_errno(), "could not request a signal for the exit of the parent process")
+        set_parent_death_signal(signal.SIGKILL)
         if os.getppid() == parent_pid:
             _release_descriptors(sockets, keeps_files)
             run()

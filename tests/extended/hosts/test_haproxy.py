@@ -61,10 +61,11 @@ async def test_restart_aborts_no_transaction_and_power_loss_releases_clients(clu
     async with await ClosableConnection.connect(dsn) as connection:
         await connection.execute("CREATE TABLE kept AS SELECT 1")
         host = await find_proxy(cluster, connection)
-        restart = asyncio.create_task(asyncio.to_thread(host.run, "systemctl restart holdfast-proxy"))
+        stop = asyncio.create_task(asyncio.to_thread(host.run, "systemctl stop holdfast-proxy"))
         await connection.execute("SELECT pg_sleep(8)")  # longer than four checks
         assert await fetch(dsn, "SELECT host(inet_client_addr())") != [(host.address,)]
-    await restart
+    await stop
+    await asyncio.to_thread(host.run, "systemctl start holdfast-proxy")
 
     async with await ClosableConnection.connect(dsn, autocommit=True) as connection:
         (await find_proxy(cluster, connection)).power_off()

@@ -14,7 +14,10 @@ from holdfast_lab.drill.hosts.cluster import WRITE_PORT, HostCluster
 from holdfast_lab.drill.hosts.host import ServiceManager
 
 PAGE = Path(__file__).parents[3] / "docs/admin/proxy-workers.md"
-COUNT_CHILDREN = "pid=$(systemctl show -p MainPID --value holdfast-proxy); wc -w < /proc/$pid/task/$pid/children"
+COUNT_CHILDREN = (
+    "main=$(systemctl show -p MainPID --value holdfast-proxy); pid=$(tr -d ' ' < /proc/$main/task/$main/children); "
+    "wc -w < /proc/$pid/task/$pid/children"
+)
 
 
 async def test_restart_with_another_number_of_workers_refuses_no_connection(cluster: HostCluster) -> None:

@@ -101,8 +101,13 @@ class RestartProxiesInTurn(DrillAction):
         started_ms = context.now_ms()
         await asyncio.to_thread(cluster.hosts[node].run, "systemctl restart holdfast-proxy")
         context.record_evidence(f"the proxy of {node} restarted in {context.now_ms() - started_ms:.0f} ms")
-        if former is None or former.is_alive():
-            raise FaultInjectionError(f"the proxy of {node} was not replaced")
+        if former is None:
+            raise FaultInjectionError(f"the proxy of {node} was not running")
+
+        async def has_exited() -> bool:
+            return not former.is_alive()
+
+        await wait_for(has_exited, f"the exit of the former proxy of {node}")
         await _wait_for_commits(clients, node)
 
 

@@ -185,6 +185,8 @@ ACTIVITY_DISK_TIMEOUT_MS = 2000
 ACTIVITY_REQUEST_TIMEOUT_MS = 3000
 STREAM_IDLE_TIMEOUT_S = 60.0
 """Time for which a command waits for the next data of a worker or a download."""
+DETACHED_PROXY_EXIT_S = 60.0
+"""Time after ``proxy.shutdown_timeout_s`` at which the kernel ends a proxy process that a restart has replaced."""
 FINAL_ERROR_DELAY_S = 1.0
 """Time for which the proxy waits for the next statement of a lost transaction, to answer it with the fatal error."""
 

@@ -26,6 +26,7 @@ from holdfast.proxy.net.channel import CallHandler, Channel
 from holdfast.proxy.peers import PEER_HANDLER, PeerTokens, create_peer_route
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import API_PORT_SETTING, bind_ports
+from holdfast.proxy.process import detach_on_restart, watch_for_restart
 from holdfast.proxy.status import create_status_server
 from holdfast.proxy.workers.service_console import ServiceConsole
 from holdfast.proxy.workers.service_status import ServiceStatus
@@ -35,6 +36,7 @@ from holdfast.proxy.workers.worker_set import WorkerSlot, call_workers, wait_for
 from holdfast.system import daemon, schedule, systemd
 from holdfast.system.fork import fork_child
 from holdfast.system.security.tls import get_server_context
+from holdfast.system.tasks import cancel_and_wait
 from holdfast.system.waiting import Wait
 
 log = structlog.get_logger(__name__)
@@ -82,6 +84,13 @@ class _WorkerSupervisor:
         loop.add_signal_handler(signal.SIGINT, partial(self._stop, is_immediate=True))
         for slot in self._slots:
             self._resources.gauges.write(WorkerGauge.HEARTBEAT_MS, slot.number, round(time.monotonic() * 1000))
+        restarting = watch_for_restart()
+
+        async def detach() -> None:
+            await self._stopping.wait()
+            await detach_on_restart(restarting, server.stop, self._console.state.settings)
+
+        detaching: asyncio.Task[None] | None = None
         try:
             async with asyncio.TaskGroup() as group:
                 for slot in self._slots:
@@ -91,7 +100,9 @@ class _WorkerSupervisor:
                     daemon.handle_sighup(self._reload)
                     await server.start(api_sockets, status_tls)
                     systemd.notify_ready()
+                    detaching = asyncio.create_task(detach())
         finally:
+            await cancel_and_wait(detaching)
             await server.stop()
         if self._startup_error is not None:
             raise self._startup_error

@@ -15,6 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from holdfast.core.model.errors import HostEnvironmentError
+from holdfast.system.overlap import ENABLING_VARIABLE
 from holdfast_lab.drill.hosts.cleanup import list_cgroups
 from holdfast_lab.drill.hosts.cpu_groups import build_entry_script, list_version_1_groups
 from holdfast_lab.drill.hosts.disk import SHARED_DIR
@@ -242,10 +243,15 @@ class Host(NamespaceHost):
         return self._found.get(pid_on_host)
 
     def find_service(self, unit: str) -> ProcessHandle | None:
-        """Return the main process of a unit, if it is running."""
+        """Return the main process of a unit, if it is running; for the proxy, the child that does its work."""
         if self.init_process is None:
             return None
-        return self.find_process(int(self.run(f"systemctl show --property=MainPID --value {unit}")))
+        pid = int(self.run(f"systemctl show --property=MainPID --value {unit}"))
+        if unit == "holdfast-proxy" and pid:
+            has_child = f"grep -qs {ENABLING_VARIABLE} /proc/{pid}/environ"
+            children = self.run(f"{has_child} && cat /proc/{pid}/task/{pid}/children 2>/dev/null || true").split()
+            pid = int(children[0]) if children else pid
+        return self.find_process(pid)
 
     def read_log(self) -> str:
         """Return the output of Holdfast's services in all boots, also while the host has no power."""

@@ -1,0 +1,83 @@
+"""Restart of a systemd service whose old process finishes its work while the new one already serves.
+
+systemd starts the next main process only after the previous one has exited. The main process is therefore a parent
+that only forwards signals, and that exits early in a restart. The unit needs ``KillMode=process``, ``NotifyAccess=all``
+and ``RestartKillSignal=SIGURG`` (systemd.kill(5)), and declares this by setting `ENABLING_VARIABLE`.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+from typing import Final, NoReturn
+
+ENABLING_VARIABLE: Final = "RESTART_OVERLAP"
+RESTART_SIGNAL: Final = signal.SIGURG
+"""Ignored by default, so that it does not kill an earlier version, or a process that is still starting."""
+
+_DETACHED_SIGNAL: Final = signal.SIGUSR1
+_PARENT_SIGNALS: Final = {
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGHUP,
+    signal.SIGCHLD,
+    RESTART_SIGNAL,
+    _DETACHED_SIGNAL,
+}
+_PR_SET_PDEATHSIG: Final = 1
+"""See prctl(2)."""
+
+_parent_pid = 0
+
+
+def continue_in_child() -> None:
+    """Return in a child process if the unit allows that. Call this before starting any thread. Raises `OSError`."""
+    global _parent_pid
+    if os.environ.pop(ENABLING_VARIABLE, "") != "yes":
+        return
+    _parent_pid = os.getpid()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _PARENT_SIGNALS)
+    if pid := os.fork():
+        _forward_signals(pid)
+    set_parent_death_signal(signal.SIGKILL)
+    if os.getppid() != _parent_pid:
+        os._exit(1)
+    if os.environ.get("LISTEN_PID") == str(_parent_pid):
+        os.environ["LISTEN_PID"] = str(os.getpid())
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def can_detach() -> bool:
+    return _parent_pid != 0 and _parent_pid == os.getppid()
+
+
+def detach(lifetime_s: float) -> None:
+    """Let the main process exit. This one is no longer supervised, so the kernel ends it after ``lifetime_s``."""
+    if not can_detach():
+        return
+    os.environ.pop("NOTIFY_SOCKET", None)  # systemd would attribute further messages to the next process
+    signal.setitimer(signal.ITIMER_REAL, lifetime_s)
+    set_parent_death_signal(0)
+    os.kill(_parent_pid, _DETACHED_SIGNAL)
+
+
+def set_parent_death_signal(number: int) -> None:
+    """Request a signal for the exit of the parent process, or none with 0. Raises `OSError`."""
+    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number)):
+        raise OSError(ctypes.get_errno(), "could not request a signal for the exit of the parent process")
+
+
+def _forward_signals(pid: int) -> NoReturn:
+    os.closerange(3, 3 + int(os.environ.get("LISTEN_FDS", "0")))  # a copy would keep a closed port listening
+    while True:
+        received = signal.sigwaitinfo(_PARENT_SIGNALS)
+        if received.si_signo == _DETACHED_SIGNAL and received.si_pid == pid:
+            os._exit(0)
+        if received.si_signo != signal.SIGCHLD:
+            os.kill(pid, received.si_signo)
+        elif (result := os.waitpid(pid, os.WNOHANG))[0]:
+            code = os.waitstatus_to_exitcode(result[1])
+            if code == -signal.SIGTERM:  # a clean exit for systemd
+                code = 0
+            os._exit(code if code >= 0 else 128 - code)
