@@ -232,7 +232,9 @@ class Endpoint:
         target = server.target
         if target.is_primary:
             return False
-        return self.routing.is_primary_or_candidate(target.node) or server.parameters.get("in_hot_standby") == "off"
+        # Read routing replaces this parameter with the primary's, so it is of no use on the read-write port.
+        has_left_recovery = self.kind is EndpointKind.READ and server.parameters.get("in_hot_standby") == "off"
+        return has_left_recovery or self.routing.is_primary_or_candidate(target.node)
 
     def must_hold(self, server: ServerConnection) -> bool:
         """Return whether new statements must wait because of a switchover, an expired read lease or PAUSE."""
