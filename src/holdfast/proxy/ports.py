@@ -50,6 +50,10 @@ class ListenPorts:
     def client_sockets(self) -> list[socket.socket]:
         return [sock for setting in _ENDPOINT_KINDS for sock in self._sockets.get(setting, ())]
 
+    @property
+    def api_sockets(self) -> Sequence[socket.socket]:
+        return self._sockets.get(API_PORT_SETTING, ())
+
     async def open(self, settings: ListenerSettings, inherited: Sequence[socket.socket]) -> None:
         """Bind every port that is not ``inherited``, and accept. Raises `HostEnvironmentError`, naming the setting."""
         status_tls = get_server_context(settings.tls)
@@ -105,10 +109,13 @@ class ListenPorts:
     async def close(self) -> None:
         """Close all ports. Idempotent."""
         self.close_client_ports()
-        await self.status_server.stop()
-        for sock in self._sockets.get(API_PORT_SETTING, ()):
-            sock.close()
+        await self.close_status_port()
         self._sockets.clear()
+
+    async def close_status_port(self) -> None:
+        await self.status_server.stop()
+        for sock in self.api_sockets:
+            sock.close()
 
 
 async def bind_ports(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
@@ -13,19 +12,30 @@ from holdfast_lab.drill.hosts.host import ServiceManager
 from holdfast_lab.drill.hosts.probes import wait_until
 
 CONFIG = "/etc/holdfast/proxy.toml"
+DELAY_START = """cd /run/systemd/system; mkdir -p holdfast-proxy.service.d
+echo '[Service]
+ExecStartPre=sh -c "while [ -e /run/slow-start ]; do sleep 0.1; done"' > holdfast-proxy.service.d/a.conf
+systemctl daemon-reload"""
 
 
 async def check_restart(cluster: HostCluster) -> None:
     dsn = cluster.app_dsn(["n2"], WRITE_PORT)
+    host = cluster.hosts["n2"]
+
+    def is_starting() -> bool:
+        return "start-pre" in host.run("systemctl show --property=SubState holdfast-proxy")
+
     former = cluster.proxy("n2")
     assert former is not None
     async with await ClosableConnection.connect(dsn, autocommit=True, connect_timeout=60) as job:
         await job.execute("BEGIN; INSERT INTO jobs VALUES (1)")
-        started_s = time.monotonic()
-        await asyncio.to_thread(cluster.hosts["n2"].run, "systemctl restart holdfast-proxy")
+        await asyncio.to_thread(host.run, "touch /run/slow-start; systemctl restart --no-block holdfast-proxy")
+        assert await wait_until(lambda: asyncio.to_thread(is_starting), 60, 0.1)
+        async with await ClosableConnection.connect(dsn, autocommit=True, connect_timeout=20) as client:
+            await client.execute("SELECT")
+        await asyncio.to_thread(host.run, "rm /run/slow-start; systemctl start holdfast-proxy")
         async with await ClosableConnection.connect(dsn, autocommit=True, connect_timeout=60) as client:
             await client.execute("INSERT INTO jobs VALUES (2)")
-        print(f"a new client was served after {time.monotonic() - started_s:.1f} s")
         assert former.is_alive()
         await job.execute("COMMIT")
     assert await wait_until(lambda: asyncio.to_thread(lambda: not former.is_alive()), 60, 0.2)
@@ -37,6 +47,7 @@ async def test_new_clients_are_served_while_the_old_process_finishes(cluster: Ho
     host = cluster.hosts["n2"]
     await cluster.sql("CREATE TABLE jobs (id int); GRANT ALL ON jobs TO PUBLIC")
     host.run(rf"sed -i -e '/^workers/d' -e '/^\[proxy\]/a workers = 2\nshutdown_timeout_s = 120' {CONFIG}")
+    host.run(DELAY_START)
     await check_restart(cluster)  # of a single process
     await check_restart(cluster)  # of two workers
     assert await cluster.sql("SELECT sum(id) FROM jobs") == [(6,)]

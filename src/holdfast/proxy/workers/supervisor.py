@@ -26,7 +26,7 @@ from holdfast.proxy.net.channel import CallHandler, Channel
 from holdfast.proxy.peers import PEER_HANDLER, PeerTokens, create_peer_route
 from holdfast.proxy.pool.users import UserRegistry
 from holdfast.proxy.ports import API_PORT_SETTING, bind_ports
-from holdfast.proxy.process import detach_on_restart, watch_for_restart
+from holdfast.proxy.replacement import Replacement
 from holdfast.proxy.status import create_status_server
 from holdfast.proxy.workers.service_console import ServiceConsole
 from holdfast.proxy.workers.service_status import ServiceStatus
@@ -72,6 +72,7 @@ class _WorkerSupervisor:
         self._started = asyncio.Event()
         self._stopping = asyncio.Event()
         self._startup_error: HoldfastError | None = None
+        self._has_stored_sockets = False
         self._reloads: set[asyncio.Task[None]] = set()
 
     async def run(self, api_sockets: Sequence[socket.socket]) -> None:
@@ -84,13 +85,8 @@ class _WorkerSupervisor:
         loop.add_signal_handler(signal.SIGINT, partial(self._stop, is_immediate=True))
         for slot in self._slots:
             self._resources.gauges.write(WorkerGauge.HEARTBEAT_MS, slot.number, round(time.monotonic() * 1000))
-        restarting = watch_for_restart()
-
-        async def detach() -> None:
-            await self._stopping.wait()
-            await detach_on_restart(restarting, server.stop, self._console.state.settings)
-
-        detaching: asyncio.Task[None] | None = None
+        replacement = Replacement(api_sockets, server.stop, self._resources.read_settings)
+        terminating: asyncio.Task[None] | None = None
         try:
             async with asyncio.TaskGroup() as group:
                 for slot in self._slots:
@@ -99,13 +95,23 @@ class _WorkerSupervisor:
                 if not self._stopping.is_set():
                     daemon.handle_sighup(self._reload)
                     await server.start(api_sockets, status_tls)
+                    terminating = asyncio.create_task(self._stop_on_sigterm(replacement))
                     systemd.notify_ready()
-                    detaching = asyncio.create_task(detach())
         finally:
-            await cancel_and_wait(detaching)
+            await cancel_and_wait(terminating)
             await server.stop()
         if self._startup_error is not None:
             raise self._startup_error
+
+    async def _stop_on_sigterm(self, replacement: Replacement) -> None:
+        terminated = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
+        await terminated.wait()
+        if not self._stopping.is_set():
+            systemd.store_sockets(self._client_sockets)
+            self._has_stored_sockets = True
+            systemd.notify_stopping()
+            await replacement.run(self._console.state.settings, partial(self._stop, is_immediate=False))
 
     def _reload(self) -> None:
         task = asyncio.create_task(self._console.reload())
@@ -114,7 +120,7 @@ class _WorkerSupervisor:
 
     def _stop(self, *, is_immediate: bool) -> None:
         if not self._stopping.is_set():
-            if self._startup_error is None:
+            if self._startup_error is None and not self._has_stored_sockets:
                 systemd.store_sockets(self._client_sockets)
                 systemd.notify_stopping()
             for sock in self._client_sockets:
