@@ -162,7 +162,7 @@ class Proxy:
         self.dcs = dcs
         self._sessions: dict[tuple[int, bytes], Session] = {}
         self._holds = HoldExecutor(process_name, dcs, keys, self.endpoints[EndpointKind.WRITE], self._sessions.values())
-        self._replay_policy: tuple[str, ...] = ()
+        self._is_replay_enabled = True
         self._parameter_cache: dict[Hashable, dict[str, str]] = {}
         self._cancel_tasks: set[asyncio.Task[None]] = set()
         self.process_ids: Iterator[int] = itertools.count(self.group.number or 1, self.group.count)
@@ -581,8 +581,8 @@ class Proxy:
         self.quarantine.apply_policy(self.routing.policy)
         self.login_throttle.is_enabled = self.routing.policy.responds_to(IncidentKind.MEMORY_AND_CONNECTIONS)
         self.endpoints[EndpointKind.WRITE].commit_tracker.apply_policy()
-        if self._replay_policy != self.routing.policy.transaction_replay:
-            self._replay_policy = self.routing.policy.transaction_replay
+        if self._is_replay_enabled != self.routing.policy.is_replay_enabled:
+            self._is_replay_enabled = self.routing.policy.is_replay_enabled
             for session in self._sessions.values():
                 session.apply_replay_policy()
         cluster_state = self.routing.cluster_state

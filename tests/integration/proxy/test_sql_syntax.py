@@ -75,7 +75,7 @@ def test_known_text_has_the_statements_that_the_server_executes(shared_primary: 
 async def test_commit_inside_a_lost_query_is_neither_denied_nor_repeated(pair: Pair, has_replay: bool) -> None:
     await enable_replay(pair, "session")
     if not has_replay:
-        await set_policy(pair.cluster, transaction_replay="other")
+        await set_policy(pair.cluster, transaction_replay="off")
     async with AsyncExitStack() as stack:
         locking = pair.n1.session("app")
         stack.callback(locking.close)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any
+from contextlib import AsyncExitStack
+from itertools import product
+from typing import Any, cast
 
 import psycopg
 import pytest
 
 from holdfast.core.model.client_response import INTERRUPTED_EVENT, ClientResponse, InterruptedCommits
 from holdfast.core.model.cluster_state import Quorum
+from holdfast.core.model.event import Event
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.proxy.endpoint.endpoint import EndpointKind
 from tests.integration.proxy.test_admission import set_policy
@@ -117,7 +121,6 @@ async def enable_replay(pair: Pair, pool_mode: str) -> None:
     assert pair.cluster.state is not None
     pair.proxy.configure(pair.cluster.settings(pool_mode=pool_mode))
     await pair.cluster.write(pair.cluster.state.with_quorum(Quorum(frozenset((member("n2"),)), 1)))
-    await set_policy(pair.cluster, transaction_replay="app")
     await asyncio.to_thread(pair.n1.query, SCHEMA, "app")
 
 
@@ -171,6 +174,58 @@ async def test_interrupted_transactions_commit_once_or_fail_as_usual(pair: Pair,
     records = [InterruptedCommits.model_validate(event.detail) for event in events]
     assert [response for record in records for response in record.tokens.values()] == [ClientResponse.REPLAYED]
     assert {database for record in records for database in record.untracked} == {"app"}
+
+
+@pytest.mark.parametrize("pool_mode", ["session", "transaction"])
+async def test_transaction_with_nothing_to_lose_gets_no_error(pair: Pair, pool_mode: str) -> None:
+    read = "table counter"
+    write = "insert into blocked values (1)"
+    succeeding = [
+        ("begin", "select 1"),
+        ("begin read only", read, "commit"),
+        ("begin isolation level serializable", read, "commit"),
+        ("begin", read, "rollback"),
+        ("begin", read, write, "rollback"),
+    ]
+    failing = [
+        ("begin", read, read),
+        ("begin", read, write, "commit"),
+        ("begin", read, "table writing", "commit"),
+        ("begin read only", read, "notify c", "commit"),
+        ("begin", read, "set work_mem = 100", "commit"),
+        ("begin read only", read, "commit and chain"),
+    ]
+    await enable_replay(pair, pool_mode)
+    pair.proxy.configure(pair.cluster.settings(pool_mode=pool_mode, default_pool_size=30))
+    await set_policy(pair.cluster, admission=False)
+    view = f"create function f() returns void language sql as '{write}'; create view writing as select f()::text"
+    pair.n1.query(f"{view}; grant select on writing to app", "app")
+    async with AsyncExitStack() as stack:
+        sessions = {key: await pair.cluster.connect() for key in product(succeeding + failing, (False, True))}
+        for (statements, _), connection in sessions.items():
+            stack.push_async_callback(connection.close)
+            for sql in statements[:-1]:
+                await connection.execute(sql)
+        pair.n1.query("update counter set n = 1", "app")
+        await until(lambda: pair.n2.query("select to_regclass('counter') is not null", "app") == [(True,)])
+        await until(lambda: pair.n2.query(read, "app") == [(1,)])
+        await pair.fail_over()
+        await until(lambda: sum(get_results(pair).values()) == len(sessions))
+        for (statements, is_prepared), connection in sessions.items():
+            if statements in failing:
+                with pytest.raises(psycopg.errors.AdminShutdown):
+                    await connection.execute(statements[-1], prepare=is_prepared)
+            else:
+                cursor = await connection.execute(statements[-1], prepare=is_prepared)
+                assert cursor.statusmessage == statements[-1].upper()
+                assert await fetch(connection, read) == 1
+    assert pair.n2.query("table blocked", "app") == []
+
+    def count_reported(events: list[Event]) -> Counter[str]:
+        return sum((Counter(cast(dict[str, int], e.detail.get("transactions"))) for e in events), Counter[str]())
+
+    events = await pair.cluster.wait_for_events("clients.held", lambda found: count_reported(found).total() >= 22)
+    assert count_reported(events) == {"continued": 2, "mismatched": 20}
 
 
 async def test_terminated_backend_and_restart_in_place_give_the_usual_error(pair: Pair) -> None:

@@ -13,6 +13,7 @@ from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.endpoint import Endpoint
 from holdfast.proxy.pool.server_connection import ServerConnection
+from holdfast.proxy.protocol.effects import Effect
 from tests.support.proxy.cluster import member
 from tests.support.proxy.fake_backend import Backend
 from tests.support.proxy.session_harness import SessionHarness
@@ -40,7 +41,7 @@ class _FakeEndpoint(Endpoint):
 class ReplayHarness(SessionHarness):
     """Unlike its base class, it lets the event loop run."""
 
-    def __init__(self, pooling: str = "session", *, fast: bool = True, entries: tuple[str, ...] = ("app",)) -> None:
+    def __init__(self, pooling: str = "session", *, fast: bool = True, entries: tuple[str, ...] = ()) -> None:
         super().__init__(pooling, fast=fast, tracking=True)
         self.endpoint.__class__, _FakeEndpoint.harness = _FakeEndpoint, self
         self.is_serving = asyncio.Event()
@@ -53,6 +54,9 @@ class ReplayHarness(SessionHarness):
         """Applied to the output of the servers."""
         self.endpoint.commit_tracker.resolve_outcome = self._resolve  # type: ignore[method-assign,assignment]
         self.endpoint.commit_verifier.choose_requirement = lambda *arguments: None  # type: ignore[method-assign]
+        self.effect = Effect.WRITES
+        """The result of the catalog check, for which the fake servers have no catalog."""
+        self.endpoint.replays.effects.rate = self._rate  # type: ignore[method-assign,assignment]
         self.endpoint.routing.policy = Policy(transaction_replay=entries)
         self.set_epoch(1)
         self.session.apply_replay_policy()
@@ -70,6 +74,9 @@ class ReplayHarness(SessionHarness):
         await self.is_serving.wait()
         return self.outcome
 
+    async def _rate(self, *arguments: object) -> Effect:
+        return self.effect
+
     def set_epoch(self, epoch: int, num_sync: int = 1) -> None:
         leader = LeaderConfiguration(member("n1"), epoch, Quorum(frozenset((member("n2"),)), num_sync))
         state = ClusterState("main", "c" * 32, "1", epoch, EpochPhase.SERVING, None, ("n1", "n2"), leader)
@@ -84,7 +91,8 @@ class ReplayHarness(SessionHarness):
         server = backend.connection
         server.write(b"".join(step.message for step in self.session.get_replay_steps(server)))
         backend.listen()
-        server.status = m.IDLE if self.session.response_queue.status == m.IDLE else m.IN_FAILED_TRANSACTION
+        status = self.session.response_queue.status
+        server.status = status if status == m.IDLE or self.session.attempt.preamble else m.IN_FAILED_TRANSACTION
         backend._status = server.status
         backend.pending.clear()
         if (pool := self.session.pool) is not None:

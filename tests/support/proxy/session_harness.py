@@ -34,6 +34,7 @@ from holdfast.proxy.routing.route_cache import LeaseDeadline
 from holdfast.proxy.routing.router import Routing, ServerTarget
 from holdfast.proxy.session.decisions import Wait
 from holdfast.proxy.session.phase import FAST_BATCH_PHASES
+from holdfast.proxy.session.read_retry import acquire_for_retry
 from holdfast.proxy.session.session import Session
 from holdfast.proxy.session.state_check import StateCheck
 from tests.support.proxy.fake_backend import Backend, Sink
@@ -59,7 +60,7 @@ class ObservedSession(Session):
         return self.may_use_fast_path and super().is_fast_path_allowed
 
     def _start_wait(self, wait: Wait) -> None:
-        self.waits_for_server = getattr(wait.until, "func", wait.until) == self._acquire_server
+        self.waits_for_server = getattr(wait.until, "func", wait.until) in (self._acquire_server, acquire_for_retry)
         super()._start_wait(wait)
 
     def _wait_for_server_in_task(self, data: bytes, waiter: PoolWaiter) -> None:

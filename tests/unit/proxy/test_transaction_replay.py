@@ -16,6 +16,7 @@ from holdfast.core.model.errors import ConfigurationError
 from holdfast.core.model.outcome import TransactionOutcome
 from holdfast.core.model.quarantine import QuarantineState
 from holdfast.core.pgwire import messages as m
+from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.replay_rules import check_sql
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES
@@ -92,15 +93,15 @@ async def test_client_sees_either_no_failover_or_the_same_as_without_replay(
         harness = ReplayHarness(pooling, fast=fast)
         output = await run_events(harness, events, loss_index, differs=differs and loss_index > 0)
         results.update(harness.results)
-        reference = ReplayHarness(pooling, fast=fast, entries=())
+        reference = ReplayHarness(pooling, fast=fast, entries=("off",))
         expected = await run_events(reference, events, None if "replayed" in harness.results else loss_index)
         assert output == expected, (seed, harness.results, loss_index, events)
     assert results["replayed"] > sessions // 4
     assert results["mismatched"]
 
 
-async def test_sessions_outside_the_policy_are_not_recorded() -> None:
-    async with ReplayHarness(entries=("other", "@other", "app@other")) as harness:
+async def test_sessions_are_not_recorded_if_replay_is_off() -> None:
+    async with ReplayHarness(entries=("off",)) as harness:
         await harness.run("begin", INSERT)
         assert harness.session.record is None
         await harness.fail_over()
@@ -120,7 +121,7 @@ def test_policy_requires_commit_tracking() -> None:
 
 
 async def test_transaction_that_began_before_the_policy_change_is_not_replayed() -> None:
-    async with ReplayHarness(entries=()) as harness:
+    async with ReplayHarness(entries=("off",)) as harness:
         await harness.run("begin", INSERT)
         harness.endpoint.routing.policy = Policy(transaction_replay=("*",))
         harness.session.apply_replay_policy()
@@ -432,6 +433,46 @@ async def test_transaction_with_an_ineligible_request_is_not_replayed(request_: 
     async with ReplayHarness() as harness:
         await harness.run(parsed(b"locks", b"select 1 for update skip locked") + m.SYNC_MESSAGE, "begin", request_)
         await assert_not_replayed(harness, reason)
+
+
+@pytest.mark.parametrize(("effect", "reason"), [(Effect.LOCKS, "lock"), (Effect.UNKNOWN, "catalog")])
+@pytest.mark.parametrize("role", ["app", "other"])
+async def test_unproven_transaction_is_replayed_only_for_a_listed_role(effect: Effect, reason: str, role: str) -> None:
+    async with ReplayHarness(entries=(role,)) as harness:
+        harness.effect = effect
+        await harness.run("begin", INSERT)
+        await harness.fail_over()
+        assert harness.results == {"replayed" if role == "app" else reason: 1}
+        assert (INSERT.encode() in harness.sent_after_crash) == (role == "app")
+
+
+async def test_loss_of_a_row_lock_is_reported_without_waiting_for_a_primary() -> None:
+    async with ReplayHarness() as harness:
+        await harness.run("begin", "select 1 for update")
+        await harness.crash()
+        assert harness.results == {"lock": 1}
+
+
+@pytest.mark.parametrize("effect", Effect)
+async def test_untracked_commit_succeeds_only_if_the_block_has_only_read(effect: Effect) -> None:
+    async with ReplayHarness(entries=("app",)) as harness:
+        harness.effect = effect
+        await harness.run("begin", "select 1")
+        harness.start("commit")
+        output = await harness.fail_over()
+        assert output == COMMITTED if effect is Effect.READS else sqlstates(output) == ["08007"]
+
+
+@both_pool_modes
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+@pytest.mark.parametrize("is_extended", [False, True])
+async def test_pending_end_of_a_reading_block_survives_a_mismatch(pooling: str, end: str, is_extended: bool) -> None:
+    async with ReplayHarness(pooling) as harness:
+        harness.effect = Effect.READS
+        await harness.run("begin", "select 1")
+        harness.start(extended(end) if is_extended else end)
+        harness.alter_output = change_row
+        assert (await harness.fail_over()).endswith(end.upper().encode() + b"\0" + m.ready_for_query(m.IDLE))
 
 
 async def test_partly_delivered_result_is_not_replayed() -> None:

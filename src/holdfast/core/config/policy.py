@@ -30,6 +30,9 @@ LATENCY_OBJECTIVES_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_0
 
 MAX_BACKUP_RETENTION_DAYS = 36_500
 
+_NO_REPLAY = ("none",)
+"""No role can have this name, so version 0.2.0, which rejects `off`, also replays nothing."""
+
 
 class Durability(StrEnum):
     """Replication that a commit needs before it is acknowledged."""
@@ -149,8 +152,9 @@ class Policy(validation.DynamicSettings):
     """Add a token to the COMMIT of each block, so that the proxy can report the outcome of an interrupted commit. It
     needs `proxy.agent_token_file`."""
     transaction_replay: tuple[str, ...] = Field((), max_length=1000)
-    """Sessions whose interrupted transactions the proxy replays on a new primary: a list of `ROLE`, `ROLE@DATABASE`,
-    `@DATABASE` or `*`. Their transactions must have no effects outside the database."""
+    """Sessions whose interrupted transactions the proxy replays even if the catalog does not show that to be safe: a
+    list of `ROLE`, `ROLE@DATABASE`, `@DATABASE` or `*`. Their transactions must have no effects outside the database.
+    `off`, which is stored as `none`, disables replay for all sessions."""
     restore_listen: tuple[str, ...] = Field((), max_length=1000)
     """Sessions whose `LISTEN` registrations the proxy restores after the loss of their server: a list of `ROLE`,
     `ROLE@DATABASE`, `@DATABASE` or `*`. Notifications that are sent in between are lost."""
@@ -241,7 +245,11 @@ class Policy(validation.DynamicSettings):
                 return self.route_overrides[name]
         return self.route
 
-    def allows_replay(self, user: str, database: str) -> bool:
+    @property
+    def is_replay_enabled(self) -> bool:
+        return self.commit_tracking and self.transaction_replay != _NO_REPLAY
+
+    def declares_replay_safe(self, user: str, database: str) -> bool:
         """Return whether `transaction_replay` covers the sessions of a login role in a database."""
         return _covers_login(self.transaction_replay, user, database)
 
@@ -324,6 +332,8 @@ class Policy(validation.DynamicSettings):
     @classmethod
     def _parse_login_entries(cls, value: object, info: ValidationInfo) -> tuple[str, ...]:
         entries = [entry.strip() for entry in value.split(",")] if isinstance(value, str) else value
+        if info.field_name == "transaction_replay" and entries in (False, ["off"], ("off",)):
+            entries = _NO_REPLAY
         if not isinstance(entries, list | tuple) or not all(map(_is_login_entry, entries)):
             raise ValueError("should be a list of ROLE, ROLE@DATABASE, @DATABASE or *, such as app,@shop")
         if entries and info.field_name == "transaction_replay" and info.data.get("commit_tracking") is False:

@@ -658,6 +658,8 @@ class ProxyTimeouts:
     """Longest-running read that is retried after its server is lost; a longer one may have caused the crash."""
     max_replay_execution_ms: ClassVar[int] = 5000
     """Longest execution time of a transaction that is replayed, and of its replay."""
+    effect_cache_ms: ClassVar[int] = 2000
+    """Time for which the sessions that one failure has interrupted share their reads of the catalog."""
     tcp_connect_timeout_ms: ClassVar[int] = 2000
     """Limit of the TCP handshake with a server, if the timeout of the login is longer."""
     dead_peer_timeout_ms: ClassVar[int] = 5000

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
@@ -21,7 +21,7 @@ QUIET_SAMPLES = 10
 SAMPLES_MAX = 1200
 """Two minutes of samples. The traffic series of a longer outage covers only its end."""
 MIN_REPORTED_WAIT_MS = 100
-"""Shorter waits are not recorded unless a statement failed."""
+"""Shorter waits are not recorded unless a statement failed or a transaction was interrupted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,8 @@ class ImpactCounters:
     unknown: int = 0
     rolled_back: int = 0
     classes: Mapping[str, ImpactCounters] = field(default_factory=dict)
+    transactions: Counter[str] = field(default_factory=Counter)
+    """See `ReplayTracker.count_outcomes`."""
 
     @classmethod
     def from_endpoints(cls, endpoints: Collection[Endpoint]) -> ImpactCounters:
@@ -41,7 +43,8 @@ class ImpactCounters:
             for name, counts in endpoint.counters.classes.items():
                 increment = cls(counts.held, counts.refused, counts.unknown, counts.rolled_back)
                 classes[name] = classes.get(name, cls())._add_signed(increment, 1)
-        return replace(_sum_counters(classes.values()), classes=classes)
+        transactions = sum((endpoint.replays.count_outcomes() for endpoint in endpoints), Counter[str]())
+        return replace(_sum_counters(classes.values()), classes=classes, transactions=transactions)
 
     def subtract(self, previous: ImpactCounters) -> ImpactCounters:
         classes = {
@@ -49,7 +52,8 @@ class ImpactCounters:
             for name, counters in self.classes.items()
         }
         affected = {name: counters for name, counters in classes.items() if counters != ImpactCounters()}
-        return replace(self._add_signed(previous, -1), classes=affected)
+        transactions = self.transactions - previous.transactions
+        return replace(self._add_signed(previous, -1), classes=affected, transactions=transactions)
 
     def _add_signed(self, other: ImpactCounters, sign: int) -> ImpactCounters:
         return ImpactCounters(
@@ -71,6 +75,8 @@ class ImpactCounters:
         }
         overall_max_ms = max(max_wait_ms.values(), default=0)
         detail: dict[str, JsonValue] = {"longest_ms": overall_max_ms, **_format_counters(self), "classes": classes}
+        if self.transactions:
+            detail["transactions"] = dict[str, JsonValue](self.transactions)
         return detail if traffic_series is None else {**detail, "traffic": traffic_series.to_detail()}
 
 
@@ -220,7 +226,7 @@ class ImpactMonitor:
         for endpoint in self._endpoints:
             for name, waited_ms in endpoint.counters.pop_max_wait_ms().items():
                 max_wait_ms[name] = max(waited_ms, max_wait_ms.get(name, 0))
-        if counters.failed or max(max_wait_ms.values(), default=0) >= MIN_REPORTED_WAIT_MS:
+        if counters.failed or counters.transactions or max(max_wait_ms.values(), default=0) >= MIN_REPORTED_WAIT_MS:
             detail = counters.to_detail(max_wait_ms, build_traffic_series(self._samples))
             detail["duration_ms"] = round(1000 * (time.monotonic() - self._began_s))
             if self._resumed_epoch is not None:

@@ -6,6 +6,7 @@ from collections import Counter
 from enum import StrEnum
 
 from holdfast.core.model.proxy_status import ReplayStatus
+from holdfast.proxy.endpoint.effect_checker import EffectChecker
 from holdfast.proxy.protocol.replay_rules import IneligibleReason
 from holdfast.proxy.protocol.transaction_record import RecordMemory
 
@@ -25,6 +26,15 @@ class ReplayTracker:
     def __init__(self) -> None:
         self.memory = RecordMemory()
         self.results: Counter[ReplayResult | IneligibleReason] = Counter()
+        self.effects = EffectChecker()
+        self.confirmed_commits = 0
+        """Interrupted commits that had succeeded, and whose clients received the normal response."""
+
+    def count_outcomes(self) -> Counter[str]:
+        """Return the number of interrupted transactions that have ``continued``, and that of the others by reason."""
+        outcomes = Counter({result.value: count for result, count in self.results.items()})
+        outcomes["continued"] = outcomes.pop(ReplayResult.REPLAYED.value, 0) + self.confirmed_commits
+        return outcomes
 
     def status(self) -> ReplayStatus:
         return {

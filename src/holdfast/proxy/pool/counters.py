@@ -59,18 +59,22 @@ class EndpointCounters:
         self.statements_shed += 1
         self.get_class_counters(traffic_class).refused += 1
 
+    def record_unknown_outcome(self, traffic_class: str) -> None:
+        self.outcomes_unknown += 1
+        self.get_class_counters(traffic_class).unknown += 1
+
     def record_server_loss(
         self, traffic_class: str, loss: ConnectionLoss, idle_in_transaction: bool
     ) -> InterruptedOutcome | None:
         """Count the transaction interrupted by a lost connection, if any, and return its outcome."""
         if not (idle_in_transaction or any(response.needs_error for response in loss.responses)):
             return None
-        is_unknown = loss.is_outcome_unknown and not idle_in_transaction
-        self.outcomes_unknown += is_unknown
-        self.transactions_lost += not is_unknown
-        self.get_class_counters(traffic_class).unknown += is_unknown
-        self.get_class_counters(traffic_class).rolled_back += not is_unknown
-        return InterruptedOutcome.UNKNOWN if is_unknown else InterruptedOutcome.ROLLED_BACK
+        if loss.is_outcome_unknown and not idle_in_transaction:
+            self.record_unknown_outcome(traffic_class)
+            return InterruptedOutcome.UNKNOWN
+        self.transactions_lost += 1
+        self.get_class_counters(traffic_class).rolled_back += 1
+        return InterruptedOutcome.ROLLED_BACK
 
     def status(self) -> PortCounterStatus:
         counters = {name: value for name, value in asdict(self).items() if not name.startswith("_")}

@@ -16,7 +16,7 @@ LAST_BUILTIN_OID: Final = 16383
 """Objects created after initdb have higher OIDs (FirstNormalObjectId)."""
 OID_MAX: Final = 2**32 - 1
 
-_SETTINGS: Final = b"".join(
+CATALOG_SETTINGS: Final = b"".join(
     build_statement(f"SET LOCAL {assignment}")
     for assignment in (
         # The first read grows with the schema. If it timed out, every later transaction would repeat it.
@@ -162,12 +162,13 @@ def build_versions_query(names: Iterable[bytes], newest_oid: int, swept_oid: int
     """
     sql = _VERSIONS_SQL % (_SWEEP_SQL if sweep_size else _NO_SWEEP_SQL)
     numbers = (b"%d" % number for number in (newest_oid, swept_oid, sweep_size))
-    return build_transaction(_SETTINGS, _SHOW_MESSAGE_LEVEL, build_statement(sql, _build_array(names), *numbers))
+    statement = build_statement(sql, _build_array(names), *numbers)
+    return build_transaction(CATALOG_SETTINGS, _SHOW_MESSAGE_LEVEL, statement)
 
 
 def build_definitions_query(names: Iterable[bytes]) -> bytes:
     """Return the messages that read the definitions of ``names``. Each row has the arguments of a `Definition`."""
-    return build_transaction(_SETTINGS, build_statement(_DEFINITIONS_SQL, _build_array(names)))
+    return build_transaction(CATALOG_SETTINGS, build_statement(_DEFINITIONS_SQL, _build_array(names)))
 
 
 def _build_array(names: Iterable[bytes]) -> bytes:

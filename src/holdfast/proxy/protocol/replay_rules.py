@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import chain
@@ -11,8 +11,9 @@ from typing import Final
 
 from holdfast.core.pgwire import messages as m
 from holdfast.core.pgwire.frames import HEADER_BYTES
-from holdfast.core.sql.lexer import CONTROLS_BY_TAG, TransactionControl
+from holdfast.core.sql.lexer import CONTROLS_BY_TAG, TransactionControl, is_chained
 from holdfast.core.sql.script import analyze, classify_controls
+from holdfast.proxy.protocol.effects import CodeSummary, Effect, summarize_texts
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.requests import RequestTracker, get_statement_texts
 from holdfast.proxy.protocol.response_queue import ASYNC_MESSAGES, EXTENDED_MESSAGES
@@ -34,6 +35,8 @@ class IneligibleReason(StrEnum):
     """It contains a statement that is never replayed, such as COPY or DDL."""
     LOCK = "lock"
     """It took a lock that may protect work outside the database."""
+    CATALOG = "catalog"
+    """The catalog does not show that it acts only inside the database."""
     PARTIAL_RESULT = "partial_result"
     """The client has received only some rows of a result."""
     ALREADY_REPLAYED = "already_replayed"
@@ -91,6 +94,10 @@ class ReplayPlan:
     unanswered: bytes
     """The requests that follow, up to and including the first message that can end the transaction."""
     remainder: bytes
+    code: CodeSummary
+    """All statements that the lost server has received."""
+    has_partial_batch: bool
+    """True if the client has received part of the response to the last exchange's batch."""
 
 
 def normalize(response: bytes) -> bytes:
@@ -147,7 +154,33 @@ def plan_replay(
         flush = b"" if messages[stop - 1][0] in _ENDS_BATCH else _FLUSH
         exchanges.append(Exchange(b"".join(messages[position:stop]) + flush, partial))
         position = stop
-    return ReplayPlan(exchanges, b"".join(messages[position : end + 1]), b"".join(messages[end + 1 :]))
+    unanswered = b"".join(messages[position : end + 1])
+    remainder = b"".join(messages[end + 1 :])
+    return ReplayPlan(exchanges, unanswered, remainder, summarize_messages(messages, prepared), bool(partial))
+
+
+def summarize_messages(messages: Iterable[bytes], prepared: Mapping[bytes, bytes]) -> CodeSummary:
+    """Summarize the texts that the messages parse, bind or execute. Planning alone can call a function."""
+    tracker = RequestTracker()
+    tracker.texts = get_statement_texts(prepared)
+    texts: set[bytes | None] = set()
+    for message in messages:
+        if message[0] in (m.QUERY, m.PARSE, m.BIND):
+            texts.add(tracker.get_sql(message[0], message, 0, len(message)))
+        tracker.track(message[0], message, 0, len(message))
+    return CodeSummary(Effect.UNKNOWN) if None in texts else summarize_texts(filter(None, texts))
+
+
+def ends_lost_transaction(sql: bytes, *, may_commit: bool) -> bool:
+    """Return whether a text begins with ROLLBACK, or with COMMIT if ``may_commit``.
+
+    AND CHAIN does not count, because the next transaction would lack the characteristics of the lost one.
+    """
+    facts = analyze(sql)
+    ends = _ENDS_TRANSACTION if may_commit else {TransactionControl.ROLLBACK}
+    if not facts.statements or facts.controls[0] not in ends:
+        return False
+    return facts.statements[0].head[0] != b"prepare" and not is_chained(facts.statements[0])
 
 
 def _split_batches(data: bytes, ends: frozenset[int]) -> list[list[bytes]]:

@@ -59,6 +59,10 @@ class Fact(Flag):
     """The next primary is not known yet."""
     NEW_PRIMARY = auto()
     """Another epoch has begun, so the first attempt can never commit."""
+    CONTAINED = auto()
+    """The catalog shows, or the operator declares, that the work has no outside effect and no explicit lock."""
+    COMMITS_READS = auto()
+    """Only the COMMIT of a block without a sign of a write is pending. The catalog may show that it commits nothing."""
 
 
 class Action(Enum):
@@ -67,7 +71,7 @@ class Action(Enum):
     RESEND = auto()
     """Repeat the start of the transaction and the current batch on the next connection."""
     RESEND_READ_ONLY = auto()
-    """Do so in a read-only transaction, in which PostgreSQL rejects a hidden write instead of repeating it."""
+    """Do so if the catalog shows no outside effect, in a read-only transaction, which rejects a hidden write."""
     REPLAY = auto()
     """Repeat the whole transaction, and compare its results with those that the client has received."""
     CANCEL = auto()
@@ -88,7 +92,8 @@ class Rule(NamedTuple):
 
 _READ: Final = Fact.RESTORABLE | Fact.UNANSWERED | Fact.SINGLE_READ
 _LOST_READ: Final = _READ | Fact.OUTSIDE_BLOCK | Fact.UNSUSPECTED
-_LOST_TRANSACTION: Final = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS | Fact.NOT_COMMITTED
+_RECORDED: Final = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS
+_LOST_TRANSACTION: Final = _RECORDED | Fact.NOT_COMMITTED
 _WAITING: Final = Fact.RESTORABLE | Fact.BETWEEN_STATEMENTS
 
 RULES: Final = (
@@ -96,8 +101,9 @@ RULES: Final = (
     Rule(Cause.SERVER_LOST, _LOST_READ | Fact.ACCIDENTAL, Action.RESEND_READ_ONLY),
     Rule(Cause.SERVER_LOST, _LOST_READ | Fact.MAY_PROBE, Action.PROBE_SERVER),
     Rule(Cause.SERVER_LOST, Fact.RESTORABLE | Fact.MAY_RESOLVE, Action.RESOLVE_COMMIT),
-    Rule(Cause.SERVER_LOST, _LOST_TRANSACTION | Fact.NEW_PRIMARY, Action.REPLAY),
+    Rule(Cause.SERVER_LOST, _LOST_TRANSACTION | Fact.NEW_PRIMARY | Fact.CONTAINED, Action.REPLAY),
     Rule(Cause.SERVER_LOST, _LOST_TRANSACTION | Fact.MAY_AWAIT, Action.AWAIT_PRIMARY),
+    Rule(Cause.SERVER_LOST, _RECORDED | Fact.COMMITS_READS | Fact.MAY_AWAIT, Action.AWAIT_PRIMARY),
     Rule(Cause.STANDBY_FAILED, _READ | Fact.OUTSIDE_BLOCK | Fact.ROUTED, Action.RESEND),
     Rule(Cause.THROTTLED, _READ | Fact.ONLY_BEGUN | Fact.CANCELED, Action.RESEND),
     Rule(Cause.THROTTLED, _READ | Fact.ONLY_BEGUN, Action.CANCEL),

@@ -15,8 +15,9 @@ from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.endpoint.replay_tracker import ReplayResult
 from holdfast.proxy.errors import build_loss_error, build_loss_response
 from holdfast.proxy.protocol.commit_tracking import build_committed_response
+from holdfast.proxy.protocol.prerequisites import read_first_executed
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
-from holdfast.proxy.protocol.replay_rules import IneligibleReason
+from holdfast.proxy.protocol.replay_rules import IneligibleReason, ends_lost_transaction
 from holdfast.proxy.protocol.request_timer import HELD, RequestTimer
 from holdfast.proxy.protocol.resend_rules import Action, Fact
 from holdfast.proxy.protocol.response_queue import ResponseState
@@ -24,7 +25,7 @@ from holdfast.proxy.session.commit_tracking import apply_synthesized
 from holdfast.proxy.session.decisions import Restart
 from holdfast.proxy.session.fatal_errors import find_fatal_error
 from holdfast.proxy.session.phase import Phase
-from holdfast.proxy.session.restart import Interruption
+from holdfast.proxy.session.restart import EMPTY_TRANSACTION, Interruption
 from holdfast.proxy.session.transaction_replay import ReplayHost, TransactionReplay
 
 log = structlog.get_logger(__name__)
@@ -36,6 +37,15 @@ class Replayed:
 
     unsent: bytes
     """The client's input that the session has yet to process."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeferredLoss:
+    """The transaction cannot continue, but its client receives an error only if it tries to."""
+
+    reason: str
+    substitute: Restart | None
+    """The transaction that a COMMIT may end instead; None if only a ROLLBACK may succeed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +62,7 @@ class LossReport:
     """The failed batch whose Sync the client has yet to send."""
 
 
-RecoveryResult = Restart | Replayed | LossReport | None
+RecoveryResult = Restart | Replayed | DeferredLoss | LossReport | None
 """None if the session has ended meanwhile."""
 
 
@@ -83,8 +93,9 @@ class LossRecovery:
 
     @property
     def unresolved(self) -> Interruption | None:
-        """The loss, until a replay begins; its transaction is then known not to have committed."""
-        return self._interruption if self.replay is None else None
+        """The loss, until a replay has begun and its transaction is known not to have committed."""
+        is_resolved = self.replay is not None and Fact.NOT_COMMITTED in self._interruption.facts
+        return None if is_resolved else self._interruption
 
     @property
     def has_failed(self) -> bool:
@@ -130,6 +141,8 @@ class LossRecovery:
     def _end_replay(self, replay: TransactionReplay) -> None:
         """End the recovery. After a failure, the session is in the state that it would have without a replay."""
         session = self._session
+        if session.phase is not Phase.CLOSED and self._try_defer_loss(replay):
+            return
         self._count_replay(replay.failure or ReplayResult.REPLAYED)
         if session.phase is Phase.CLOSED:
             self._record_response(ClientResponse.ROLLED_BACK_OR_REPLAYED)
@@ -143,6 +156,29 @@ class LossRecovery:
             session.client_parser.append(replay.held_input)
             session.timer.enter(HELD, time.monotonic())  # the error is the service's, whatever its SQLSTATE
             session.end_recovery(self._apply_outcome())
+
+    def _try_defer_loss(self, replay: TransactionReplay) -> bool:
+        """Keep the session after a mismatch, if its client ends the transaction next, or may yet do so.
+
+        Different results do not matter to a ROLLBACK, nor to the COMMIT of a transaction that has only read.
+        """
+        session = self._session
+        interruption = self._interruption
+        if replay.failure is not ReplayResult.MISMATCHED or replay.plan.has_partial_batch or session.state.pins:
+            return False
+        may_commit = interruption.has_only_read
+        upcoming = replay.unsent + replay.held_input
+        is_ending = ends_lost_transaction(read_first_executed(upcoming, 0, interruption.texts), may_commit=may_commit)
+        if not (is_ending or interruption.was_idle_in_transaction):
+            return False
+        session.rewind(m.IN_TRANSACTION if may_commit else m.IN_FAILED_TRANSACTION, *replay.prepared_at_loss)
+        session.client_parser.take()
+        session.client_parser.append(upcoming)
+        self._count_replay(ReplayResult.REPLAYED if is_ending else ReplayResult.MISMATCHED)
+        if not is_ending:
+            self._record_loss()
+        session.end_recovery(DeferredLoss(interruption.reason, EMPTY_TRANSACTION if may_commit else None))
+        return True
 
     def _count_replay(self, result: ReplayResult | IneligibleReason) -> None:
         self._session.endpoint.replays.results[result] += 1
@@ -173,6 +209,7 @@ class LossRecovery:
         response = build_committed_response(pending)
         if response is not None:
             apply_synthesized(session, pending)
+            session.endpoint.replays.confirmed_commits += 1
         session.state.on_ready(m.IDLE, failed=False)
         if self._interruption.may_have_state:
             session.state.pin(PinReason.UNVERIFIED)

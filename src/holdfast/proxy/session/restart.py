@@ -13,13 +13,14 @@ from holdfast.core.sql.commit_settings import SKIPS_WAIT
 from holdfast.core.sql.readonly import is_read_only
 from holdfast.proxy.endpoint.interrupted_commits import InterruptedCommit
 from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
-from holdfast.proxy.protocol.commit_tracking import has_parameters
+from holdfast.proxy.protocol.commit_tracking import StatementKind, Writes, classify_statement, has_parameters
 from holdfast.proxy.protocol.connection_loss import (
     ADMIN_SHUTDOWN,
     ConnectionLoss,
     classify_connection_loss,
     is_rolled_back_by_termination,
 )
+from holdfast.proxy.protocol.effects import Effect
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.prerequisites import begins_transaction, is_lone_begin, is_preamble, list_executed
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, plan_replay
@@ -34,7 +35,8 @@ from holdfast.proxy.session.listen import list_fatal_pins
 from holdfast.proxy.session.survivable_errors import has_survivable_errors
 from holdfast.proxy.session.view import SessionView
 
-_EMPTY_READ_ONLY_TRANSACTION: Final = (b"BEGIN READ ONLY",)
+EMPTY_TRANSACTION: Final = Restart((b"BEGIN READ ONLY",))
+"""The substitute for a transaction that has only read, and that can only end."""
 
 
 def find_preamble(session: SessionView, *, is_running: bool = False) -> tuple[bytes, ...] | None:
@@ -111,7 +113,7 @@ def plan_move(session: SessionView, *, ends_next: bool = False) -> Restart | Non
             facts |= Fact.ENDS_NEXT
         elif not session.state.has_uncommitted:
             facts |= Fact.ENDS_NEXT
-            preamble = _EMPTY_READ_ONLY_TRANSACTION
+            preamble = EMPTY_TRANSACTION.preamble
     return Restart(preamble or ()) if decide(Cause.MISPLACED, facts) is Action.RESEND else None
 
 
@@ -162,6 +164,14 @@ class Interruption:
     """The result of `Action.RESOLVE_COMMIT`."""
     plan: ReplayPlan | IneligibleReason | None = None
     """None if replay does not apply."""
+    shows_no_write: bool = False
+    """True in a block whose texts and command tags show no sign of a write."""
+    effect: Effect = Effect.UNKNOWN
+    """The most that the transaction can have done, according to the new primary's catalog."""
+
+    @property
+    def has_only_read(self) -> bool:
+        return self.shows_no_write and self.effect is Effect.READS
 
     @property
     def has_lost_work(self) -> bool:
@@ -180,7 +190,11 @@ class Interruption:
             return IneligibleReason.OUTCOME_UNKNOWN
         if Fact.SYNCHRONOUS not in self.facts:
             return IneligibleReason.DURABILITY
-        return self.plan if isinstance(self.plan, IneligibleReason) else IneligibleReason.NO_FAILOVER
+        if isinstance(self.plan, IneligibleReason):
+            return self.plan
+        if Fact.NEW_PRIMARY not in self.facts:
+            return IneligibleReason.NO_FAILOVER
+        return IneligibleReason.LOCK if self.effect is Effect.LOCKS else IneligibleReason.CATALOG
 
     def build_restart(self) -> Restart:
         """Return the way to carry out `Action.RESEND` or `Action.RESEND_READ_ONLY`."""
@@ -218,7 +232,7 @@ class Interruption:
     async def await_primary(self, session: SessionView) -> ServerConnection | None:
         """Carry out `Action.AWAIT_PRIMARY`, and return a connection to the primary of another epoch, if there is one.
 
-        Raises `HoldFailedError` or `ServerRefusedError`.
+        Raises `HoldFailedError`, `ServerRefusedError` or `ServerUnavailableError`.
         """
         self.facts &= ~Fact.MAY_AWAIT
         if await self._is_server_running(session):
@@ -231,6 +245,12 @@ class Interruption:
         self.facts |= Fact.NEW_PRIMARY
         if session.endpoint.routing.may_have_lost_commits(lost_target, server.target):
             self.facts &= ~Fact.SYNCHRONOUS
+        elif isinstance(self.plan, ReplayPlan):
+            self.effect = await session.endpoint.replays.effects.rate(server, self.plan.code, self.lost_at_s)
+        if self.effect <= Effect.WRITES or is_declared_safe(session):
+            self.facts |= Fact.CONTAINED
+        if self.has_only_read:
+            self.facts |= Fact.NOT_COMMITTED
         return server
 
     async def _is_server_running(self, session: SessionView) -> bool:
@@ -249,6 +269,11 @@ class Interruption:
         if probe is not None:
             probe.close()
         return probe is not None
+
+
+def is_declared_safe(session: SessionView) -> bool:
+    """Return whether the operator has declared that the session's work may be repeated without a proof."""
+    return session.endpoint.routing.policy.declares_replay_safe(session.login.user, session.login.database)
 
 
 def describe_loss(
@@ -284,13 +309,16 @@ def describe_loss(
         may_have_state=bool(session.activity.summarize().rate(session.catalog.hazards)),
         lost_at_s=time.time(),
         commit=describe_interrupted_commit(session, server, loss),
+        shows_no_write=queue.status == m.IN_TRANSACTION and queue.writes == Writes.NONE and not commit_unconfirmed,
     )
     if interruption.is_truncated:
         return interruption
     if routed is not None and routed.is_abandoned:
         interruption.cause = Cause.STANDBY_FAILED
     interruption.plan = _plan_replay(session, server, loss)
+    pending_kinds = {classify_statement(response.sql) for response in interruption.pending if response.sql}
     is_known = {
+        Fact.COMMITS_READS: interruption.shows_no_write and pending_kinds == {StatementKind.COMMIT},
         Fact.RESTORABLE: not list_fatal_pins(session),
         Fact.UNSUSPECTED: not _may_have_crashed(session, server),
         Fact.ACCIDENTAL: not is_terminated or has_survivable_errors(session),
@@ -337,7 +365,9 @@ def _plan_replay(
     if record is None or not server.target.is_primary:
         return None
     has_savepoint = any(b"SAVEPOINT\0" in part for part in record.responses)
-    can_continue = loss.status != m.IDLE and (queue.status == m.IN_TRANSACTION or has_savepoint)
+    # A session with survivable errors keeps a failed block without a replay.
+    needs_replay = queue.status == m.IN_TRANSACTION or has_savepoint or not has_survivable_errors(session)
+    can_continue = loss.status != m.IDLE and needs_replay
     if not (can_continue or any(response.needs_error for response in loss.responses)):
         return None
     if not queue.is_between_statements:
@@ -351,6 +381,9 @@ def _plan_replay(
     if record.execution_s * 1000 > ProxyTimeouts.max_replay_execution_ms:
         return IneligibleReason.DURATION
     prepared, _ = session.state.get_previous_prepared()
-    return plan_replay(
+    plan = plan_replay(
         b"".join(record.requests), b"".join(record.responses), prepared, is_committing=loss.token is not None
     )
+    if isinstance(plan, ReplayPlan) and plan.code.effect is Effect.LOCKS and not is_declared_safe(session):
+        return IneligibleReason.LOCK  # the client must learn at once that its lock is gone
+    return plan

@@ -30,8 +30,6 @@ from holdfast.core.pgwire.frames import CONTINUED, HEADER_BYTES, format_message_
 from holdfast.core.pgwire.startup import StartupMessage
 from holdfast.core.sql.commit_settings import SKIPS_WAIT, scan_settings
 from holdfast.core.sql.exclusive_database_access import find_exclusive_database
-from holdfast.core.sql.lexer import TransactionControl
-from holdfast.core.sql.script import classify_controls
 from holdfast.core.sql.session_effects import PinReason
 from holdfast.proxy.admission.admission import AdmissionFuture
 from holdfast.proxy.admission.deadlines import SessionWait
@@ -58,7 +56,7 @@ from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.inspection import Inspection
 from holdfast.proxy.protocol.proxy_commands import AUTO, ROUTE, get_proxy_setting, rewrite_messages
 from holdfast.proxy.protocol.rejected_batch import RejectedBatch
-from holdfast.proxy.protocol.replay_rules import IneligibleReason
+from holdfast.proxy.protocol.replay_rules import IneligibleReason, ends_lost_transaction
 from holdfast.proxy.protocol.request import (
     BATCH_ENDING_MESSAGES,
     EXECUTING_MESSAGES,
@@ -89,8 +87,9 @@ from holdfast.proxy.session.phase import FAST_BATCH_PHASES, FORWARDING_PHASES, R
 from holdfast.proxy.session.placement import Placement
 from holdfast.proxy.session.preflight import Preflight, StalledMessage
 from holdfast.proxy.session.promoted_standby import WRITE_ATTEMPT_ERROR, may_leave_read_only
+from holdfast.proxy.session.read_retry import acquire_for_retry
 from holdfast.proxy.session.read_routing import ReadRouter
-from holdfast.proxy.session.recovery import LossRecovery, LossReport, RecoveryResult, Replayed
+from holdfast.proxy.session.recovery import DeferredLoss, LossRecovery, LossReport, RecoveryResult, Replayed
 from holdfast.proxy.session.restart import Interruption, describe_loss, find_preamble, plan_fallback, plan_requeue
 from holdfast.proxy.session.sequence_values import VALUE_LOST_ERROR, SequenceValues
 from holdfast.proxy.session.sequences import choose_discard, discard_sequences
@@ -453,7 +452,7 @@ class Session(FastPath):
     def apply_replay_policy(self) -> None:
         """Start or stop recording the session's transactions. One that is in progress is not recorded."""
         endpoint = self.endpoint
-        is_enabled = endpoint.routing.policy.allows_replay(self.login.user, self.login.database)
+        is_enabled = endpoint.routing.policy.is_replay_enabled
         if is_enabled and self.record is None and endpoint.kind is EndpointKind.WRITE:
             self.record = TransactionRecord(endpoint.replays.memory)
             self.state.previous_prepared = {}
@@ -678,13 +677,13 @@ class Session(FastPath):
         """Report the loss of an idle transaction, unless the message is part of a ROLLBACK.
 
         The loss stays unreported until the ROLLBACK runs, because the client may only prepare it, and a COMMIT would
-        then roll back without an error.
+        then roll back without an error. A COMMIT may end the substitute for a block that has only read.
         """
         sql = request.sql
         if request.kind == m.DESCRIBE:
             sql = self.requests.get_described_sql(request.buffer, request.start)
-        is_rollback = classify_controls(sql or b"")[:1] == [TransactionControl.ROLLBACK]
-        if not (is_rollback or request.kind == m.CLOSE or self.response_queue.is_skipping):
+        is_end = ends_lost_transaction(sql or b"", may_commit=self.response_queue.status == m.IN_TRANSACTION)
+        if not (is_end or request.kind == m.CLOSE or self.response_queue.is_skipping):
             return Reject(build_transaction_lost_error(reason))
         if request.kind in EXECUTING_MESSAGES:
             self._unreported_loss = None
@@ -1486,7 +1485,7 @@ class Session(FastPath):
             self.record.clear()
         if self.attempt.is_read_only:
             # In a task, so that other connections to the same server are known to be lost by then.
-            self._start_wait(Wait(self._acquire_server))
+            self._start_wait(Wait(partial(acquire_for_retry, self, restart.batch, self._acquire_server)))
         self._resume()
 
     def begin_cancellation(self, cancellation: ThrottleCancellation) -> Callable[[bool], None]:
@@ -1593,6 +1592,12 @@ class Session(FastPath):
             case Replayed():
                 self.client_parser.append(result.unsent)
                 asyncio.get_running_loop().call_soon(self._resume)  # a response may be half processed
+            case DeferredLoss():
+                self._unreported_loss = result.reason
+                if result.substitute is None:
+                    self._resume()
+                else:
+                    self._resend(result.substitute)
             case LossReport():
                 self._report_loss(result)
                 self._resume()

@@ -17,7 +17,7 @@ from holdfast.core.config.timeouts import ProxyTimeouts
 from holdfast.core.pgwire import messages as m
 from holdfast.proxy.endpoint.holds import HoldFailedError
 from holdfast.proxy.endpoint.replay_tracker import ReplayResult
-from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError
+from holdfast.proxy.pool.server_connection import ServerConnection, ServerRefusedError, ServerUnavailableError
 from holdfast.proxy.protocol.fast_batch import iter_messages
 from holdfast.proxy.protocol.replay_rules import IneligibleReason, ReplayPlan, normalize
 from holdfast.proxy.protocol.resend_rules import Action
@@ -45,6 +45,7 @@ class TransactionReplay:
         plan = interruption.plan
         assert isinstance(plan, ReplayPlan)
         self.interruption = interruption
+        self.plan = plan
         self.held_input = held_input
         """The client's input that the lost server never received."""
         self.unsent = plan.unanswered + plan.remainder
@@ -105,7 +106,7 @@ class TransactionReplay:
         try:
             async with asyncio.timeout(session.endpoint.settings.timeouts.hold_timeout_ms / 1000 - waited_s):
                 await self._replay_on_next_primary(plan)
-        except (TimeoutError, HoldFailedError, ServerRefusedError):
+        except (TimeoutError, HoldFailedError, ServerRefusedError, ServerUnavailableError):
             if self.failure is not None or not self._may_commit:
                 server = session.server
                 self._give_up()

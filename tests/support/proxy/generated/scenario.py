@@ -88,11 +88,14 @@ class Scenario:
     def _choose_policy(self) -> dict[str, Any]:
         random = self.random
         queue = {"queue_timeout_ms": random.choice((40, 3000, 3000)), "max_queue_length": random.choice((2, 99, 99))}
-        is_replaying = random.random() < 0.6
+        draw = random.random()
+        replay = ("*",) if draw < 0.2 else () if draw < 0.6 else ("off",)
+        route = "auto" if random.random() > self.write_share - 0.1 else "primary"
+        is_tracking = replay != ("off",) or random.random() < 0.8
         return {
-            "route": "auto" if random.random() > self.write_share - 0.1 else "primary",
-            "transaction_replay": ("*",) if is_replaying else (),
-            "commit_tracking": is_replaying or random.random() < 0.8,
+            "route": route,
+            "transaction_replay": replay if is_tracking else (),
+            "commit_tracking": is_tracking,
             "max_concurrent_statements": random.choice((None, 10) if self._is_overloaded else (None, None, 2, 4)),
             "read_wait_timeout_ms": 2000 if self._is_healthy else random.choice((0, 20, 500)),
             "max_read_lag_ms": random.choice((100, 10_000, 10_000)),

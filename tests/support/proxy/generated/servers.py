@@ -244,6 +244,9 @@ class Process(Backend):
             return [self._report_position(text)]
         if b"FROM pg_sequence JOIN" in text:
             return []
+        if b"routines AS (" in text:
+            names = re.findall(rb'"(add_entry|writing_view|set_config)"', values[0] or b"")
+            return [[b"n" + name, b"effect", b"WRITES"] for name in names]
         if b"AS versions" in text:
             return [[b"", b"true", b"", b""]]  # no object changes session state
         if b"'initial role'" in text:

@@ -8,7 +8,7 @@ from holdfast.proxy.protocol.resend_rules import Action, Cause, Fact, decide
 
 READ = Fact.RESTORABLE | Fact.UNANSWERED | Fact.SINGLE_READ
 LOST_READ = READ | Fact.OUTSIDE_BLOCK | Fact.UNSUSPECTED | Fact.ACCIDENTAL
-REPLAY = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS | Fact.NOT_COMMITTED | Fact.NEW_PRIMARY
+REPLAY = Fact.RESTORABLE | Fact.RECORDED | Fact.SYNCHRONOUS | Fact.NOT_COMMITTED | Fact.NEW_PRIMARY | Fact.CONTAINED
 
 
 @pytest.mark.parametrize(
@@ -35,4 +35,6 @@ def test_nothing_is_sent_again_if_the_session_cannot_be_restored(cause: Cause) -
 
 @pytest.mark.parametrize("cause", [Cause.SERVER_LOST, Cause.STANDBY_FAILED, Cause.THROTTLED])
 def test_write_that_may_have_committed_is_never_sent_again(cause: Cause) -> None:
-    assert decide(cause, ~(Fact.SINGLE_READ | Fact.NOT_COMMITTED | Fact.MAY_RESOLVE)) is Action.REPORT
+    facts = ~(Fact.SINGLE_READ | Fact.NOT_COMMITTED | Fact.MAY_RESOLVE)
+    assert decide(cause, facts & ~Fact.COMMITS_READS) is Action.REPORT
+    assert decide(cause, facts & ~Fact.MAY_AWAIT) is Action.REPORT

@@ -31,7 +31,7 @@ from holdfast_lab.drill.standalone import DrillDefinition, StandaloneOptions
 DEFAULT_FAULTS: Final = 30
 DEFAULT_TRANSACTIONS: Final = 100_000
 """The least number of commits in a run with `DEFAULT_FAULTS`. Other runs have proportionally many."""
-_POLICY: Final = {"transaction_replay": ["*"], "capture_timeout_s": 0}  # other drills cover captures
+_POLICY: Final = {"capture_timeout_s": 0}  # other drills cover captures
 _POOL_MODES: Final[dict[str, PoolMode]] = {PROXY_HOSTS[0]: "session", PROXY_HOSTS[1]: "transaction"}
 _CLIENTS: Final = (Access.PRIMARY, Access.PRIMARY, Access.ROUTED, Access.ROUTED, Access.READ_PORT)
 """The clients of each isolation level at each proxy."""

@@ -1,0 +1,247 @@
+"""The proof, from the catalog, that statements act only inside their database.
+
+Every word of a text is taken for the name of all routines and relations that have it, in any schema. From these, the
+proof follows everything that the server can run on their behalf. See
+docs/internals/decisions/2027-01-02-replay-by-default.md.
+
+An object's *key* is ``n`` and a name, ``p`` and the OID of a routine, ``r`` and the OID of a relation, or one of the
+two constants below.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Final
+
+from holdfast.core.sql.lexer import Statement
+from holdfast.core.sql.script import analyze
+from holdfast.proxy.protocol.catalog_queries import CATALOG_SETTINGS
+from holdfast.proxy.protocol.inspection import InspectionRow, build_statement, build_transaction
+from holdfast.proxy.protocol.prerequisites import runs_no_user_code
+
+
+class Effect(IntEnum):
+    """The most that code can do. Each value includes the lower ones."""
+
+    READS = 0
+    WRITES = 1
+    """It may change this database or the session, or queue a notification."""
+    LOCKS = 2
+    """It may take an explicit lock."""
+    UNKNOWN = 3
+
+
+_IMPLICIT: Final = b"implicit"
+"""The key of the code that runs without being named, such as that of operators, casts, types and domains."""
+_UNUSUAL: Final = b"unusual"
+"""The key of all names with other characters than ASCII letters, digits and underscores. They depend on encodings."""
+
+_NAME_BYTES_MAX: Final = 63
+_NAME: Final = re.compile(rb'"([^"]*+)"|[a-z_\x80-\xff][\w$\x80-\xff]*+')
+_PLAIN_NAME: Final = re.compile(rb"\w++")
+_LOCK: Final = re.compile(rb"for (?:update|share|no key update|key share)\b")
+_LOCK_COMMAND: Final = re.compile(rb'(?<![."])\block\b')
+_WRITE: Final = re.compile(rb"\b(?:insert|update|delete|merge|notify)\b|^(?:re)?set\b(?! (?:local|transaction) )")
+_OTHER_COMMAND: Final = re.compile(
+    rb"""(?<![."])\b(?:
+        alter|analy[sz]e|call|checkpoint|cluster|comment\s+on|copy|create|deallocate|discard|drop|execute|explain|grant
+      | import|listen|load|prepare|reassign|refresh|reindex|repack|revoke|security\s+label|truncate|unlisten|vacuum
+      | do(?!\s+(?:nothing|update)\b) | with\s+hold | transaction\s+snapshot
+    )\b""",
+    re.VERBOSE,
+)
+"""All commands in the manual's "SQL Commands" that a replayed routine must not contain, wherever they appear."""
+
+_VOLATILE_BUILTINS: Final = {
+    Effect.READS: re.compile(
+        rb"random(_normal)?|array_(sample|shuffle)|gen_random_uuid|uuidv[47]|clock_timestamp|timeofday|current_query"
+        rb"|pg_sleep(_for|_until)?|pg_is_in_recovery|system|bernoulli"
+    ),
+    Effect.WRITES: re.compile(
+        rb"nextval|pg_notify|set_config|RI_FKey_\w+|unique_key_recheck|suppress_redundant_updates_trigger"
+        rb"|tsvector_update_trigger(_column)?"
+    ),
+    Effect.LOCKS: re.compile(rb"pg_(try_)?advisory_\w+"),
+}
+_EXCLUDED_STABLE: Final = re.compile(rb"_to_xml|^(txid_current|pg_current_xact_id)(_if_assigned)?$")
+"""The first kind reads relations that no word names. A transaction ID can match by chance, but in another epoch."""
+_LOCAL_EXTENSIONS: Final = (
+    "btree_gin, btree_gist, citext, cube, earthdistance, fuzzystrmatch, hstore, intarray, isn, ltree, moddatetime, "
+    "pg_trgm, pgcrypto, seg, unaccent, uuid-ossp"
+)
+"""Extensions supplied with PostgreSQL whose compiled functions only compute values."""
+
+# pg_depend omits built-in functions, so stored expressions are searched for OIDs. Nothing here locks a user's relation.
+_OBJECTS_SQL: Final = f"""
+WITH routines AS (
+  SELECT 'p' || p.oid AS key, p.*, (SELECT lanname FROM pg_language l WHERE l.oid = prolang AND lanpltrusted)
+  FROM pg_proc p WHERE p.oid = ANY ($2::oid[])
+), trees (key, kind, tree) AS (
+  SELECT key, 'use', concat(prosqlbody, proargdefaults) FROM routines WHERE oid >= 16384
+  UNION ALL SELECT 'r' || ev_class, CASE ev_type WHEN '1' THEN 'use' ELSE 'write' END, concat(ev_action, ev_qual)
+    FROM pg_rewrite WHERE ev_class = ANY ($3::oid[])
+  UNION ALL SELECT 'r' || tgrelid, 'write', concat(tgqual, ':funcid ', tgfoid, ' :relid ', tgconstrrelid)
+    FROM pg_trigger WHERE tgrelid = ANY ($3)
+  UNION ALL SELECT 'r' || adrelid, 'write', adbin::text FROM pg_attrdef WHERE adrelid = ANY ($3)
+  UNION ALL SELECT 'r' || polrelid, 'use', concat(polqual, polwithcheck) FROM pg_policy WHERE polrelid = ANY ($3)
+  UNION ALL SELECT 'r' || conrelid, 'use', conbin::text FROM pg_constraint WHERE conrelid = ANY ($3)
+  UNION ALL SELECT 'r' || indrelid, 'use', concat(indexprs, indpred) FROM pg_index WHERE indrelid = ANY ($3)
+  UNION ALL SELECT 'r' || stxrelid, 'use', stxexprs::text FROM pg_statistic_ext WHERE stxrelid = ANY ($3)
+  UNION ALL SELECT 'r' || partrelid, 'use', partexprs::text FROM pg_partitioned_table WHERE partrelid = ANY ($3)
+  UNION ALL SELECT 'implicit', 'use', conbin::text FROM pg_constraint WHERE $4::bool AND contypid >= 16384
+  UNION ALL SELECT 'implicit', 'write', typdefaultbin::text FROM pg_type WHERE $4 AND oid >= 16384 AND typtype = 'd'
+), calls (key, routine) AS (
+  SELECT key, prosupport::oid FROM routines WHERE oid >= 16384
+  UNION ALL SELECT 'p' || aggfnoid::oid, unnest(ARRAY[aggtransfn, aggfinalfn, aggcombinefn, aggserialfn,
+      aggdeserialfn, aggmtransfn, aggminvtransfn, aggmfinalfn]::oid[])
+    FROM pg_aggregate WHERE aggfnoid = ANY ($2) AND aggfnoid >= 16384
+  UNION ALL SELECT 'n' || proname, oid FROM pg_proc WHERE proname = ANY ($1::name[])
+  UNION ALL SELECT 'unusual', oid FROM pg_proc WHERE $5::bool AND oid >= 16384 AND proname ~ '[^a-zA-Z0-9_]'
+  UNION ALL SELECT 'implicit', oprcode FROM pg_operator WHERE $4 AND oid >= 16384
+  UNION ALL SELECT 'implicit', castfunc FROM pg_cast WHERE $4 AND oid >= 16384
+  UNION ALL SELECT 'implicit', amproc FROM pg_amproc WHERE $4 AND oid >= 16384
+  UNION ALL SELECT 'implicit', refobjid FROM pg_depend
+    WHERE $4 AND refclassid = 'pg_proc'::regclass AND refobjid >= 16384 AND classid <> ALL ('{{
+      pg_proc, pg_rewrite, pg_trigger, pg_attrdef, pg_policy, pg_constraint, pg_class, pg_statistic_ext,
+      pg_event_trigger, pg_foreign_data_wrapper, pg_language, pg_transform}}'::regclass[])
+)
+SELECT key, 'use', 'p' || routine FROM calls WHERE routine <> 0
+UNION ALL SELECT DISTINCT key, kind, CASE found[1] WHEN 'relid' THEN 'r' ELSE 'p' END || found[2]
+  FROM trees, regexp_matches(tree, ':(relid|funcid|aggfnoid|winfnoid|tsmhandler) ([1-9][0-9]*)', 'g') AS found
+UNION ALL SELECT key, 'effect', 'LOCKS' FROM trees WHERE strpos(tree, '{{ROWMARKCLAUSE') > 0
+UNION ALL SELECT 'n' || relname, 'use', 'r' || oid FROM pg_class WHERE relname = ANY ($1)
+UNION ALL SELECT 'unusual', 'use', 'r' || oid FROM pg_class WHERE $5 AND oid >= 16384 AND relname ~ '[^a-zA-Z0-9_]'
+UNION ALL SELECT 'r' || inhparent, 'use', 'r' || inhrelid FROM pg_inherits WHERE inhparent = ANY ($3)
+UNION ALL SELECT 'r' || inhrelid, 'use', 'r' || inhparent FROM pg_inherits WHERE inhrelid = ANY ($3)
+UNION ALL SELECT 'implicit', 'write', 'p' || evtfoid FROM pg_event_trigger
+  WHERE $4 AND evtevent IN ('ddl_command_start', 'ddl_command_end') AND 'SELECT INTO' = ANY (evttags) IS NOT FALSE
+UNION ALL SELECT 'r' || oid, 'effect',
+    CASE WHEN relkind IN ('r', 'p', 'v', 'm', 'S', 'c', 'i', 'I', 't') THEN 'READS' ELSE 'UNKNOWN' END
+  FROM pg_class WHERE oid = ANY ($3)
+UNION ALL SELECT key, CASE provolatile WHEN 'v' THEN 'volatile' ELSE 'stable' END, proname::text
+  FROM routines WHERE oid < 16384
+UNION ALL SELECT key, 'source', prosrc FROM routines WHERE oid >= 16384 AND lanname IN ('sql', 'plpgsql')
+UNION ALL SELECT key, 'effect', CASE
+    WHEN lanname IN ('sql', 'plpgsql') OR prokind = 'a'
+      OR prolang = 12 AND prosrc ~ '^(multi)?range_constructor[0-3]$'
+      OR prolang IN (12, 13) AND (SELECT extname FROM pg_extension e WHERE e.oid = (
+        SELECT refobjid FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = routines.oid AND deptype = 'e'
+      )) = ANY ('{{{_LOCAL_EXTENSIONS}}}')
+    THEN CASE provolatile WHEN 'v' THEN 'WRITES' ELSE 'READS' END ELSE 'UNKNOWN' END
+  FROM routines WHERE oid >= 16384"""
+"""The rows for `EffectGraph.add`. The languages 12 and 13 are internal and C."""
+
+
+@dataclass(slots=True)
+class CodeSummary:
+    """The effect of statements or of an object itself, and the keys of the objects that they can run."""
+
+    effect: Effect = Effect.READS
+    uses: set[bytes] = field(default_factory=set)
+    write_uses: set[bytes] = field(default_factory=set)
+    """The objects that only a write can run, such as triggers and defaults."""
+
+    def add_effect(self, effect: Effect) -> None:
+        self.effect = max(self.effect, effect)
+
+    def add_text(self, sql: bytes, *, is_routine: bool = False) -> None:
+        """Add a client's text, whose commands the caller has checked, or the source of a routine."""
+        facts = analyze(sql)
+        if not facts.is_known:
+            self.add_effect(Effect.UNKNOWN)
+        for statement in facts.statements:
+            code = statement.compact_code
+            if is_routine and _OTHER_COMMAND.search(statement.code):
+                self.add_effect(Effect.UNKNOWN)
+            elif _LOCK.search(code) or (is_routine and _LOCK_COMMAND.search(statement.code)):
+                self.add_effect(Effect.LOCKS)
+            elif _WRITE.search(code):
+                self.add_effect(Effect.WRITES)
+            if is_routine or not runs_no_user_code(statement.sql):
+                self.uses |= _find_keys(statement)
+
+
+def summarize_texts(texts: Iterable[bytes]) -> CodeSummary:
+    """Return what a client's statements show without the catalog."""
+    summary = CodeSummary()
+    for text in texts:
+        summary.add_text(text)
+    return summary
+
+
+def _find_keys(statement: Statement) -> set[bytes]:
+    keys = {_IMPLICIT}
+    for match in _NAME.finditer(statement.code):
+        name = match[0] if match[1] is None else statement.sql[match.start(1) : match.end(1)]
+        parts = _PLAIN_NAME.findall(name)  # the server's truncation can remove the unusual characters
+        keys.update(b"n" + part[:_NAME_BYTES_MAX] for part in parts)
+        if parts != [name]:
+            keys.add(_UNUSUAL)
+    return keys
+
+
+def _rate_volatile_builtin(name: bytes) -> Effect:
+    return next((effect for effect, names in _VOLATILE_BUILTINS.items() if names.fullmatch(name)), Effect.UNKNOWN)
+
+
+def build_objects_query(keys: set[bytes]) -> bytes:
+    """Return the messages that read the rows for `EffectGraph.add`."""
+    arrays = [
+        b"{%b}" % b",".join(b'"%b"' % key[1:] for key in sorted(keys) if key.startswith(prefix))
+        for prefix in (b"n", b"p", b"r")
+    ]
+    flags = [b"t" if key in keys else b"f" for key in (_IMPLICIT, _UNUSUAL)]
+    return build_transaction(CATALOG_SETTINGS, build_statement(_OBJECTS_SQL, *arrays, *flags))
+
+
+class EffectGraph:
+    """The part of one database's catalog that has been read."""
+
+    def __init__(self) -> None:
+        self._objects: dict[bytes, CodeSummary] = {}
+
+    def add(self, keys: set[bytes], rows: Iterable[InspectionRow]) -> None:
+        """Add the complete result of `build_objects_query` for ``keys``."""
+        objects = {key: CodeSummary() for key in keys}
+        dropped = {key for key in keys if key.startswith((b"p", b"r"))}
+        for key, kind, value in rows:
+            dropped.discard(key)
+            summary = objects[key]
+            match kind:
+                case b"use":
+                    summary.uses.add(value)
+                case b"write":
+                    summary.write_uses.add(value)
+                case b"source":
+                    summary.add_text(value, is_routine=True)
+                case b"volatile":
+                    summary.add_effect(_rate_volatile_builtin(value))
+                case b"stable":
+                    summary.add_effect(Effect.UNKNOWN if _EXCLUDED_STABLE.search(value) else Effect.READS)
+                case _:
+                    summary.add_effect(Effect[value.decode()])
+        for key in dropped:
+            objects[key].add_effect(Effect.UNKNOWN)
+        self._objects.update(objects)
+
+    def rate(self, code: CodeSummary) -> Effect | set[bytes]:
+        """Return the highest effect that ``code`` can reach, or the keys that must be added first."""
+        result = self._follow(code, is_writing=False) if code.effect is Effect.READS else code.effect
+        return self._follow(code, is_writing=True) if result in (Effect.WRITES, Effect.LOCKS) else result
+
+    def _follow(self, code: CodeSummary, *, is_writing: bool) -> Effect | set[bytes]:
+        effect = Effect.READS
+        seen: set[bytes] = set()
+        pending = [code]
+        while pending:
+            summary = pending.pop()
+            effect = max(effect, summary.effect)
+            if effect is Effect.UNKNOWN:
+                return effect
+            found = (summary.uses | summary.write_uses if is_writing else summary.uses) - seen
+            seen |= found
+            pending += (self._objects[key] for key in found if key in self._objects)
+        return {key for key in seen if key not in self._objects} or effect

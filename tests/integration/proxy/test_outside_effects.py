@@ -1,0 +1,231 @@
+"""The catalog check that precedes a replay or the retry of a read, against real outside effects."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing
+from itertools import product
+
+import psycopg
+import pytest
+
+from holdfast.core.config.timeouts import ProxyTimeouts
+from holdfast.proxy.endpoint.endpoint import EndpointKind
+from holdfast.proxy.pool.server_connection import log_in
+from holdfast.proxy.protocol.effects import Effect, summarize_texts
+from tests.integration.proxy.test_admission import set_policy
+from tests.integration.proxy.test_transaction_replay import WAITING_SESSIONS, enable_replay, get_results
+from tests.support.proxy.cluster import Cluster, Pair, until
+from tests.support.proxy.fixtures import with_oldest_and_newest
+from tests.support.proxy.servers import PASSWORD, Server
+
+pytestmark = pytest.mark.live
+
+CHANNELS = {
+    "link": "select dblink_exec('{dsn}', 'do $d$ begin perform nextval(''{name}''); end $d$') is not null",
+    "foreign": "select n > 0 from remote_{name}",
+    "compiled": "select compiled('{dsn}', 'do $d$ begin perform nextval(''{name}''); end $d$') is not null",
+}
+"""Queries that advance a sequence on a third server. No rollback undoes that."""
+PATHS = {
+    "trigger": """create table {name} (n int);
+        create function fire_{name}() returns trigger language plpgsql
+            as $$ begin perform ({query}); return new; end $$;
+        create trigger t before insert on {name} for each row execute function fire_{name}()""",
+    "view": "create view {name} (ok) as {query}",
+    "default": """create function get_{name}() returns bool return ({query});
+        create table {name} (ok bool default get_{name}())""",
+    "policy": """create table {name} as select true as ok; alter table {name} enable row level security;
+        create policy p on {name} using (({query}))""",
+    "dynamic": """create function run_{name}() returns bool language plpgsql
+        as $$ begin execute 'select ' || reverse($q${reversed}$q$); return true; end $$;
+        create view {name} (ok) as select run_{name}()""",
+}
+WRITTEN_PATHS = ("trigger", "default")
+
+
+@pytest.fixture
+def scratch(shared_primary: Server) -> Iterator[Server]:
+    """Provide the shared primary with the empty database ``scratch``."""
+    shared_primary.query("create database scratch owner app")
+    yield shared_primary
+    shared_primary.query("drop database scratch with (force)")
+
+
+def create_outside_effects(server: Server, outside: Server) -> dict[str, str]:
+    """Return, by the name of a sequence on ``outside``, the statement that advances it once."""
+    dsn = f"host=127.0.0.1 port={outside.port} dbname=scratch user=app password=''{PASSWORD}''"
+    local = f"""create extension dblink; create extension postgres_fdw;
+        create function compiled(text, text) returns text stable language c as 'dblink', 'dblink_exec';
+        create server s foreign data wrapper postgres_fdw
+            options (host '127.0.0.1', port '{outside.port}', dbname 'scratch');
+        create user mapping for public server s options (user 'app', password '{PASSWORD}');
+        create function pause(bool) returns bool language plpgsql as 'begin perform from blocked; return $1; end';
+        create view plain as select true as ok; create view slow_plain as select pause(ok) from plain;"""
+    remote = "set role app;"
+    statements = {}
+    for channel, path in product(CHANNELS, PATHS):
+        name = f"{channel}_{path}"
+        query = CHANNELS[channel].format(dsn=dsn, name=name)
+        remote += f"create sequence {name}; create view remote_{name} as select nextval('{name}') as n;"
+        local += f"create foreign table remote_{name} (n bigint) server s;"
+        local += PATHS[path].format(name=name, query=query, reversed=f"({query})"[::-1]) + ";"
+        if path in WRITTEN_PATHS:
+            statements[name] = f"insert into {name} default values"
+        else:
+            local += f"create view slow_{name} as select pause(ok) from {name};"
+            local += f"alter view slow_{name} owner to app;"  # a superuser would bypass the policy
+            statements[name] = f"table {name}"
+    outside.query(remote, "scratch")
+    server.query(local + "grant all on all tables in schema public to app", "app")
+    return statements
+
+
+@pytest.mark.parametrize("is_declared_safe", [False, True], ids=["default", "control"])
+async def test_outside_effect_happens_once_unless_the_operator_declares_it_safe(
+    pair: Pair, scratch: Server, is_declared_safe: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count_effects() -> dict[str, int]:
+        return dict(scratch.query("select sequencename, last_value from pg_sequences", "scratch"))
+
+    # This earlier search finds some of the cases, and would hide them from the check and from the control.
+    monkeypatch.setattr("holdfast.proxy.session.restart.may_write_remotely", lambda session: False)
+    monkeypatch.setattr(ProxyTimeouts, "max_retryable_read_ms", 60_000)
+    await enable_replay(pair, "session")
+    await set_policy(pair.cluster, admission=False, transaction_replay="app" if is_declared_safe else "other")
+    statements = await asyncio.to_thread(create_outside_effects, pair.n1, scratch)
+    await until(lambda: pair.n2.query("select to_regclass('plain') is not null", "app") == [(True,)])
+    read_names = [name for name in statements if not name.endswith(WRITTEN_PATHS)]
+    async with AsyncExitStack() as stack:
+        connections = [await pair.cluster.connect() for _ in range(len(statements) + len(read_names) + 2)]
+        for connection in connections:
+            stack.push_async_callback(connection.close)
+        blocks = {sql: connections.pop() for sql in ("insert into orders values (1)", *statements.values())}
+        for sql, connection in blocks.items():
+            await connection.execute("begin")
+            await connection.execute(sql)
+        locking = pair.n1.session("app")
+        stack.callback(locking.close)
+        locking.execute("begin; lock table blocked")
+        reads = [
+            asyncio.create_task(connections.pop().execute(f"table slow_{name}")) for name in ("plain", *read_names)
+        ]
+        await until(lambda: pair.n1.query(WAITING_SESSIONS) == [(len(reads),)])
+        before = count_effects()
+        assert before == {name: 1 + (name in read_names) for name in statements}
+        await pair.fail_over()
+        commits = [asyncio.create_task(connection.execute("commit")) for connection in blocks.values()]
+        await asyncio.wait([*commits, *reads])
+    errors = [type(task.exception()) for task in (*commits, *reads) if task.exception()]
+    assert count_effects() == {name: count * (2 if is_declared_safe else 1) for name, count in before.items()}
+    assert pair.n2.query("table orders", "app") == [(1,)]
+    assert reads[0].exception() is None
+    if not is_declared_safe:
+        assert errors.count(psycopg.errors.TransactionResolutionUnknown) == len(read_names)
+        assert len(errors) == len(statements) + len(read_names)
+        assert get_results(pair) == {"replayed": 1, "catalog": len(errors)}
+
+
+SCHEMA = """
+create extension pg_stat_statements; create extension citext; create extension pgcrypto; create extension pg_trgm;
+create extension hstore; create extension btree_gist; create extension "uuid-ossp";
+create type span as range (subtype = float8); create domain positive as int check (value > 0);
+create function outside(int) returns int immutable language internal as 'int4abs';
+create function fire() returns trigger language plpgsql as 'begin perform outside(1); return new; end';
+create table users (id serial primary key, email citext unique, key uuid default uuid_generate_v4(), at timestamptz);
+create table posts (id int generated always as identity, n positive, comment text,
+    author int references users on delete cascade deferrable initially deferred);
+create table audit (id int primary key, comment text);
+create function touch() returns trigger language plpgsql as $$ begin  -- do not execute or copy
+    insert into audit (id, comment) values (new.id, 'drop') on conflict do nothing;
+    new.at := clock_timestamp(); perform pg_notify('users', ''); return new; end $$;
+create trigger touch before update on users for each row execute function touch();
+"""
+INSERT = "insert into s.t values (1)"
+TRIGGER = "create trigger x after insert or delete on u for each row execute function fire()"
+FUNCTION = "create function f() returns void language plpgsql as $$ begin %s; end $$"
+CASES = {
+    Effect.READS: [
+        ("", "select count(*), max(email), now(), random() from users join posts on author = users.id"),
+        ("", 'begin; set local work_mem = 100; select 1 as "größe"'),
+        (f"create table u (); {TRIGGER}", "table s.u"),
+    ],
+    Effect.WRITES: [
+        ("", "update users set email = crypt('a', gen_salt('bf')) returning id"),
+        ("", 'INSERT INTO "posts" ("author") VALUES ($1)'),
+        ("", "notify c"),
+        ("", "set work_mem = 100"),
+        ("create view v as select nextval('users_id_seq')", "table s.v"),
+    ],
+    Effect.LOCKS: [
+        ("", "select from users for no key\nupdate"),
+        ("create view v as table t for share", "table s.v"),
+        (FUNCTION % "lock t", "select s.f()"),
+        (FUNCTION % "perform from t for update", "select s.f()"),
+        (FUNCTION % "perform pg_advisory_xact_lock(1)", "select s.f()"),
+    ],
+    Effect.UNKNOWN: [
+        ("", "select pg_current_xact_id()"),
+        ("", "select (1).OUTSIDE"),
+        ("", "select outside(1) from users for update"),
+        ("", "select table_to_xml('t', true, true, '')"),
+        (FUNCTION % "copy t to program 'true'", "select s.f()"),
+        (FUNCTION % "do 'begin end'", "select s.f()"),
+        (FUNCTION % "perform setval('users_id_seq', 1)", "select s.f()"),
+        ("create view v as select pg_logical_emit_message(false, '', '')", "table s.v"),
+        ('create view "V" as select outside(1)', 'table s."V"'),
+        ('create view "ä ""b" as select outside(1)', 'table s."ä ""b"'),
+        (f"create view {'v' * 70} as select outside(1)", f"table s.{'v' * 80}"),
+        ("create view users as select outside(1)", "table users"),
+        ("create function f(n int = outside(1)) returns int return n", "select s.f()"),
+        ("create aggregate a(int) (sfunc = int4pl, stype = int, finalfunc = outside)", "select s.a(1)"),
+        ("create operator !! (rightarg = int, function = outside)", "select !! 1"),
+        ("create operator !! (rightarg = int, function = pg_cancel_backend)", "select !! 1"),
+        ("create function f(t) returns int return outside(1); create cast (t as int) with function f", "select 1"),
+        ("create domain d as int check (outside(value) > 0); alter table t add m d", INSERT),
+        ("create domain d as int default outside(1); alter table t add m d", INSERT),
+        ("create rule r as on insert to t do also select outside(1)", INSERT),
+        ("alter table t add check (outside(n) > 0)", INSERT),
+        ("alter table t add m int generated always as (outside(n)) stored", INSERT),
+        ("create index on t (outside(n))", INSERT),
+        ("create table p (n int) partition by list (outside(n)); alter table p attach partition t default", INSERT),
+        (
+            f"create table p (n int) partition by list (n); create table u partition of p default; {TRIGGER}",
+            "delete from s.p",
+        ),
+        (f"create table u (n int references t on delete cascade); {TRIGGER}", "delete from s.t"),
+        (f"create table u (); {TRIGGER}; {FUNCTION % 'delete from u'}", "select s.f()"),
+        ("create constraint trigger x after insert on t deferrable for each row execute function fire()", INSERT),
+        (
+            "create function e() returns event_trigger language plpgsql as 'begin perform public.outside(1); end';"
+            "create event trigger e on ddl_command_start execute function e()",
+            INSERT,
+        ),
+        ("revoke select on pg_trigger from public", "select 1"),
+    ],
+}
+"""Definitions in schema ``s``, which also has the table ``t``, each with a statement."""
+
+
+@with_oldest_and_newest
+async def test_catalog_shows_the_effect_of_a_statement(running_cluster: Cluster, scratch: Server) -> None:
+    proxy = running_cluster.proxy
+    assert proxy is not None
+    endpoint = proxy.endpoints[EndpointKind.WRITE]
+    await until(lambda: proxy.routing.get_primary() is not None)
+    target = proxy.routing.get_primary()
+    assert target is not None
+    login = {"user": "app", "database": "scratch"}
+    wrong = []
+    with scratch.session("scratch") as owner:
+        owner.execute(f"{SCHEMA} create schema s; set search_path = s, public")
+        with closing(await log_in(endpoint.reactor, target, login, endpoint.users, 30_000)) as server:
+            for expected, cases in CASES.items():
+                for ddl, sql in cases:
+                    owner.execute(f"drop schema s cascade; create schema s; create table t (n int primary key); {ddl}")
+                    effect = await endpoint.replays.effects.rate(server, summarize_texts([sql.encode()]), time.time())
+                    if effect is not expected:
+                        wrong.append((ddl, sql, effect))
+    assert wrong == []
