@@ -5,6 +5,7 @@ Only the event log and the lost transaction reports are used, so the analysis ca
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
@@ -39,6 +40,23 @@ from holdfast.incident.phases import (
 from holdfast.incident.playbook import PlaybookContext, StepStatus, evaluate_playbook
 
 _CAPTURE_EVENT_KINDS = ("capture.done", "capture.partial", "capture.failed", "snapshot.done")
+_REPLAY_REASONS = {
+    "mismatched": "gave different results when replayed",
+    "abandoned": "did not complete the replay",
+    "outcome_unknown": "may have committed",
+    "no_failover": "ended without a change of primary",
+    "durability": "ran without synchronous replication",
+    "canceled": "had been canceled",
+    "session_state": "had session state that cannot be restored",
+    "statement": "had a statement that is never replayed",
+    "lock": "may have held an explicit lock",
+    "catalog": "may have acted outside the database",
+    "partial_result": "had received part of a result",
+    "already_replayed": "had been replayed before",
+    "size": "exceeded the size limit",
+    "duration": "exceeded the time limit",
+    "memory": "exceeded the proxy's memory limit",
+}
 _REPORT_DELAY_MS = 10_000
 """Time after a failover within which a proxy normally reports the statements that it has held."""
 
@@ -64,6 +82,10 @@ class ClientImpact:
     rolled_back: int
     classes: tuple[slo_impact.ClassImpact, ...] = ()
     traffic: TrafficSeries | None = None
+    continued: int = 0
+    """Interrupted transactions that were replayed, or whose commit turned out to have succeeded."""
+    not_continued: dict[str, int] = field(default_factory=dict)
+    """The other interrupted transactions, by the reasons in docs/client/replay.md."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +246,14 @@ def _sum_client_impact(incident_events: Sequence[Event], previous_epoch: int) ->
         values = [e.detail.get(name) for e in held_events]
         return [int(value) for value in values if isinstance(value, int | float)]
 
+    transactions: Counter[str] = Counter()
+    for event in held_events:
+        if isinstance(counts := event.detail.get("transactions"), dict):
+            transactions.update({name: count for name, count in counts.items() if isinstance(count, int)})
+    continued = transactions.pop("continued", 0)
     return ClientImpact(
+        continued=continued,
+        not_continued=dict(transactions.most_common()),
         proxies=tuple(sorted({e.source for e in held_events})),
         held=sum(figures("held")),
         longest_ms=max(figures("longest_ms"), default=0),
@@ -315,7 +344,15 @@ def _summarize_clients(impact: ClientImpact | None) -> str:
         )
         if count
     ]
-    return f"{text}; {', '.join(failed)}." if failed else f"{text}; none failed."
+    return f"{text}; {', '.join(failed) or 'none failed'}.{_summarize_transactions(impact)}"
+
+
+def _summarize_transactions(impact: ClientImpact) -> str:
+    if not (impact.continued or impact.not_continued):
+        return ""
+    reasons = [f"{format_count(n)} {_REPLAY_REASONS.get(reason, reason)}" for reason, n in impact.not_continued.items()]
+    text = f" {pluralize(impact.continued, 'interrupted transaction')} continued"
+    return f"{text}; of the others, {', '.join(reasons)}." if reasons else f"{text}."
 
 
 def _summarize_lost_proxy(proxy: LostProxy) -> str:

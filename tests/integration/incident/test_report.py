@@ -68,6 +68,19 @@ def test_per_class_impact_appears_in_html_and_markdown() -> None:
     assert "by class" not in render_incident_markdown(make_incident(HELD), "shop", (), objectives)
 
 
+def test_report_counts_continued_transactions_and_gives_reasons_for_the_others() -> None:
+    incident = make_incident(
+        event(230, "p1", "clients.held", 2, None, transactions={"continued": 5, "lock": 1}),
+        event(240, "p2", "clients.held", 2, None, transactions={"continued": 2, "mismatched": 3}),
+    )
+    expected = (
+        "7 interrupted transactions continued; of the others, 3 gave different results when replayed, "
+        "1 may have held an explicit lock."
+    )
+    assert expected in render_incident_html(incident, "shop")
+    assert expected in render_incident_markdown(incident, "shop", (), ServiceObjectives())
+
+
 def counts(*values: int) -> list[JsonValue]:
     return [*values]
 
