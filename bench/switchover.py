@@ -1,19 +1,22 @@
 """Benchmark of switchovers and crashes of a primary that is saturated by pgbench.
 
     python bench/switchover.py [--rounds 3] [--faults switchover,crash] [--scale 100] [--dir DIR] [--output FILE]
+    python bench/switchover.py --faults crash --rounds 5 --clients 32
+    python bench/switchover.py --faults switchover --rounds 5 --baseline CHECKOUT
     python bench/switchover.py --faults divergence --rounds 1 --baseline CHECKOUT
 
 Runs TPC-B through the proxy of a three-node cluster. Each round switches over once, and kills the primary's PostgreSQL
 processes once. The *stall* is the longest time without a completed transaction, up to two seconds after the new primary
 serves. The cluster is *healthy* when the former primary is a synchronous standby again. Both times are divided into
-phases according to the event log. The policy is the default one with transaction replay. A client that aborts
-nevertheless is counted and replaced, so the load continues.
+phases according to the event log. The policy is the default one. A client that aborts
+is counted and replaced, so the load continues.
 
 All connections use TLS. Whether a crash needs a rewind is a matter of chance. The fault "divergence" is a crash that
 always does, and loses transactions, because the WAL senders are suspended just before it. Its load begins after a
 checkpoint on every node, so that --warmup-s determines the amount of WAL to replay.
 
-With --baseline, the same measurement runs first with the sources of another checkout, on a cluster of its own.
+With --baseline, the same measurement runs first with the script and the policy of another checkout. Run ./holdfast
+in both checkouts beforehand, so that both proxies are compiled.
 With --dir, the cluster is stopped at the end but kept, and the next run uses its tables.
 """
 
@@ -26,7 +29,6 @@ import json
 import os
 import signal
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -38,13 +40,13 @@ from pgbench import Pgbench
 from rich.console import Console
 from rich.table import Table
 
-from holdfast.api.requests import send_request
 from holdfast.cluster.ops.switchover import switch_over
 from holdfast.core.model.event import Event
 from holdfast.postgres.session import connect
+from holdfast.proxy.session import fast_path
 from holdfast.system.logging_setup import configure_quiet_logs
 from holdfast_lab.sandbox.cluster import LocalCluster
-from holdfast_lab.sandbox.layout import APP_USER, ClusterLayout
+from holdfast_lab.sandbox.layout import ClusterLayout
 from holdfast_lab.sandbox.startup import bring_up
 
 PHASE_END_EVENTS = {
@@ -224,7 +226,6 @@ async def open_cluster(directory: Path, options: argparse.Namespace) -> AsyncIte
             console.print(f"  creating the tables at scale {options.scale}")
             arguments = ("--initialize", "--init-steps=dtGvp", f"--scale={options.scale}")
             await asyncio.to_thread(Pgbench(cluster).run, cluster.file.ports.write, *arguments)
-        await send_request(cluster, "/policy", {"transaction_replay": [APP_USER]})
         await wait_until_healthy(cluster)
         yield cluster
     finally:
@@ -233,26 +234,29 @@ async def open_cluster(directory: Path, options: argparse.Namespace) -> AsyncIte
 
 
 async def measure_baseline(options: argparse.Namespace, directory: Path, output: Path) -> list[Measurement]:
-    """Run this script with the packages of the other checkout, which its agents and proxy inherit."""
+    """Run the other checkout's version of this script in its environment, which alone finds its compiled proxy."""
     names = ("rounds", "faults", "clients", "warmup_s", "scale", "shared_buffers")
     arguments = [f"--{name.replace('_', '-')}={getattr(options, name)}" for name in names]
-    sources = os.pathsep.join(str(options.baseline.resolve() / path) for path in ("src", "lab/src", "client/src"))
+    python = max(
+        options.baseline.glob(".venv-holdfast/[dr]*-*/bin/python"), key=lambda p: p.lstat().st_mtime, default=None
+    )
+    if python is None:
+        raise SystemExit(f"{options.baseline} has no environment: run ./holdfast there first")
     console.print(f"baseline: {options.baseline}")
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        __file__,
+        python,
+        options.baseline / "bench/switchover.py",
         *arguments,
         f"--dir={directory}",
         f"--output={output}",
-        env={**os.environ, "PYTHONPATH": sources},
     )
     if await process.wait() != 0:
         raise SystemExit("the measurement of the baseline failed")
     return [Measurement(**result) for result in json.loads(await asyncio.to_thread(output.read_text))]
 
 
-def compute_median_healthy_ms(fault: str, results: Sequence[Measurement]) -> float:
-    return statistics.median(result.healthy_ms for result in results if result.fault == fault)
+def compute_median(figure: str, fault: str, results: Sequence[Measurement]) -> float:
+    return statistics.median(float(getattr(result, figure)) for result in results if result.fault == fault)
 
 
 def print_results(fault: str, results: Sequence[Measurement]) -> None:
@@ -267,6 +271,7 @@ def print_results(fault: str, results: Sequence[Measurement]) -> None:
     for name, values in rows.items():
         table.add_row(name, *(f"{figure:.0f}" for figure in (statistics.median(values), min(values), max(values))))
     Console().print(table)
+    Console().print(f"{fault}: {sum(r.aborted_clients for r in results)} clients aborted in all rounds")
 
 
 async def main() -> None:
@@ -293,13 +298,14 @@ async def main() -> None:
         baseline = []
         if options.baseline:
             baseline = await measure_baseline(options, Path(f"{directory}-baseline"), Path(scratch, "baseline.json"))
+        console.print(f"the proxy is {'not ' if str(fast_path.__file__).endswith('.py') else ''}compiled")
         async with open_cluster(directory, options) as cluster:
             results = [await measure(cluster, fault, options) for fault in faults * options.rounds]
     for fault in dict.fromkeys(result.fault for result in results):
         print_results(fault, [result for result in results if result.fault == fault])
-        if baseline:
-            ratio = compute_median_healthy_ms(fault, results) / compute_median_healthy_ms(fault, baseline)
-            Console().print(f"{fault}: healthy after {ratio:.2f} times the time of the baseline")
+        for figure in ("stall_ms", "healthy_ms") if baseline else ():
+            ratio = compute_median(figure, fault, results) / compute_median(figure, fault, baseline)
+            Console().print(f"{fault}: the median of {figure} is {ratio:.2f} times that of the baseline")
     if options.output:
         options.output.write_text(json.dumps([asdict(result) for result in results], indent=2) + "\n")
 

@@ -23,14 +23,14 @@ from rich.console import Console
 
 from holdfast_lab.sandbox.startup import temporary_cluster
 
-VARIANTS: dict[str, dict[str, Any]] = {BASELINE: {"transaction_replay": None}, "on": {"transaction_replay": "app"}}
+VARIANTS: dict[str, dict[str, Any]] = {BASELINE: {"transaction_replay": "off"}, "on": {"transaction_replay": None}}
 
 
 async def run(arguments: argparse.Namespace, scratch: Path, console: Console) -> None:
     sources = copy_sources(COMPILED, scratch)
     if sources is None:
         raise SystemExit(1)
-    async with temporary_cluster(nodes=3, progress=lambda step: console.print(f"  {step}")) as cluster:
+    async with temporary_cluster(nodes=3, tls=True, progress=lambda step: console.print(f"  {step}")) as cluster:
         port = cluster.file.ports.write
         limit = arguments.clients + 100
         Pgbench(cluster).run(port, "-i", "-q", "-s", "5")
@@ -55,7 +55,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=30, help="measurements per setting [30]")
     parser.add_argument("--clients", type=int, default=16)
     parser.add_argument("--mode", choices=("simple", "extended", "prepared"), default="simple")
-    parser.add_argument("--pool-mode", choices=("session", "transaction"), default="transaction")
+    parser.add_argument("--pool-mode", choices=("session", "transaction"), default="session")
     arguments = parser.parse_args()
     if arguments.rounds < 4:
         parser.error("--rounds must be at least 4")
