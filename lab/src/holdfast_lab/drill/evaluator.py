@@ -27,7 +27,7 @@ from holdfast_lab.drill.checks.history_checker import (
 from holdfast_lab.drill.checks.lost_transactions import LossVerifier
 from holdfast_lab.drill.cluster import ClusterUnderTest
 from holdfast_lab.drill.hosts.cluster import HostCluster
-from holdfast_lab.drill.load.history import WrittenRow
+from holdfast_lab.drill.load.history import WriteOutcome, WrittenRow
 from holdfast_lab.drill.load.workload import Workload
 from holdfast_lab.drill.options import DrillOptions
 from holdfast_lab.drill.overload.compare import OverloadComparison
@@ -41,6 +41,7 @@ from holdfast_lab.drill.results.result import (
     DrillReadStats,
     DrillResult,
     LostTransactionStats,
+    OutcomeCounts,
     PhaseDurations,
     WriteStats,
     find_rejoin_time_ms,
@@ -353,7 +354,7 @@ class Evaluator:
             ),
             rto_ms=round(effective_check.rto_ms, 1),
             phases_ms=self._compute_phases(events, history.acknowledged_at_ms()),
-            writes=_build_write_stats(effective_check, rows_checked=rows_checked, sqlstates=history.count_sqlstates()),
+            writes=_build_write_stats(effective_check, self._workload, rows_checked=rows_checked),
             connections=DrillConnectionStats(
                 clients=load.writers + load.long_writers,
                 idle=load.idle,
@@ -417,9 +418,18 @@ def _row_key(row: WrittenRow) -> tuple[int, int, str]:
     return row.writer, row.sequence, row.payload
 
 
-def _build_write_stats(
-    check_result: HistoryCheckResult, *, rows_checked: bool, sqlstates: dict[str, int]
-) -> WriteStats:
+def _count_outcomes(workload: Workload, *, in_blocks: bool) -> OutcomeCounts | None:
+    outcomes = [write.outcome for write in workload.history if (write.writer in workload.block_writers) == in_blocks]
+    if not outcomes:
+        return None
+    return OutcomeCounts(
+        acknowledged=outcomes.count(WriteOutcome.ACKNOWLEDGED),
+        errors=outcomes.count(WriteOutcome.ERROR),
+        unknown=outcomes.count(WriteOutcome.UNKNOWN),
+    )
+
+
+def _build_write_stats(check_result: HistoryCheckResult, workload: Workload, *, rows_checked: bool) -> WriteStats:
     def count(ids: tuple[tuple[int, int], ...]) -> int | None:
         return len(ids) if rows_checked else None
 
@@ -437,5 +447,7 @@ def _build_write_stats(
         lost_async=count(check_result.lost_async),
         failed_in_flight=check_result.failed_in_flight,
         failed_later=check_result.failed_later,
-        sqlstates=sqlstates,
+        sqlstates=workload.history.count_sqlstates(),
+        transaction_blocks=_count_outcomes(workload, in_blocks=True),
+        single_statements=_count_outcomes(workload, in_blocks=False),
     )

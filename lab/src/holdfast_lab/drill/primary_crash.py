@@ -24,7 +24,7 @@ from holdfast_lab.drill.scenario import (
 
 NAME = "primary-crash"
 TITLE = "The primary's PostgreSQL is killed under load"
-DEMO_LOAD = WorkloadSpec(primary_readers=0, long_writers=0, idle=100)
+DEMO_LOAD = WorkloadSpec(block_writers=4, primary_readers=0, long_writers=0, idle=100)
 
 
 PRIMARY_CRASH = Drill(

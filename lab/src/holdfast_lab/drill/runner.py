@@ -69,6 +69,7 @@ class DrillRunner:
             cluster.read_dsn,
             run_id=f"{datetime.now(UTC):%Y%m%d_%H%M%S}_{self._options.seed}",
             writers=load.writers,
+            block_writers=load.block_writers,
             readers=load.readers,
             idle=load.idle,
             primary_readers=load.primary_readers,

@@ -37,6 +37,8 @@ class WorkloadSpec:
     """Number and behavior of the clients that run during a drill."""
 
     writers: int = 8
+    block_writers: int = 0
+    """The number of `writers` that use transaction blocks instead of single statements."""
     readers: int = 2
     primary_readers: int = 2
     long_writers: int = 2

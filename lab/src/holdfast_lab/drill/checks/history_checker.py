@@ -132,14 +132,17 @@ def _list_progress_ms(attempts: Iterable[WriteAttempt], injected_ms: float) -> l
     """Return the sorted times of the acknowledgments that show that a primary was working.
 
     A proxy can deliver the last responses of a replaced primary long after the fault. They would divide the stall.
+    A response that does not name its server may be one of them.
     """
     acknowledged = [a for a in attempts if a.outcome is WriteOutcome.ACKNOWLEDGED]
     timelines = {a.server.timeline for a in acknowledged if a.server}
-    replaced = min(timelines) if len(timelines) > 1 else None
+    if len(timelines) <= 1:
+        return sorted(a.end_ms for a in acknowledged)
+    replaced = min(timelines)
     return sorted(
         a.end_ms
         for a in acknowledged
-        if not (a.server and a.server.timeline == replaced and a.start_ms <= injected_ms < a.end_ms)
+        if not ((a.server is None or a.server.timeline == replaced) and a.start_ms <= injected_ms < a.end_ms)
     )
 
 

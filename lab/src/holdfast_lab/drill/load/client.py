@@ -1,6 +1,6 @@
 """Drill clients: writers, readers and idle sessions, each with one connection through the proxy.
 
-Like an ordinary application, they use autocommit and reconnect with a short backoff. They never retry a write.
+Like an ordinary application, they reconnect with a short backoff. They never retry a write.
 """
 
 from __future__ import annotations
@@ -178,13 +178,17 @@ class Pacer:
         return max(0.0, due_ms - now_ms)
 
 
+def _build_plain_insert(context: WorkloadContext) -> sql.Composed:
+    statement = sql.SQL("INSERT INTO {} (writer, sequence, sent_at, payload) VALUES (%s, %s, to_timestamp(%s), %s)")
+    return statement.format(context.table("writes"))
+
+
 def build_insert(context: WorkloadContext) -> sql.Composed:
     """Build the writers' INSERT, which returns the server's address and timeline."""
-    return sql.SQL(
-        "INSERT INTO {} (writer, sequence, sent_at, payload) VALUES (%s, %s, to_timestamp(%s), %s) "
-        "RETURNING coalesce(host(inet_server_addr()), '') || ':' || coalesce(inet_server_port(), 0), "
+    return _build_plain_insert(context) + sql.SQL(
+        " RETURNING coalesce(host(inet_server_addr()), '') || ':' || coalesce(inet_server_port(), 0), "
         "left(pg_walfile_name(pg_current_wal_insert_lsn()), 8)"
-    ).format(context.table("writes"))
+    )
 
 
 def _parse_server(row: tuple[object, ...] | None) -> ServerIdentity | None:
@@ -192,13 +196,20 @@ def _parse_server(row: tuple[object, ...] | None) -> ServerIdentity | None:
 
 
 class Writer(WorkloadClient):
-    """Client that inserts one row at a time and records each outcome."""
+    """Client that inserts one row at a time and records each outcome.
 
-    def __init__(self, dsn: str, number: int, interval_ms: float, context: WorkloadContext) -> None:
+    With `uses_blocks`, it sends BEGIN and COMMIT around each INSERT. It then does not ask which server it is using,
+    because that result would differ in every replay.
+    """
+
+    def __init__(
+        self, dsn: str, number: int, interval_ms: float, context: WorkloadContext, *, uses_blocks: bool = False
+    ) -> None:
         super().__init__(dsn, f"writer{number}", context)
         self._number = number
         self._pacer = Pacer(interval_ms, random.Random(f"{context.seed}/writer/{number}"))
-        self._insert = build_insert(context)
+        self._uses_blocks = uses_blocks
+        self._insert = _build_plain_insert(context) if uses_blocks else build_insert(context)
 
     async def run(self) -> None:
         sequence = 0
@@ -210,17 +221,24 @@ class Writer(WorkloadClient):
     async def _write(self, connection: Connection, sequence: int) -> None:
         context = self._context
         payload = make_payload(context.seed, self._number, sequence)
-        outcome = WriteOutcome.UNKNOWN
+        # In a block, any failure before COMMIT is sent is a definite error.
+        outcome = WriteOutcome.ERROR if self._uses_blocks else WriteOutcome.UNKNOWN
         sqlstate = None
         server = None
         start_ms = context.now_ms()
         try:
             async with asyncio.timeout(context.timeouts.statement_timeout_s):
                 values = (self._number, sequence, start_ms / 1000, payload)
-                server = _parse_server(await (await connection.execute(self._insert, values)).fetchone())
+                if self._uses_blocks:
+                    await connection.execute("BEGIN")
+                    await connection.execute(self._insert, values)
+                    outcome = WriteOutcome.UNKNOWN
+                    await connection.execute("COMMIT")
+                else:
+                    server = _parse_server(await (await connection.execute(self._insert, values)).fetchone())
             outcome = WriteOutcome.ACKNOWLEDGED
         except psycopg.Error as error:
-            outcome = classify_error(error)
+            outcome = outcome if outcome is WriteOutcome.ERROR else classify_error(error)
             sqlstate = error.sqlstate
         except TimeoutError:
             await self.close()
@@ -231,6 +249,9 @@ class Writer(WorkloadClient):
             context.history.record(WriteAttempt(self._number, sequence, outcome, start_ms, end_ms, sqlstate, server))
         if await self._discard_if_lost():
             context.connection_counters.dropped_writers += 1
+        elif self._uses_blocks and outcome is not WriteOutcome.ACKNOWLEDGED:
+            with suppress(psycopg.Error):
+                await connection.rollback()
 
 
 class LongTransactionWriter(WorkloadClient):

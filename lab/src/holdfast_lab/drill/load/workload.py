@@ -81,6 +81,7 @@ class Workload:
         *,
         run_id: str,
         writers: int = 8,
+        block_writers: int = 0,
         readers: int = 2,
         idle: int = 100,
         primary_readers: int = 0,
@@ -108,8 +109,11 @@ class Workload:
         )
         interval_ms = 1000 * writers / rate_per_s if rate_per_s > 0 else 0.0
         self._added_writers: set[int] = set()
+        self.block_writers = range(writers - block_writers, writers + long_writers)
+        """The numbers of the writers that use transaction blocks."""
         self._writers: list[WorkloadClient] = [
-            Writer(dsns[n % len(dsns)], n, interval_ms, self._context) for n in range(writers)
+            Writer(dsns[n % len(dsns)], n, interval_ms, self._context, uses_blocks=n in self.block_writers)
+            for n in range(writers)
         ]
         self._writers += [
             LongTransactionWriter(dsns[n % len(dsns)], n, long_transaction_ms, self._context)

@@ -41,6 +41,14 @@ class PhaseDurations(_ResultModel):
         return [(name, getattr(self, name)) for name in PHASES]
 
 
+class OutcomeCounts(_ResultModel):
+    """Outcomes of one form of write, as known to the clients."""
+
+    acknowledged: int
+    errors: int
+    unknown: int
+
+
 class WriteStats(_ResultModel):
     """Write outcomes. Counts that require the final table check are None if no primary was available."""
 
@@ -59,6 +67,9 @@ class WriteStats(_ResultModel):
     failed_in_flight: int = 0
     failed_later: int = 0
     sqlstates: dict[str, int] = {}
+    transaction_blocks: OutcomeCounts | None = None
+    single_statements: OutcomeCounts | None = None
+    """The parts of the totals; None if no write had that form."""
 
 
 class LostTransactionStats(_ResultModel):

@@ -5,7 +5,13 @@ from __future__ import annotations
 from holdfast.core.model.client_response import describe_responses
 from holdfast.core.model.formatting import format_count, format_duration, pluralize
 from holdfast_lab.drill.results.measurement import RECOVERY, STALL
-from holdfast_lab.drill.results.result import CriticalClientStats, DrillResult, LostTransactionStats, RampResult
+from holdfast_lab.drill.results.result import (
+    CriticalClientStats,
+    DrillResult,
+    LostTransactionStats,
+    OutcomeCounts,
+    RampResult,
+)
 
 
 def format_headline(result: DrillResult) -> str:
@@ -43,6 +49,12 @@ def _format_restored_suffix(lost: LostTransactionStats | None) -> str:
     return ", all of them reported and restored by the salvage script"
 
 
+def _list_forms(result: DrillResult) -> list[tuple[str, OutcomeCounts]]:
+    writes = result.writes
+    forms = {"transaction blocks": writes.transaction_blocks, "single statements": writes.single_statements}
+    return [(form, counts) for form, counts in forms.items() if counts is not None]
+
+
 def format_summary(result: DrillResult) -> list[str]:
     writes = result.writes
     connections = result.connections
@@ -69,6 +81,9 @@ def format_summary(result: DrillResult) -> list[str]:
             f"{format_count(failed)} {'write was' if failed == 1 else 'writes were'} not acknowledged "
             f"({format_count(writes.unknown)} in doubt, {format_count(writes.errors)} failed)."
         )
+        parts += [
+            f"Of the {form}, {counts.errors + counts.unknown:,} had an error." for form, counts in _list_forms(result)
+        ]
     if connections.dropped_idle:
         parts.append(f"{connections.dropped_idle} of {connections.idle} idle sessions were dropped.")
     elif connections.idle:
@@ -125,6 +140,10 @@ def format_figures(result: DrillResult) -> list[tuple[str, str]]:
         ("writes acknowledged", format_count(writes.acknowledged)),
         ("  lost / duplicated", f"{known(writes.lost)} / {known(writes.duplicated)}"),
         ("writes failed / unknown", f"{format_count(writes.errors)} / {format_count(writes.unknown)}{resolved}"),
+        *(
+            (f"  {form}", f"{counts.errors:,} / {counts.unknown:,} ({counts.acknowledged:,} acknowledged)")
+            for form, counts in _list_forms(result)
+        ),
         ("connections dropped", f"{connections.dropped_idle} of {connections.idle} idle, {connections.dropped} in all"),
         ("primary", _format_primaries(result)),
         ("old primary back as a standby" if result.failovers != 0 else "cluster healthy again", recovery),
