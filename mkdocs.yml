@@ -103,6 +103,7 @@ nav:
   - Applications:
       - client/connecting.md
       - client/connection-strings.md
+      - client/frameworks.md
       - client/errors.md
       - client/outcomes.md
       - client/replay.md

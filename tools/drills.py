@@ -1,4 +1,4 @@
-"""Generate the tables of drills and of missed targets in docs/internals/, and record new results."""
+"""Generate the tables of drills, of missed targets and of frameworks in the manual, and record new results."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from holdfast_lab.drill.scenario import Drill
 from holdfast_lab.drill.standalone import StandaloneDrill
 from shop_drills.catalogue import load_drills
 from shop_drills.trial import ShopDrill
+from tools import frameworks
 from tools.guide import store_results
 
 ROOT = Path(__file__).parents[1]
@@ -103,7 +104,9 @@ def render_pages() -> dict[Path, str]:
     expected = replace_block(expected, "region drills", format_standalone_table(REGION_DRILLS.values()))
     expected = replace_block(expected, "shop drills", format_standalone_table(load_drills().values()))
     targets = replace_block(TARGETS_PAGE.read_text(), "missed targets", format_missed_targets())
-    return {PAGE: expected, TARGETS_PAGE: targets}
+    applications = replace_block(frameworks.PAGE.read_text(), "result", frameworks.format_result())
+    applications = replace_block(applications, "pools", frameworks.format_pools())
+    return {PAGE: expected, TARGETS_PAGE: targets, frameworks.PAGE: applications}
 
 
 def main() -> int:
@@ -118,6 +121,7 @@ def main() -> int:
             parser.error("--record requires --machine")
         record_missed_targets(arguments.record, arguments.machine)
         store_results(arguments.record, arguments.machine)
+        frameworks.store_result(arguments.record, arguments.machine)
     for path, expected in render_pages().items():
         if not arguments.check:
             path.write_text(expected)

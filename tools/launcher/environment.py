@@ -146,6 +146,8 @@ def list_kinds(argv: "list[str]") -> "tuple[str, ...]":
     """Return the kinds of environment that can run the command. The first is created if none exists."""
     if argv[:1] == ["test"]:
         return (DEV,)  # a superset of the others
+    if argv[:2] == ["drill", "run"] and "applications" in argv:
+        return (DEV,)  # the only one with all Python frameworks of that drill
     if argv[:2] == ["drill", "list"]:
         return (SHOP, DEV, RUN)  # RUN lists all drills but the shop's
     return (SHOP if runs_shop(argv) else RUN, DEV)

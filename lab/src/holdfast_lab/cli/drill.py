@@ -37,6 +37,7 @@ ALL = "all"
 LOOPBACK_DRILL = "primary-crash"
 """The only drill of the catalogue that runs without network namespaces."""
 REPLAY_DRILL = "transaction-replay"
+APPLICATIONS_DRILL = "applications"
 ISOLATION_DRILL = "isolation"
 MIGRATION_DRILL = "online-migration"
 HISTORY_FILE = "history.jsonl"
@@ -56,6 +57,7 @@ def _load_catalogue() -> dict[str, Drill]:
 def _load_standalone() -> dict[str, StandaloneDrill]:
     """Return the drills that build their own servers."""
     from holdfast_lab.drill.adoption.scenario import ADOPTION_DRILLS
+    from holdfast_lab.drill.applications.scenario import APPLICATIONS
     from holdfast_lab.drill.backup.catalogue import BACKUP_DRILLS
     from holdfast_lab.drill.canary import CANARY
     from holdfast_lab.drill.cdc.scenario import CDC_FAILOVER
@@ -78,6 +80,7 @@ def _load_standalone() -> dict[str, StandaloneDrill]:
         MAJOR_UPGRADE,
         ONLINE_MIGRATION,
         TRANSACTION_REPLAY,
+        APPLICATIONS,
         ISOLATION,
         DISK_FILLING,
         LAG_RISING,
@@ -177,7 +180,14 @@ def list_drills(as_json: bool) -> None:
     "--crashes",
     type=click.IntRange(1, 1000),
     default=None,
-    help="Number of crashes in transaction-replay, or of faults in isolation.  [default: 30]",
+    help="Number of crashes in transaction-replay and applications, or of faults in isolation.  "
+    "[default: 10 in applications, else 30]",
+)
+@click.option(
+    "--switchovers",
+    type=click.IntRange(1, 1000),
+    default=None,
+    help="Number of switchovers in applications.  [default: 10]",
 )
 @click.option(
     "--rows",
@@ -213,6 +223,7 @@ def run_drill(
     offender: str | None,
     no_control: bool,
     crashes: int | None,
+    switchovers: int | None,
     rows: int | None,
     minutes: int | None,
     faults: str | None,
@@ -227,8 +238,10 @@ def run_drill(
 
     if repository is not None and name not in BACKUP_DRILLS:
         raise click.UsageError(f"--repository is for the backup drills: {', '.join(BACKUP_DRILLS)}.")
-    if crashes is not None and name not in (REPLAY_DRILL, ISOLATION_DRILL):
-        raise click.UsageError(f"--crashes is for {REPLAY_DRILL} and {ISOLATION_DRILL}.")
+    if crashes is not None and name not in (REPLAY_DRILL, APPLICATIONS_DRILL, ISOLATION_DRILL):
+        raise click.UsageError(f"--crashes is for {REPLAY_DRILL}, {APPLICATIONS_DRILL} and {ISOLATION_DRILL}.")
+    if switchovers is not None and name != APPLICATIONS_DRILL:
+        raise click.UsageError(f"--switchovers is for {APPLICATIONS_DRILL}.")
     if rows is not None and name != MIGRATION_DRILL:
         raise click.UsageError(f"--rows is for {MIGRATION_DRILL}.")
     if minutes is not None and not name.startswith("soak"):
@@ -243,7 +256,8 @@ def run_drill(
     if name != ALL and name not in _load_catalogue():
         if place == "hosts" or drill_args.hard or (runs, directory, nodes) != (None, None, None):
             raise click.UsageError(f"{name} builds its own servers: omit --on, --runs, --dir, --nodes and --hard.")
-        ctx.exit(run_standalone(_find_standalone(name), drill_args, repository, crashes, trial, rows, minutes, faults))
+        selected = _find_standalone(name)
+        ctx.exit(run_standalone(selected, drill_args, repository, crashes, trial, rows, minutes, faults, switchovers))
     if not on_loopback and directory is None:
         if nodes is not None or drill_args.hard:
             raise click.UsageError("--nodes and --hard are for primary-crash on loopback.")

@@ -100,6 +100,7 @@ def run_standalone(
     rows: int | None = None,
     minutes: int | None = None,
     faults: str | None = None,
+    switchovers: int | None = None,
 ) -> int:
     """Run a drill that builds its own servers, and return the exit status."""
     from holdfast.system.logging_setup import configure_quiet_logs
@@ -112,7 +113,7 @@ def run_standalone(
     configure_quiet_logs()
     steps = StepPrinter(err=drill_args.as_json)
     options = StandaloneOptions(
-        steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows, minutes, faults
+        steps, drill_args.seed, drill_args.report_dir, repository, crashes, trial, rows, minutes, faults, switchovers
     )
     result = run_async(drill.execute(options))
     for target in result.targets:

@@ -20,6 +20,7 @@ from tests.support.cli.runner import holdfast
         (("primary-crash", "--runs", "2", "--on", "loopback"), "--runs requires simulated hosts"),
         (("primary-crash", "--runs", "0"), "--runs"),
         (("host-loss", "--crashes", "2"), "--crashes is for transaction-replay"),
+        (("host-loss", "--switchovers", "2"), "--switchovers is for applications"),
         (("host-loss", "--trial", "on-1"), "--trial is for the drills of the shop"),
         (("shop-flood",), "unknown drill 'shop-flood'; choose from shop-"),
         (("flood",), "choose from primary-crash, host-loss"),

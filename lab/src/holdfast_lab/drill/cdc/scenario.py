@@ -94,7 +94,7 @@ async def wait_for_primary(cluster: ClusterClient) -> str:
     return node
 
 
-async def wait_for_successor(cluster: LocalCluster, primary: str) -> None:
+async def wait_for_successor(cluster: ClusterClient, primary: str) -> None:
     async def has_successor() -> bool:
         return await cluster.find_serving_primary() not in (None, primary)
 

@@ -158,6 +158,7 @@ class HostCluster(ClusterClient):
             stderr=subprocess.PIPE,
             cwd=self.bed.root,  # a process in this directory ends with the test bed
             env={**os.environ, "HOLDFAST_CONFIG": str(self.config_file), **(environment or {})},
+            start_new_session=True,  # with autogroups, it would otherwise share its CPU time with the drill's load
         )
         try:
             output, errors = await process.communicate(stdin.encode())

@@ -1,0 +1,1 @@
+"""The drill ``applications``: common frameworks during planned work and crashes."""
