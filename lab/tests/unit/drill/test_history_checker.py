@@ -260,6 +260,7 @@ def test_late_response_of_replaced_primary_does_not_divide_the_stall(sent_ms: fl
     attempts = [
         WriteAttempt(0, 1, WriteOutcome.ACKNOWLEDGED, sent_ms, 2000, server=ServerIdentity("n1", 1)),
         WriteAttempt(1, 1, WriteOutcome.ACKNOWLEDGED, 995, 2900, server=ServerIdentity("n2", 2)),
+        WriteAttempt(2, 1, WriteOutcome.ACKNOWLEDGED, sent_ms, 2000),
     ]
     assert check(attempts, []).rto_ms == stall_ms
 
