@@ -284,8 +284,15 @@ class AgentApi:
         to = body.get("target")
         at_ms = body.get("at_ms")
         control = self._backend.control
-        field_types = {"target": (str, type(None)), "dry_run": (bool,), "cancel": (bool,), "at_ms": (int, type(None))}
-        field_types |= {"force": (bool,), "lose_slots": (bool,), "drain": (dict,)}
+        field_types: dict[str, tuple[type, ...]] = {
+            "target": (str, type(None)),
+            "dry_run": (bool,),
+            "cancel": (bool,),
+            "at_ms": (int, type(None)),
+            "force": (bool,),
+            "lose_slots": (bool,),
+            "drain": (dict,),
+        }
         force = bool(body.get("force"))
         lose_slots = bool(body.get("lose_slots"))
         if any(name not in field_types or not isinstance(value, field_types[name]) for name, value in body.items()):
